@@ -4,6 +4,9 @@
 # The mirror, its key and the way to it come from the machine's own apt configuration. apt resolves the packages against an empty
 # status file, so the prefix gets the loader and all libraries too. Layout: libexec/{crun,criu}, lib/ (with the loader as ld.so),
 # bin/{crun,criu} = tools/prefixed.c, which finds its prefix wherever it is mounted.
+#
+# Debian needs two suites: its CRIU 4.1 cannot save any socket on Linux 6.16 or newer, and crun 1.24 to 1.28, which come with CRIU 4.2, cannot
+# restore a sandbox that hides a folder.
 set -euo pipefail
 prefix=$(realpath -m "$1")
 here=$(dirname "$(realpath "$0")")
@@ -12,8 +15,8 @@ trap 'rm -rf "$work"' EXIT
 
 . /etc/os-release
 case "$ID" in
-debian) origin=Debian suite=trixie component=main keyring=debian-archive-keyring.gpg ;;
-ubuntu) origin=Ubuntu suite=resolute component='main universe' keyring=ubuntu-archive-keyring.gpg ;;
+debian) origin=Debian crun_suite=trixie suite=forky component=main keyring=debian-archive-keyring.gpg ;;
+ubuntu) origin=Ubuntu crun_suite=resolute suite=resolute component='main universe' keyring=ubuntu-archive-keyring.gpg ;;
 *) echo "no newer suite is known for $ID" && exit 1 ;;
 esac
 mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Created-By: Packages' |
@@ -22,14 +25,14 @@ mirror=$(apt-get indextargets --format '$(ORIGIN) $(COMPONENT) $(REPO_URI)' 'Cre
 
 mkdir -p "$work/lists/partial" "$work/cache/archives/partial" "$work/root"
 : >"$work/status"
-echo "deb [signed-by=/usr/share/keyrings/$keyring] $mirror $suite $component" >"$work/sources.list"
+for one in $crun_suite $suite; do echo "deb [signed-by=/usr/share/keyrings/$keyring] $mirror $one $component"; done | uniq >"$work/sources.list"
 private_apt() {
 	apt-get -q -y -o Dir::Etc::sourcelist="$work/sources.list" -o Dir::Etc::sourceparts=- -o Dir::State::Lists="$work/lists" \
 		-o Dir::State::status="$work/status" -o Dir::State::extended_states="$work/extended" -o Dir::Cache="$work/cache" \
 		-o APT::Install-Recommends=0 -o Acquire::Languages=none -o Debug::NoLocking=1 -o APT::Sandbox::User="$(id -un)" "$@"
 }
 private_apt update
-private_apt --download-only install crun criu libcriu2
+private_apt --download-only install "crun/$crun_suite" criu libcriu2
 for package in "$work"/cache/archives/*.deb; do dpkg -x "$package" "$work/root"; done
 
 rm -rf "$prefix.new"

@@ -93,6 +93,9 @@ build_native() {
 	source=src/xtreemos/native/drmaa/drmaa.c
 	[ build/bin/libdrmaa.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-soname,libdrmaa.so.1.0 \
 		$source -o build/bin/libdrmaa.so || die "cannot compile $source"
+	source=src/xtreemos/native/preload/criu.c
+	[ build/bin/libxoscriu.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC $source -o build/bin/libxoscriu.so ||
+		die "cannot compile $source"
 }
 install_command() {
 	ln -sfn ../../build/bin/xos .venv/bin/xos
@@ -102,8 +105,8 @@ install_command() {
 
 # --- crun and CRIU ---------------------------------------------------------------------------------------------------------
 crun_has_criu() { "$1" --version 2>/dev/null | grep -q -- +CRIU; }
-criu_works() { # CRIU must be 4.1 or newer: 3.17 fails on kernels >= 6.13
-	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.1
+criu_works() { # CRIU must be 4.2 or newer: see tools/private-crun.sh
+	dpkg --compare-versions "$("$1" --version 2>/dev/null | sed -n 's/^Version: *//p')" ge 4.2
 }
 install_crun() {
 	local want
@@ -114,7 +117,7 @@ install_crun() {
 	want=$(sum tools/private-crun.sh tools/prefixed.c)
 	stamped crun "$want" && crun_has_criu build/tools/bin/crun && return
 	apt_update
-	if dpkg --compare-versions "$(apt-cache policy criu | sed -n 's/^ *Candidate: *//p' | grep -v none || echo 0)" ge 4.1 && apt-cache show libcriu2 >/dev/null 2>&1; then
+	if dpkg --compare-versions "$(apt-cache policy criu | sed -n 's/^ *Candidate: *//p' | grep -v none || echo 0)" ge 4.2 && apt-cache show libcriu2 >/dev/null 2>&1; then
 		apt_install crun criu libcriu2
 		return
 	fi

@@ -33,10 +33,11 @@
  * and the keeper is to the task what init is to a job. Answers are the lines above behind "NUMBER ", and last "NUMBER gone". The
  * socket is closed to tasks, as keepers and init are not dumpable. When it ends, so do init and with it all tasks.
  *
- *   init --launch [--subreaper] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
+ *   init --launch [--subreaper] [--own-mounts] [--gid N] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
  *
  * is a second, outer use: join cgroup v1 groups, take a fresh session keyring, close every descriptor above 2 (--keep N: above
  * N), then exec; with --program the file open as FD, where PROG is but its name. It runs before crun, where all of that costs microseconds.
+ * --own-mounts and --gid are for CRIU: see foundation/jobd/container.py.
  *
  *   init --scatter
  *
@@ -57,6 +58,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mount.h>
 #include <sys/prctl.h>
 #include <sys/random.h>
 #include <sys/resource.h>
@@ -769,8 +771,13 @@ static int launch(int argc, char **argv)
             if (prctl(PR_SET_CHILD_SUBREAPER, 1)) die("subreaper");
             continue;
         }
+        if (!strcmp(argv[i], "--own-mounts")) {
+            if (unshare(CLONE_NEWNS) || mount(NULL, "/", NULL, MS_REC | MS_SLAVE, NULL)) die("--own-mounts");
+            continue;
+        }
         if (i + 1 >= argc) usage(argv[i]);
         if (!strcmp(argv[i], "--group")) join_group(argv[++i]);
+        else if (!strcmp(argv[i], "--gid")) { if (setgid((gid_t)number(argv[++i], 10))) die("--gid"); }
         else if (!strcmp(argv[i], "--keep")) keep = (unsigned)number(argv[++i], 10);
         else if (!strcmp(argv[i], "--program")) program = (int)number(argv[++i], 10);
         else usage(argv[i]);

@@ -1,14 +1,18 @@
-"""Starting and burying one container with crun. Knows folders and descriptors; no streams, no states.
+"""Starting, saving, restoring and burying one container with crun. Knows folders and descriptors; no streams, no states.
 
 crun runs detached and ends when the container runs; its first process is then jobd's child (jobd is a subreaper). Burying is
 done by hand: the container is dead, what is left is a small folder of crun's and an empty control group, and another run of
 crun per job would cost more than the job.
+
+To save and restore, crun calls CRIU, with `native/preload/criu.c` in it. Both run as root with the group of the job's user: to the grid's files
+they are that user then. A restore has mounts of its own, since one that fails leaves the user's shared root folder mounted in the bundle.
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
+import json
 import os
 import socket
 from collections.abc import Sequence
@@ -16,12 +20,16 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.frames import CHUNK_BYTES
-from xtreemos.foundation.jobd.model import FDS_FROM, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, STDERR, Saved, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 
 PROGRAM_FD = 15  # the runtime's program in the child
 SAFE_FD = 16  # sources of dup2 in the child lie above its targets
 COMPLAINT_BYTES = 65536  # more than it ever says
+PRELOAD = "libxoscriu.so"  # beside init
+# The v2 group is ours to make, and `criu.images` has named it. The job's network has nobody in it who could send while it is saved.
+CRIU_WORDS = ("--manage-cgroups-mode=ignore", "--network-lock", "skip", "--file-locks", "--tcp-established")
+GHOST_BYTES_MAX = 1 << 30  # of a deleted file that is open
 CRUN_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -37,24 +45,51 @@ class Runtime:
         """Return the command line that starts the container of `request`. `join`: v1 group folders."""
         folder = job_folder(request)
         handed_on = 3 if request.stdio is Stdio.FDS else 1 if request.with_stderr_pipe or request.stdio is Stdio.TASKS else 0
-        launch = [str(self.init), "--launch", "--keep", str(FDS_FROM - 1 + handed_on), "--program", str(PROGRAM_FD)]
-        for group in join:
-            launch += ["--group", group]
-        crun = [*self.crun.words, "--root", str(self.state_dir), "--log", str(folder / "crun.log"), "--cgroup-manager", "cgroupfs"]
-        run = ["run", "--detach", "--bundle", request.bundle, "--pid-file", str(folder / "pid")]
+        launch = ["--keep", str(FDS_FROM - 1 + handed_on), *(word for group in join for word in ("--group", group))]
+        run = ["--detach", "--bundle", request.bundle, "--pid-file", str(folder / "pid")]
         if console:
             run += ["--console-socket", console]
+        if request.restore is not None:
+            launch += ["--own-mounts", "--gid", str(request.restore.uid)]
+            return self._words(request, launch, ["restore", *run, *_places(request, request.restore.images)])
         if handed_on:
             run += ["--preserve-fds", str(handed_on)]
-        return [*launch, "--", *crun, *run, request.job]
+        return self._words(request, launch, ["run", *run])
 
-    def spawn(self, argv: list[str], fds: Sequence[int]) -> int:
+    def save_argv(self, request: StartRequest, images: str, uid: int) -> list[str]:
+        """Return the command line that saves the container of `request`, whose user is `uid`, and leaves it as it is."""
+        return self._words(request, ["--gid", str(uid)], ["checkpoint", "--leave-running", *_places(request, images)])
+
+    def _words(self, request: StartRequest, launch: list[str], command: list[str]) -> list[str]:
+        log = str(job_folder(request) / "crun.log")
+        crun = [*self.crun.words, "--root", str(self.state_dir), "--log", log, "--cgroup-manager", "cgroupfs"]
+        return [str(self.init), "--launch", "--program", str(PROGRAM_FD), *launch, "--", *crun, *command, request.job]
+
+    def criu_env(self, request: StartRequest, options: Sequence[str]) -> dict[str, str]:
+        """Return the environment in which crun saves or restores the container of `request`. `options`: for CRIU, beside those that crun knows."""
+        config = job_folder(request) / "criu.conf"
+        config.write_text("".join(f"{line}\n" for line in (f"ghost-limit {GHOST_BYTES_MAX}", *options)))
+        return {"PATH": f"{self.crun.folder}:{CRUN_PATH}", "LD_PRELOAD": str(self.init.with_name(PRELOAD)), "CRIU_CONFIG_FILE": str(config)}
+
+    def restore_env(self, request: StartRequest, saved: Saved, group: Path) -> dict[str, str]:
+        """Return the environment in which the container of `request` is restored, frozen, into the v2 `group`; tell crun which pipes were its streams."""
+        assert request.restore is not None
+        pipes = {number: f"pipe:[{inode}]" for number, inode in saved.pipes.items()}
+        options = ["tcp-close"] if request.restore.drop_connections else []
+        if request.with_stderr_pipe:
+            options.append(f"inherit-fd fd[{FDS_FROM}]:{pipes.pop(STDERR)}")
+        # crun has noted what init has as 0, 1 and 2, and init has let go of them
+        Path(request.restore.images, "descriptors.json").write_text(json.dumps([pipes.get(number, "/dev/null") for number in range(3)]))
+        terminal = {"CRIU_TAKE_TERMINAL": "1"} if request.stdio is Stdio.PTY else {}
+        return self.criu_env(request, options) | terminal | {"CRIU_FREEZE_FILE": str(group / "cgroup.freeze")}
+
+    def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None) -> int:
         """Start `argv` with `fds` as 0, 1, 2, ... and crun's program open; return its process id. `fds` stay open here."""
         raised: list[int] = []
         try:
             raised += [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, SAFE_FD) for fd in (*fds, self.crun.open())]
             actions = [(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in zip((*range(len(fds)), PROGRAM_FD), raised, strict=True)]
-            return os.posix_spawn(argv[0], argv, {"PATH": CRUN_PATH}, file_actions=actions, setsid=False)
+            return os.posix_spawn(argv[0], argv, env or {"PATH": CRUN_PATH}, file_actions=actions, setsid=False)
         except OSError as cause:
             raise StartFailed(f"cannot start {argv[0]}: {cause.strerror}", "see `xos doctor`") from cause
         finally:
@@ -70,6 +105,20 @@ class Runtime:
         with os.scandir(self.state_dir) as entries:
             for entry in list(entries):
                 self.bury(entry.name)
+
+
+def _places(request: StartRequest, images: str) -> list[str]:
+    return ["--image-path", images, "--work-path", str(job_folder(request)), *CRIU_WORDS]
+
+
+def criu_complaint(log: Path) -> str:
+    """Why CRIU gave up, in its own words: the first of its errors, as the others follow from it. "" if it said nothing."""
+    with contextlib.suppress(FileNotFoundError), log.open(errors="replace") as lines:
+        for line in lines:
+            _before, found, said = line.partition("Error (")
+            if found:
+                return said.partition("): ")[2].strip()[:300]
+    return ""
 
 
 def job_folder(request: StartRequest) -> Path:

@@ -1,4 +1,4 @@
-"""jobd's socket and methods: `hello, start, tasks, close, attach, signal, list, watch, forget` (docs/protocols/jobs.md, "jobd")."""
+"""jobd's socket and methods: `hello, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (docs/protocols/jobs.md, "jobd")."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.container import Runtime
+from xtreemos.foundation.jobd.hold import Hold, Wanted
 from xtreemos.foundation.jobd.job import Job
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import (
@@ -25,11 +26,13 @@ from xtreemos.foundation.jobd.model import (
     JobExists,
     JobRuns,
     NoSuchJob,
+    NotSaved,
     StartRequest,
     State,
     Stdio,
     TaskRequest,
     check_name,
+    checked,
 )
 from xtreemos.foundation.jobd.pump import Attachment
 from xtreemos.foundation.jobd.reach import Reach
@@ -89,6 +92,9 @@ class Jobd:
             "close": self._close,
             "attach": self._attach,
             "signal": self._signal,
+            "hold": self._hold,
+            "restore": self._start,  # a name of its own: a jobd that does not know `restore` among the parameters would run the program anew
+            "go": self._go,
             "list": self._list,
             "watch": self._watch,
             "forget": self._forget,
@@ -126,7 +132,7 @@ class Jobd:
         return job
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
-        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at}
+        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True}
         connection.send(Kind.RESULT, frame.channel, answer)
 
     def _start(self, connection: Connection, frame: Frame, params: Any) -> None:
@@ -218,7 +224,7 @@ class Jobd:
             return
         if isinstance(job, Task):
             raise BadRequest("a task of an array cannot be attached to", "read its output files")
-        if job.machine.state is State.STARTING:
+        if job.machine.state in (State.STARTING, State.HELD):
             raise TryLater(f"job {params['job']} is just starting", "wait for the answer to start")
         job.attach(attachment, _offsets(params.get("offsets")), steal=params.get("steal") is True)
 
@@ -229,6 +235,21 @@ class Jobd:
             raise BadRequest("signal must be 1 to 64")
         job.signal(number, Reach.asked(params))
         connection.send(Kind.RESULT, frame.channel, {})
+
+    def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:
+        job = self._find(params)
+        if not isinstance(job, Job) or job.request.stdio in (Stdio.FDS, Stdio.TASKS):
+            raise NotSaved("its streams are not jobd's")
+        if not job.machine.may_be_saved:
+            raise NotSaved("it is just starting, ending or being saved")
+        Hold(self._loop, self._runtime, self._cgroups, job, checked(params, Wanted), (connection, frame.channel)).begin()
+
+    def _go(self, connection: Connection, frame: Frame, params: Any) -> None:
+        """Let a restored job run; one that does already is fine."""
+        job = self._find(params)
+        if isinstance(job, Job) and job.machine.state is State.HELD:
+            job.go_on()
+        connection.send(Kind.RESULT, frame.channel, job.describe())
 
     def _list(self, connection: Connection, frame: Frame, _params: Any) -> None:
         connection.send(Kind.RESULT, frame.channel, [job.describe() for job in self._jobs.values()])

@@ -15,35 +15,45 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups, Group
 from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame, Frame, Kind
-from xtreemos.foundation.jobd.container import Console, Runtime, complaint, job_folder, plumbing, read_pid
+from xtreemos.foundation.jobd import unread
+from xtreemos.foundation.jobd.container import Console, Runtime, complaint, criu_complaint, job_folder, plumbing, read_pid
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.machine import (
     Announce,
     Arm,
+    CallOff,
     ContainerEnded,
     Effects,
     Event,
+    Frozen,
     JobMachine,
+    Moved,
     Ordered,
     OutputLost,
     Persist,
+    Restored,
     SignalProgram,
     SignalTree,
     Started,
     StartRefused,
     TellLeft,
+    Thawed,
 )
 from xtreemos.foundation.jobd.model import (
     FIFO_NAME,
+    SAVED_NAME,
     STDERR,
     STDIN,
     STDOUT,
     BadRequest,
     Busy,
     SaidStarted,
+    Saved,
     StartFailed,
     StartRequest,
     State,
@@ -54,11 +64,12 @@ from xtreemos.foundation.jobd.model import (
 )
 from xtreemos.foundation.jobd.pump import Attachment, Reader, Writer
 from xtreemos.foundation.jobd.reach import Reach, each, signal_program
-from xtreemos.foundation.jobd.spool import SpoolStream
+from xtreemos.foundation.jobd.spool import SPOOL_NAMES, SpoolStream
 from xtreemos.foundation.jobd.streams import OutStream
 from xtreemos.foundation.jobd.task import Tasks
 
 START_TIMEOUT_S = 30.0
+RESTORE_TIMEOUT_S = 1800.0  # a terabyte from a fast disk
 DRAIN_TIMEOUT_S = 1.0
 REMOVE_RETRY_S = 0.05
 PERSIST_RETRY_S = 1.0
@@ -119,11 +130,14 @@ class Job:
         self._ack_waits = False
         self.tasks: Tasks | None = None
         self._signals = 0  # number of the last signal taken from an attachment that numbers them
+        self._saved = Saved()  # what it was restored from
+        self._pipes: dict[int, int] = {}  # see `Saved`
+        self._call_off: Callable[[], None] = lambda: None
 
     # --- start -------------------------------------------------------------------------------------------------------------
 
     def start(self, given_fds: list[int], done: Callable[[XosError | None], None]) -> None:
-        """Start the container; `done(None)` once it runs, `done(error)` when nothing of it does. Takes `given_fds` over."""
+        """Start the container; `done(None)` once it runs, or is held if it was restored; `done(error)` when nothing of it does. Takes `given_fds` over."""
         console: Console | None = None
         inner, outer = list(given_fds), list[int]()
         try:
@@ -137,8 +151,8 @@ class Job:
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
-            child = self._runtime.spawn(argv, inner)
-        except (OSError, XosError) as cause:
+            child = self._runtime.spawn(argv, inner, self._prepare_restore(inner, outer))
+        except (OSError, XosError, msgspec.MsgspecError) as cause:
             error = cause if isinstance(cause, XosError) else StartFailed(f"job {self.request.job}: {cause}")
             self._abort(outer, console)
             done(error)
@@ -146,8 +160,26 @@ class Job:
         finally:
             for fd in inner:
                 os.close(fd)
-        self._loop.call_later(START_TIMEOUT_S, lambda: self._give_up_start(child))
+        self._loop.call_later(RESTORE_TIMEOUT_S if self.request.restore else START_TIMEOUT_S, lambda: self._give_up_start(child))
         self._loop.on_child(child, lambda status: self._on_runtime_ended(status, outer, console, done))
+
+    def _prepare_restore(self, inner: list[int], outer: list[int]) -> dict[str, str] | None:
+        """Make the new pipes what the old ones were; return the runtime's environment. None: it is no restore."""
+        restore = self.request.restore
+        if restore is None:
+            return None
+        self._saved = msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved)
+        for fd in inner:
+            os.fchown(fd, restore.uid, restore.uid)  # as a start does: else /dev/stdout could not be opened
+        if self.request.stdio is Stdio.PIPES:
+            unread.fill_pipe(outer[0], self._saved.unread)
+        return self._runtime.restore_env(self.request, self._saved, self.group.v2)
+
+    @property
+    def group(self) -> Group:
+        """Its control groups, from its start on."""
+        assert self._group is not None
+        return self._group
 
     def _give_up_start(self, child: int) -> None:
         if self.machine.state is State.STARTING:  # so one of the two is our child yet, and nobody else has its number
@@ -170,6 +202,8 @@ class Job:
         self, status: int, outer: list[int], console: Console | None, done: Callable[[XosError | None], None]
     ) -> None:
         try:
+            if status and self.request.restore:
+                raise StartFailed(criu_complaint(self.folder / "restore.log") or complaint(outer[-1], status))
             if status:
                 raise StartFailed(f"the container of {self.request.job} did not start: {complaint(outer[-1], status)}")
             self.pid = read_pid(self.folder)
@@ -183,8 +217,12 @@ class Job:
         self._connect(outer)
         if self.tasks:
             self.tasks.listen()
-        self._when_started = done
         self._loop.register(self._fifo, READ, self._on_fifo)
+        if self.request.restore:  # a restored init does not say `started`
+            self._apply(Restored(self._saved.past))
+            done(None)
+        else:
+            self._when_started = done
         self._loop.on_child(self.pid, self._on_container_ended)
 
     def _begin(self) -> None:
@@ -197,27 +235,83 @@ class Job:
     def _connect(self, outer: list[int]) -> None:
         if self.request.stdio not in (Stdio.PIPES, Stdio.SPOOL) and not self.request.with_stderr_pipe:
             os.close(outer.pop())  # the runtime had nothing to complain about
+        self._signals = self._saved.signals if self.request.seen is None else 0
         if self.request.stdio is Stdio.PTY:
-            self._terminal = outer[0]
-            self._set_size(self.request.rows, self.request.cols)
-            self._writer = self._make_writer(os.dup(self._terminal), terminal=True)
-            self._readers = {STDOUT: self._make_reader(os.dup(self._terminal), OutStream())}
-            if len(outer) > 1:
-                self._readers[STDERR] = self._make_reader(outer[1], OutStream())
-        elif self.request.stdio is Stdio.PIPES:
-            self._writer = self._make_writer(outer[0], terminal=False)
-            self._readers = {number: self._make_reader(outer[number], OutStream()) for number in range(1, len(outer))}
-        elif self.request.stdio is Stdio.SPOOL:
-            spool = Path(self.request.spool_dir or "")
-            os.close(outer[0])
-            for number, name in ((STDOUT, "stdout"), (STDERR, "stderr")):
-                self._readers[number] = self._make_reader(outer[number], SpoolStream(spool / name, self.request.spool_bytes_max))
+            self._connect_terminal(*outer)
+        elif self.request.stdio in (Stdio.PIPES, Stdio.SPOOL):
+            self._pipes = {number: os.fstat(fd).st_ino for number, fd in enumerate(outer)}
+            self._readers = {number: self._make_reader(number, outer[number]) for number in range(1, len(outer))}
+            if self.request.stdio is Stdio.PIPES:
+                self._writer = self._make_writer(outer[0], terminal=False)
+            else:
+                os.close(outer[0])
 
-    def _make_reader(self, fd: int, stream: OutStream | SpoolStream) -> Reader:
-        return Reader(self._loop, fd, stream, self._pump)
+    def _connect_terminal(self, master: int, stderr: int = -1) -> None:
+        self._terminal = master
+        if self.request.restore is None:
+            self._set_size(self.request.rows, self.request.cols)
+        unread.type_ahead(master, self._saved.unread)
+        self._writer = self._make_writer(os.dup(master), terminal=True)
+        self._readers = {STDOUT: self._make_reader(STDOUT, os.dup(master))}
+        if stderr >= 0:
+            self._pipes = {STDERR: os.fstat(stderr).st_ino}
+            self._readers[STDERR] = self._make_reader(STDERR, stderr)
+
+    def _make_reader(self, number: int, fd: int) -> Reader:
+        if self.request.stdio is Stdio.SPOOL:
+            path = Path(self.request.spool_dir or "", SPOOL_NAMES[number])
+            return Reader(self._loop, fd, SpoolStream(path, self.request.spool_bytes_max), self._pump)
+        base, kept = self._saved.outputs.get(number, (0, b""))
+        seen = self.request.seen
+        at = seen.offsets.get(number, 0) if seen else None
+        return Reader(self._loop, fd, OutStream(at or 0) if seen and seen.anew else OutStream.going_on(base, kept, at), self._pump)
 
     def _make_writer(self, fd: int, *, terminal: bool) -> Writer:
-        return Writer(self._loop, fd, terminal=terminal, moved=self._on_input_moved, broken=self._on_input_broken)
+        written = self._saved.written
+        return Writer(self._loop, fd, terminal=terminal, moved=self._on_input_moved, broken=self._on_input_broken, written=written)
+
+    # --- saving (see `hold`) -------------------------------------------------------------------------------------------------
+
+    def begin_saving(self, call_off: Callable[[], None]) -> None:
+        """From now on until `go_on` or `leave`, whatever would change the job calls `call_off` instead."""
+        self._call_off = call_off
+        self._apply(Frozen())
+
+    def saved(self) -> Saved:
+        """Return what is ours to know of the job, whose processes stand still. It gets no more input."""
+        self._on_fifo(READ)
+        waiting = self._writer.pause() if self._writer else b""
+        for reader in self._readers.values():
+            reader.take_all()
+        used = self._cgroups.stats(self.group)
+        return Saved(
+            past=self.machine.past(time.time(), used.user_s, used.system_s),
+            pipes=self._pipes,
+            written=self._writer.stream.written if self._writer else 0,
+            unread=waiting,
+            outputs={number: one.stream.unacknowledged() for number, one in self._readers.items() if isinstance(one.stream, OutStream)},
+            signals=self._signals,
+        )
+
+    def go_on(self) -> None:
+        """Let the job run here: one that was being saved, or one that is held."""
+        if self.ended:
+            return
+        self._cgroups.thaw(self.group)
+        if self._writer:
+            self._writer.go_on()
+        self._apply(Started() if self.machine.state is State.HELD else Thawed())
+
+    def leave(self, to: dict[str, Any]) -> None:
+        """End the job here, which was saved and has not run since. Its streams do not end: they go on at `to`."""
+        self._apply(Moved(to))
+        if self._writer:
+            self._writer.end()
+            self._writer = None
+        for reader in self._readers.values():
+            reader.stream.eof_sent = True
+            reader.abandon()
+        self._cgroups.kill(self.group)
 
     # --- life --------------------------------------------------------------------------------------------------------------
 
@@ -246,6 +340,8 @@ class Job:
                 case TellLeft(left):
                     if self._attachment:
                         self._attachment.event(type="left", count=left.count, names=left.names, ended=left.ended)
+                case CallOff():
+                    self._call_off()
                 case Arm(after_s, later):
                     self._loop.call_later(after_s, partial(self._apply, later))
 
@@ -264,7 +360,6 @@ class Job:
                 self._apply(said)
 
     def _on_container_ended(self, status: int) -> None:
-        assert self._group is not None
         self._on_fifo(READ)  # init spoke before it died
         self._begin()
         if self.tasks:
@@ -274,7 +369,7 @@ class Job:
                 reader.force_end()  # whoever hears of the end finds the file whole
                 if reader.stream.failure:
                     self._apply(OutputLost(reader.stream.failure))
-        kills = self._cgroups.oom_kills(self._group)
+        kills = self._cgroups.oom_kills(self.group)
         self._loop.call_later(0, self._bury)  # whoever waits for the end hears of it first
         self._apply(ContainerEnded(status, kills, self._writer.read_by_job() if self._writer else None))
         if self._writer:
@@ -302,6 +397,8 @@ class Job:
 
     def signal(self, number: int, reach: Reach) -> None:
         """Send a signal to as much of the job as `reach` says; to all that is left of one whose program has ended."""
+        if self.machine.state is State.HELD and number == signals.SIGKILL:
+            self._cgroups.kill(self.group)  # init, too: it stands still
         self._apply(Ordered(number, reach))
 
     def _signal_program(self, number: int, *, group: bool) -> None:
@@ -321,8 +418,7 @@ class Job:
         each(self._pids, lambda pid: os.kill(pid, number), spared=self.pid)
 
     def _pids(self) -> list[int]:
-        assert self._group is not None
-        return self._cgroups.pids(self._group)
+        return self._cgroups.pids(self.group)
 
     def renice(self, nice: int) -> None:
         """Give the whole tree a niceness of 0 to 19; what belongs to a user alone is not raised above others."""
@@ -352,8 +448,8 @@ class Job:
             former.connection.send_error(former.channel, TakenOver("another terminal took this job over"))
         self._attachment = attachment
         attachment.connection.channels[attachment.channel] = self
-        accepted = self._writer.stream.accepted if self._writer else 0
-        attachment.event(type="attached", stdin=accepted, signals=self._signals)
+        accepted, written = (self._writer.stream.accepted, self._writer.stream.written) if self._writer else (0, 0)
+        attachment.event(type="attached", stdin=accepted, written=written, signals=self._signals)
         if self._writer is None or self._writer.stream.broken:
             self._on_input_broken()
         if self.machine.state is not State.EXITED:
@@ -377,7 +473,7 @@ class Job:
         if (
             self._settled
             and self.machine.exit
-            and all(reader.stream.drained and reader.stream.eof_sent for reader in self._readers.values())
+            and (self.machine.has_moved or all(reader.stream.drained and reader.stream.eof_sent for reader in self._readers.values()))
         ):
             self._attachment = None
             attachment.connection.send(Kind.RESULT, attachment.channel, {"exit": self.machine.exit.to_wire()})
@@ -398,7 +494,7 @@ class Job:
             self._attachment.acknowledge_input(self._writer.stream)
 
     def _on_input_broken(self) -> None:
-        if self._attachment:
+        if self._attachment and not self.machine.has_moved:
             self._attachment.event(type="stdin-closed")
 
     def on_writable(self) -> None:

@@ -2,27 +2,33 @@
 
     starting --Started--> running <--SaidStopped/SaidContinued--> stopped
     running|stopped --ContainerEnded--> exited          starting --StartRefused--> exited (never announced as a job)
+    starting --Restored--> held --Started--> running|stopped
 
 Init's `SaidEnded` is kept until the container is really gone: only then is there an exit record, it is persisted before anybody
 hears of it, and streams may still hold bytes (whoever is attached drains them first).
 
 Between the two the program is over and init waits for what it left, or buries that. A signal then means all that is left, and
 whoever wanted the program to end wants that to end, too.
+
+While a job is being saved (`Frozen` until `Thawed`) a signal would reach only the processes here, not their image. So it calls the saving off, and
+is carried out afterwards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 from xtreemos.foundation.jobd.model import (
     ENOENT,
     REASON_MEMORY,
+    REASON_MOVED,
     REASON_NOT_EXECUTABLE,
     REASON_NOT_FOUND,
     REASON_TIME,
     ExitRecord,
+    Past,
     SaidContinued,
     SaidEnded,
     SaidLeft,
@@ -84,8 +90,36 @@ class Ordered:
     reach: Reach
 
 
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The container was made again from images, and stands still."""
+
+    past: Past
+
+
+@dataclass(frozen=True, slots=True)
+class Frozen:
+    """The job is being saved."""
+
+
+@dataclass(frozen=True, slots=True)
+class Thawed:
+    """It goes on here."""
+
+
+@dataclass(frozen=True, slots=True)
+class Moved:
+    """It goes on elsewhere, and is being killed here without having run again."""
+
+    to: dict[str, Any]
+
+
 Event = (
     Ordered
+    | Restored
+    | Frozen
+    | Thawed
+    | Moved
     | OutputLost
     | Started
     | StartRefused
@@ -146,7 +180,12 @@ class Arm:
     event: WallTimeOver | GraceOver
 
 
-Effect = Announce | Persist | SignalTree | SignalProgram | TellLeft | Arm
+@dataclass(frozen=True, slots=True)
+class CallOff:
+    """Give up saving the job, and say `Thawed` when it can run again."""
+
+
+Effect = Announce | Persist | SignalTree | SignalProgram | TellLeft | Arm | CallOff
 Effects = tuple[Effect, ...]
 
 
@@ -166,6 +205,25 @@ class JobMachine:
         self._out_of_time = False
         self._is_to_end = False
         self._lost: str | None = None
+        self._past = Past()
+        self._put_off: list[Event] | None = None
+        """While it is being saved: what waits for the end of that."""
+        self._moved: dict[str, Any] | None = None
+
+    @property
+    def has_moved(self) -> bool:
+        """It goes on elsewhere."""
+        return self._moved is not None
+
+    @property
+    def may_be_saved(self) -> bool:
+        """It runs, is not being saved, and has time left."""
+        return self.state in (State.RUNNING, State.STOPPED) and self._put_off is None and not self._out_of_time
+
+    def past(self, now_s: float, user_s: float, system_s: float) -> Past:
+        """Return all that it has behind it, if it has used so much of the processors here."""
+        before = self._past
+        return Past(now_s - self.started_at, before.user_s + user_s, before.system_s + system_s, self.stop_signal, self._said, self.left)
 
     @property
     def program_is_over(self) -> bool:
@@ -174,14 +232,34 @@ class JobMachine:
 
     def on(self, event: Event, now_s: float) -> Effects:
         """Take what happened; return what to do. Events that mean nothing in this state change nothing."""
+        if self._put_off is not None and isinstance(event, Ordered | WallTimeOver | GraceOver):
+            self._put_off.append(event)
+            return (CallOff(),)
         handler = self._TABLE.get((self.state, type(event)))
         return handler(self, event, now_s) if handler else ()
 
     def _on_started(self, _event: Started, now_s: float) -> Effects:
-        self.state = State.RUNNING
-        self.started_at = now_s
-        arm = (Arm(self._wall_s, WallTimeOver()),) if self._wall_s is not None else ()
+        self.state = State.RUNNING if self.stop_signal is None else State.STOPPED
+        self.started_at = now_s - self._past.ran_s
+        arm = (Arm(max(0.0, self._wall_s - self._past.ran_s), WallTimeOver()),) if self._wall_s is not None else ()
         return (*arm, Announce())
+
+    def _on_restored(self, event: Restored, _now_s: float) -> Effects:
+        self.state = State.HELD
+        self._past, self.stop_signal, self._said, self.left = event.past, event.past.stop_signal, event.past.ended, event.past.left
+        return ()
+
+    def _on_frozen(self, _event: Frozen, _now_s: float) -> Effects:
+        self._put_off = []
+        return ()
+
+    def _on_thawed(self, _event: Thawed, now_s: float) -> Effects:
+        waiting, self._put_off = self._put_off or [], None
+        return tuple(effect for event in waiting for effect in self.on(event, now_s))
+
+    def _on_moved(self, event: Moved, _now_s: float) -> Effects:
+        self._moved = event.to
+        return ()
 
     def _on_refused(self, _event: StartRefused, _now_s: float) -> Effects:
         self.state = State.EXITED
@@ -251,7 +329,11 @@ class JobMachine:
 
     def _on_ended(self, event: ContainerEnded, now_s: float) -> Effects:
         said = self._said or _from_status(event.status)
-        self.state = State.EXITED
+        if said is not self._past.ended:  # the kernel counts from the restore on
+            said = replace(said, user_s=said.user_s + self._past.user_s, system_s=said.system_s + self._past.system_s)
+        if self._moved is not None:
+            said = replace(said, code=None, signal=None)
+        self.state, self._put_off = State.EXITED, None
         self.stop_signal = None
         self.exit = ExitRecord(
             code=said.code,
@@ -264,10 +346,13 @@ class JobMachine:
             ended_at=now_s,
             reason=self._reason(said, event.oom_kills),
             stdin_consumed=event.stdin_consumed,
+            moved=self._moved,
         )
         return (Persist(self.exit), Announce())
 
     def _reason(self, said: SaidEnded, oom_kills: int) -> str | None:
+        if self._moved is not None:
+            return REASON_MOVED
         if self._not_run is not None:
             return self._not_run
         if self._out_of_time:
@@ -278,6 +363,15 @@ class JobMachine:
     _TABLE: ClassVar[dict[tuple[State, type], Callable[[JobMachine, Any, float], Effects]]] = {
         (State.STARTING, Started): _on_started,
         (State.STARTING, StartRefused): _on_refused,
+        (State.STARTING, Restored): _on_restored,
+        (State.HELD, Started): _on_started,
+        (State.HELD, ContainerEnded): _on_ended,
+        (State.RUNNING, Frozen): _on_frozen,
+        (State.STOPPED, Frozen): _on_frozen,
+        (State.RUNNING, Thawed): _on_thawed,
+        (State.STOPPED, Thawed): _on_thawed,
+        (State.RUNNING, Moved): _on_moved,
+        (State.STOPPED, Moved): _on_moved,
         (State.RUNNING, SaidStopped): _on_stopped,
         (State.STOPPED, SaidStopped): _on_stopped,
         (State.STOPPED, SaidContinued): _on_continued,

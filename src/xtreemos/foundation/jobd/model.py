@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any
+from typing import Any, TypeVar
+
+import msgspec
 
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation.cgroups import Limits
@@ -16,6 +18,7 @@ REASON_TIME = "time limit"
 REASON_MEMORY = "memory limit"
 REASON_JOBD = "jobd died"
 REASON_FENCED = "killed, as its agent was out of reach"
+REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
 REASON_NOT_FOUND = "program not found"
 REASON_NOT_EXECUTABLE = "program not executable"
 REASON_NO_FOLDER = "working folder out of reach"  # nothing ran
@@ -23,7 +26,9 @@ REASON_NO_INPUT = "the file for its standard input out of reach"  # nothing ran
 # What jobd and a bundle must agree on (sandbox.write_bundle makes these):
 FIFO_NAME = "events"  # in the folder `fifo` of the job's folder
 FDS_FROM = 3  # stdio=fds: the caller's descriptors come as 3, 4, 5; crun would change the owner of what it gets as 0, 1, 2
+SAVED_NAME = "jobd.saved"  # among CRIU's images: `Saved` as MessagePack
 ENOENT = 2
+T = TypeVar("T")
 
 
 class BadRequest(UsageError):
@@ -78,6 +83,12 @@ class Busy(TryLater):
     code = "attached"
 
 
+class NotSaved(TryLater):
+    """The job's state could not be written down; the text says why. The job goes on as it was."""
+
+    code = "not-saved"
+
+
 class Stdio(StrEnum):
     """Where a job's streams go: to an attachment (pipes, pty), to given descriptors, or to files with a cap.
 
@@ -92,9 +103,10 @@ class Stdio(StrEnum):
 
 
 class State(StrEnum):
-    """Life of a job. `starting` ends with an answer to `start`."""
+    """Life of a job. `starting` ends with an answer to `start`. `held`: it was restored, and has not run here."""
 
     STARTING = "starting"
+    HELD = "held"
     RUNNING = "running"
     STOPPED = "stopped"
     EXITED = "exited"
@@ -106,6 +118,7 @@ class ExitRecord:
 
     CPU times are those of the main process and of the children it waited for, as `time` counts them; times are Unix seconds.
     `stdin_consumed`: bytes of standard input that were taken out of the pipe; None with a terminal, or if it is not known.
+    `moved`: where it goes on, as the caller of `hold` said it.
     """
 
     code: int | None
@@ -118,10 +131,30 @@ class ExitRecord:
     ended_at: float
     reason: str | None
     stdin_consumed: int | None = None
+    moved: dict[str, Any] | None = None
 
     def to_wire(self) -> dict[str, Any]:
         """Return the map of frames and of `exit.json`."""
-        return {name: getattr(self, name) for name in self.__slots__}  # all values are plain: `asdict` would copy each of them
+        names = self.__slots__ if self.moved else self.__slots__[:-1]
+        return {name: getattr(self, name) for name in names}  # all values are plain: `asdict` would copy each of them
+
+
+class Restore(msgspec.Struct, frozen=True):
+    """Of a job that is not started but made again from `images`, the folder of CRIU's files. `uid`: of its user here."""
+
+    images: str
+    uid: int
+    drop_connections: bool = False
+
+
+class Seen(msgspec.Struct, frozen=True):
+    """How many bytes of each output the follower of a job has from an attempt that was lost.
+
+    The outputs go on from there. What the program writes once more is left out; with `anew` it is shown, as a terminal needs it.
+    """
+
+    offsets: dict[int, int] = {}
+    anew: bool = False
 
 
 def _take(params: dict[str, Any], name: str, kind: type | tuple[type, ...], default: Any = None) -> Any:
@@ -153,6 +186,8 @@ class StartRequest:
     wall_s: float | None = None
     limits: Limits = field(default_factory=Limits)
     meta: Any = None
+    restore: Restore | None = None
+    seen: Seen | None = None
 
     @property
     def with_stderr_pipe(self) -> bool:
@@ -191,7 +226,17 @@ class StartRequest:
             wall_s=wall_s,
             limits=_limits(params.get("cgroup")),
             meta=params.get("meta"),
+            restore=checked(params["restore"], Restore) if params.get("restore") is not None else None,
+            seen=checked(params["seen"], Seen) if params.get("seen") is not None else None,
         )
+
+
+def checked(value: Any, kind: type[T]) -> T:
+    """Return a part of a call's parameters as `kind`; raise BadRequest naming what is off."""
+    try:
+        return msgspec.convert(value, kind)
+    except msgspec.ValidationError as error:
+        raise BadRequest(f"{kind.__name__}: {error}") from error
 
 
 @dataclass(frozen=True, slots=True)
@@ -319,6 +364,33 @@ class SaidLeft:
 
 
 InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidEnded | SaidLeft
+
+
+class Past(msgspec.Struct, frozen=True):
+    """What a job had behind it when it was saved, on all its nodes together: times in seconds, and what its init had said."""
+
+    ran_s: float = 0.0
+    user_s: float = 0.0
+    system_s: float = 0.0
+    stop_signal: int | None = None
+    ended: SaidEnded | None = None
+    left: tuple[str, ...] = ()
+
+
+class Saved(msgspec.Struct, frozen=True):
+    """What jobd knows of a job beside its processes, at the moment in which these were saved.
+
+    `pipes`: the inodes of the pipes that were its 0, 1 and 2, by which CRIU's images know them. `written`: bytes of standard input that
+    it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, the first offset that was not acknowledged, and all from there on.
+    `signals`: the number of the last one that it got.
+    """
+
+    past: Past = Past()
+    pipes: dict[int, int] = {}
+    written: int = 0
+    unread: bytes = b""
+    outputs: dict[int, tuple[int, bytes]] = {}
+    signals: int = 0
 
 
 def _parse_left(word: str, rest: list[str]) -> SaidLeft | None:

@@ -12,6 +12,7 @@ import termios
 from collections.abc import Callable
 
 from xtreemos.foundation.frames import CHUNK_BYTES, Kind
+from xtreemos.foundation.jobd import unread
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.loop import GONE, READ, WRITE, Loop
 from xtreemos.foundation.jobd.spool import SpoolStream
@@ -46,10 +47,10 @@ class Reader:
             self.resume()
             self._moved()
 
-    def _read(self) -> int | None:
+    def _read(self, room: int = 0) -> int | None:
         """Move one piece; 0 if nothing is there now, None if this was the end."""
         try:
-            data = os.read(self._fd, min(CHUNK_BYTES, self.stream.room))
+            data = os.read(self._fd, min(CHUNK_BYTES, room or self.stream.room))
         except BlockingIOError:
             return 0
         except OSError:  # EIO: every slave end of the terminal is closed
@@ -59,6 +60,13 @@ class Reader:
             return None
         self.stream.put(data)
         return len(data)
+
+    def take_all(self) -> None:
+        """The job stands still: take what it has written, whatever room there is."""
+        while self._fd >= 0 and self._read(CHUNK_BYTES):
+            pass
+        self.resume()
+        self._moved()
 
     def force_end(self) -> bool:
         """Everything of the job is dead: what is there now is all, even if a write end leaked to somebody. True: ended."""
@@ -90,7 +98,7 @@ class Reader:
 class Writer:
     """Writes accepted input into the job's end; `moved()` when bytes went, `broken()` when the job closed its end."""
 
-    def __init__(self, loop: Loop, fd: int, *, terminal: bool, moved: Callable[[], None], broken: Callable[[], None]) -> None:
+    def __init__(self, loop: Loop, fd: int, *, terminal: bool, moved: Callable[[], None], broken: Callable[[], None], written: int = 0) -> None:
         self._loop = loop
         self._fd = fd
         self._terminal = terminal
@@ -99,12 +107,15 @@ class Writer:
         self._mask = 0
         self._rest = -1  # a read end of the job's pipe, from when our write end is closed
         self._read_bytes: int | None = None
-        self.stream = InStream()
+        self._paused = False
+        self.stream = InStream(written)
         os.set_blocking(fd, False)
         loop.register(fd, 0, self._on_ready)  # mask 0: the kernel still says when the job's end closes
 
     def push(self) -> None:
         """Write what is pending, as much as goes."""
+        if self._paused:
+            return
         while self._fd >= 0 and (chunk := self.stream.pending()) is not None:
             try:
                 self.stream.wrote(os.write(self._fd, chunk))
@@ -121,6 +132,20 @@ class Writer:
                 self._mask = mask
                 self._loop.modify(self._fd, mask)
         self._moved()
+
+    def pause(self) -> bytes:
+        """The job stands still: write nothing until `go_on`. Return what it was given and has not read; that stays where it is."""
+        self._paused = True
+        if self._fd >= 0:
+            self._mask = 0
+            self._loop.modify(self._fd, 0)
+        fd = self._rest if self._rest >= 0 else self._fd
+        return b"" if fd < 0 else unread.peek_terminal(fd) if self._terminal else unread.peek_pipe(fd)
+
+    def go_on(self) -> None:
+        """Write again."""
+        self._paused = False
+        self.push()
 
     def _on_ready(self, events: int) -> None:
         if events & GONE:

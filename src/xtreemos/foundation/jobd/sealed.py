@@ -22,6 +22,7 @@ class SealedProgram:
         loader, inner = prefix / "lib" / "ld.so", prefix / "libexec" / path.name
         self.words = [str(path)]
         """What its command line begins with."""
+        self.folder = path.parent
         self._file = path
         if loader.exists() and inner.exists():
             self.words = ["ld.so", "--library-path", str(prefix / "lib"), "--argv0", str(path), str(inner)]

@@ -10,7 +10,9 @@ import os
 from pathlib import Path
 
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame
-from xtreemos.foundation.jobd.model import OffsetGone
+from xtreemos.foundation.jobd.model import STDERR, STDOUT, OffsetGone
+
+SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
 
 
 class SpoolStream:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame
+from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame
 from xtreemos.foundation.jobd.model import OffsetGone
 
 
@@ -26,11 +26,26 @@ class OutStream:
         self.given_up = False
         self._chunks: deque[tuple[int, bytes]] = deque()
         self._next = 0  # index of the first chunk with something to send
+        self._known = 0  # bytes yet to come that the follower has from an earlier attempt
+
+    @classmethod
+    def going_on(cls, base: int, kept: bytes, seen: int | None) -> OutStream:
+        """Return the stream of a job that had written up to the end of `kept`, which begins at `base`. Its follower has `seen` bytes, maybe more than these."""
+        stream = cls(base if seen is None else seen)
+        stream._known = max(0, stream.base - base)
+        for at in range(0, len(kept), CHUNK_BYTES):
+            stream.put(kept[at : at + CHUNK_BYTES])
+        return stream
+
+    def unacknowledged(self) -> tuple[int, bytes]:
+        """Return (offset, bytes) of all that is kept, as the job counts."""
+        kept = b"".join(data for _start, data in self._chunks)
+        return self.base - self._known, kept[len(kept) - (self.end - self.base) :]
 
     @property
     def room(self) -> int:
         """How many bytes may be read from the job now."""
-        return 0 if self.closed else WINDOW_BYTES - (self.end - self.base)
+        return 0 if self.closed else max(0, WINDOW_BYTES - (self.end - self.base))
 
     @property
     def drained(self) -> bool:
@@ -38,10 +53,12 @@ class OutStream:
         return self.closed and self.base == self.end
 
     def put(self, data: bytes) -> None:
-        """Keep `data`, which was just read from the job and is no longer than `room`."""
-        assert len(data) <= self.room, "read more than the window has room for"
-        self._chunks.append((self.end, data))
-        self.end += len(data)
+        """Keep `data`, which was just read from the job. It is no longer than `room`, but for what is in the pipe of a job that is being saved."""
+        if self._known:
+            data, self._known = data[self._known :], max(0, self._known - len(data))
+        if data:
+            self._chunks.append((self.end, data))
+            self.end += len(data)
 
     def close(self) -> None:
         """The job's side reached its end."""
@@ -107,10 +124,10 @@ class OutStream:
 class InStream:
     """The input stream: written <= accepted, accepted - written <= WINDOW_BYTES."""
 
-    def __init__(self) -> None:
-        self.accepted = 0
-        self.written = 0
-        self.acked = 0
+    def __init__(self, written: int = 0) -> None:
+        self.accepted = written
+        self.written = written
+        self.acked = written
         self.final: int | None = None  # known once the sender said EOF
         self.broken = False  # the job closed its end: bytes are accepted and dropped
         self._chunks: deque[bytes] = deque()

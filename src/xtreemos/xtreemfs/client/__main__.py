@@ -16,6 +16,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.daemon import run_server
 from xtreemos.foundation.reaping import is_ending
+from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs.client import takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
@@ -199,6 +200,8 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         nosuid=not found.allow_devices,
         nodev=not found.allow_devices,
         readonly=found.read_only,
+        # CRIU opens the files of a job as root. No new right: root can become anybody whose ticket is here.
+        stand_ins=range(0) if client.identities.plain else range(FIRST_GRID_UID, LAST_GRID_UID + 1),
         gives_up=is_ending,  # a signal that a program survives ends no call on a disk, and hardly any program expects that
         passthrough=client.passthrough.is_wanted,
     )

@@ -199,7 +199,7 @@ class Session(Notifications):
         try:
             if said != length:
                 raise ProtocolError(f"a message of {length} bytes says {said}")  # answered like a handler's error
-            who = unique, nodeid, uid, gid, pid
+            who = unique, nodeid, uid or (gid if gid in self.options.stand_ins else 0), gid, pid
             route = self._routes.get(opcode)
             if route is None:
                 message = memoryview(self._inbox.message(length))[:length]

@@ -39,6 +39,7 @@ class MountOptions:
     noexec: bool = False
     readonly: bool = False
     noatime: bool = False
+    stand_ins: range = range(0)  # root with one of these as its group asks as the user of that number
     # signals
     gives_up: Callable[[int], bool] = lambda _pid: True  # whether a process that had a signal waits for its answer no longer
     # sizes

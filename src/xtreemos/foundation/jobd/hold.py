@@ -1,0 +1,145 @@
+"""A `hold` call: one job stands still and is saved, and then goes on here or leaves. It goes on whenever anything else happens.
+
+    freeze --> streams are noted --> CRIU --> EVENT `saved` --+--> the call is closed: thaw
+                                                              +--> EVENT `leave`: kill --> RESULT
+
+The processes stay as they are while they are saved, and until the caller has decided. So a move that fails anywhere, also by the caller's
+death, costs the job nothing but a pause.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.foundation.cgroups import Cgroups
+from xtreemos.foundation.frames import BadFrame, Frame, Kind
+from xtreemos.foundation.jobd.connection import Connection
+from xtreemos.foundation.jobd.container import Runtime, complaint, criu_complaint
+from xtreemos.foundation.jobd.job import Job
+from xtreemos.foundation.jobd.loop import Loop
+from xtreemos.foundation.jobd.model import SAVED_NAME, NotSaved
+
+LOOK_S = 0.002
+STILL_S = 5.0  # a process that waits for a server stands still only when it has its answer
+
+
+class Wanted(msgspec.Struct, frozen=True):
+    """The parameters of the call: the job, an empty folder for its images, and its user's number."""
+
+    job: str
+    images: str
+    uid: int
+
+
+class Hold:
+    """The channel of one such call."""
+
+    def __init__(self, loop: Loop, runtime: Runtime, cgroups: Cgroups, job: Job, wanted: Wanted, line: tuple[Connection, int]) -> None:
+        self._loop = loop
+        self._runtime = runtime
+        self._cgroups = cgroups
+        self._job = job
+        self._wanted = wanted
+        self._connection, self._channel = line
+        self._until_s = time.monotonic() + STILL_S
+        self._saving = False  # CRIU is at it, and must not be disturbed
+        self._saved = False
+        self._over = False
+
+    def begin(self) -> None:
+        """Freeze the job; all else follows."""
+        self._connection.channels[self._channel] = self
+        self._job.begin_saving(lambda: self._fail("it got a signal meanwhile"))
+        self._freeze()
+
+    def _freeze(self) -> None:
+        if not self._over:
+            self._cgroups.freeze(self._job.group)
+            self._look()
+
+    def _look(self) -> None:
+        group = self._job.group
+        if self._over:
+            return
+        if self._job.ended:
+            self._fail("it has ended")
+        elif time.monotonic() > self._until_s:
+            self._fail(f"it did not stand still within {STILL_S:g} s")
+        elif not self._cgroups.frozen(group):
+            self._loop.call_later(LOOK_S, self._look)
+        elif _is_in_vfork(group.v2):
+            self._cgroups.thaw(group)
+            self._loop.call_later(LOOK_S, self._freeze)
+        else:
+            self._save()
+
+    def _save(self) -> None:
+        request, images = self._job.request, self._wanted.images
+        said, says = os.pipe2(os.O_CLOEXEC)
+        try:
+            saved = self._job.saved()
+            Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
+            argv = self._runtime.save_argv(request, images, self._wanted.uid)
+            child = self._runtime.spawn(argv, [said, says, says], self._runtime.criu_env(request, []))
+        except (OSError, XosError) as error:
+            os.close(said)
+            self._fail(str(error))
+            return
+        finally:
+            os.close(says)
+        self._saving = True
+        self._loop.on_child(child, lambda status: self._on_saved(status, said, saved.written))
+
+    def _on_saved(self, status: int, said: int, written: int) -> None:
+        why = (criu_complaint(self._job.folder / "dump.log") or complaint(said, status)) if status else ""
+        os.close(said)
+        self._saving = False
+        if self._over:
+            self._job.go_on()
+        elif why:
+            self._fail(why)
+        else:
+            self._saved = True
+            self._connection.send(Kind.EVENT, self._channel, {"type": "saved", "stdin": written})
+
+    def _fail(self, why: str) -> None:
+        if not self._over:
+            self._connection.send_error(self._channel, NotSaved(why))
+            self.on_gone()
+
+    def on_frame(self, frame: Frame) -> None:
+        """The caller's word: EVENT `{type: "leave", to}`. `to` goes into the exit record."""
+        body = frame.body if frame.kind is Kind.EVENT and isinstance(frame.body, dict) else {}
+        if not self._saved or body.get("type") != "leave" or not isinstance(body.get("to"), dict) or not body["to"]:
+            raise BadFrame("a hold is told to leave, and only when the job is saved")
+        if self._job.ended:
+            self._fail("it has ended")
+            return
+        self._over = True
+        self._job.leave(body["to"])
+        self._connection.send(Kind.RESULT, self._channel, {})
+
+    def on_writable(self) -> None:
+        """Nothing is streamed."""
+
+    def on_gone(self) -> None:
+        """Nobody wants the job held any more."""
+        if not self._over:
+            self._over = True
+            if not self._saving:
+                self._job.go_on()
+
+
+def _is_in_vfork(group: Path) -> bool:
+    """Tell whether a thread of a frozen group waits for a child to execute a program. The kernel counts it as frozen, but CRIU would wait for it in vain."""
+    for thread in (group / "cgroup.threads").read_text().split():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            if Path(f"/proc/{thread}/stat").read_bytes().rpartition(b") ")[2].startswith(b"D"):
+                return True
+    return False

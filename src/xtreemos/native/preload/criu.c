@@ -1,0 +1,172 @@
+/* Preloaded into CRIU (x86-64), for three things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
+ *
+ * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
+ * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it.
+ *
+ * A restore that does not run yet. CRIU_FREEZE_FILE names the job's cgroup.freeze; it is set before CRIU lets go of the first process. So a node
+ * can have a job complete before anybody decides that it runs there.
+ *
+ * Machines that withhold CAP_SYS_RESOURCE, even from root (some virtual machines and containers). There the kernel does not tell the limits of another
+ * user's process by prlimit64; the same numbers stand in /proc/PID/limits. And CRIU cannot raise its own limit of open files to fs.nr_open, so it is told
+ * that fs.nr_open is the limit which it has.
+ */
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <fcntl.h>
+#include <linux/capability.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/ioctl.h>
+#include <sys/mman.h>
+#include <sys/ptrace.h>
+#include <sys/resource.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+/* ---- limits ---- */
+
+static const char *const NAMES[] = {
+    "Max cpu time", "Max file size", "Max data size", "Max stack size", "Max core file size", "Max resident set",
+    "Max processes", "Max open files", "Max locked memory", "Max address space", "Max file locks", "Max pending signals",
+    "Max msgqueue size", "Max nice priority", "Max realtime priority", "Max realtime timeout",
+};
+
+long xos_raw_syscall(long number, long a, long b, long c, long d, long e, long f);
+__asm__("xos_raw_syscall: mov %rdi,%rax\n mov %rsi,%rdi\n mov %rdx,%rsi\n mov %rcx,%rdx\n mov %r8,%r10\n mov %r9,%r8\n"
+        " mov 8(%rsp),%r9\n syscall\n ret\n");
+
+static rlim64_t value(const char *word)
+{
+    return strcmp(word, "unlimited") ? strtoull(word, NULL, 10) : RLIM64_INFINITY;
+}
+
+static int read_limit(long pid, long resource, struct rlimit64 *into)
+{
+    char path[64], line[256], soft[32], hard[32];
+    int found = 0;
+    snprintf(path, sizeof path, "/proc/%ld/limits", pid);
+    FILE *file = fopen(path, "re");
+    if (!file) return 0;
+    size_t length = strlen(NAMES[resource]);
+    while (!found && fgets(line, sizeof line, file))
+        if (!strncmp(line, NAMES[resource], length) && sscanf(line + length, " %31s %31s", soft, hard) == 2) {
+            into->rlim_cur = value(soft);
+            into->rlim_max = value(hard);
+            found = 1;
+        }
+    fclose(file);
+    return found;
+}
+
+long syscall(long number, ...)
+{
+    long a[6];
+    va_list list;
+    va_start(list, number);
+    for (int i = 0; i < 6; i++) a[i] = va_arg(list, long);
+    va_end(list);
+    long result = xos_raw_syscall(number, a[0], a[1], a[2], a[3], a[4], a[5]);
+    if (result >= 0 || result <= -4096) return result;
+    int why = (int)-result;
+    if (number == SYS_prlimit64 && why == EPERM && !a[2] && a[3] && a[1] >= 0 && a[1] < (long)(sizeof NAMES / sizeof *NAMES)
+        && read_limit(a[0], a[1], (struct rlimit64 *)a[3])) return 0;
+    errno = why;
+    return -1;
+}
+
+static int may_raise_limits(void)
+{
+    struct __user_cap_header_struct head = {_LINUX_CAPABILITY_VERSION_3, 0};
+    struct __user_cap_data_struct sets[2];
+    return !syscall(SYS_capget, &head, sets) && sets[0].effective >> CAP_SYS_RESOURCE & 1;
+}
+
+/* Return a file that holds our own hard limit of open files. */
+static int own_nr_open(void)
+{
+    struct rlimit own;
+    int fd = getrlimit(RLIMIT_NOFILE, &own) ? -1 : memfd_create("nr_open", MFD_CLOEXEC);
+    if (fd >= 0 && dprintf(fd, "%llu\n", (unsigned long long)own.rlim_max) > 0) lseek(fd, 0, SEEK_SET);
+    return fd;
+}
+
+/* ---- the terminal ---- */
+
+static void take_terminal(int master)
+{
+    static int done;
+    int unlocked = 0;
+    if (done || !getenv("CRIU_TAKE_TERMINAL") || getpid() != 1 || getsid(0) != 1) return;
+    done = 1;
+    int terminal = ioctl(master, TIOCSPTLCK, &unlocked) ? -1 : ioctl(master, TIOCGPTPEER, O_RDWR | O_NOCTTY);
+    if (terminal < 0) return;
+    ioctl(terminal, TIOCSCTTY, 0);
+    close(terminal);
+}
+
+static int ends_in(const char *path, const char *end)
+{
+    size_t length = strlen(path), wanted = strlen(end);
+    return length >= wanted && !strcmp(path + length - wanted, end);
+}
+
+static int opened(int folder, const char *path, int flags, va_list rest)
+{
+    int mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
+    if (ends_in(path, "fs/nr_open") && !may_raise_limits()) return own_nr_open();
+    int fd = (int)syscall(SYS_openat, folder, path, flags, mode);
+    if (fd >= 0 && ends_in(path, "ptmx")) take_terminal(fd);
+    return fd;
+}
+
+int openat64(int folder, const char *path, int flags, ...)
+{
+    va_list rest;
+    va_start(rest, flags);
+    int fd = opened(folder, path, flags, rest);
+    va_end(rest);
+    return fd;
+}
+
+int open64(const char *path, int flags, ...)
+{
+    va_list rest;
+    va_start(rest, flags);
+    int fd = opened(AT_FDCWD, path, flags, rest);
+    va_end(rest);
+    return fd;
+}
+
+/* ---- a restore that does not run yet ---- */
+
+/* A job that cannot be held must not run: its processes die with the CRIU that made them. */
+static void freeze_once(pid_t pid)
+{
+    static int done;
+    char theirs[64], space[64] = "", own[64] = "";
+    const char *path = getenv("CRIU_FREEZE_FILE");
+    if (done || !path) return;
+    snprintf(theirs, sizeof theirs, "/proc/%d/ns/pid", pid);
+    if (readlink(theirs, space, sizeof space - 1) > 0 && readlink("/proc/self/ns/pid", own, sizeof own - 1) > 0 && !strcmp(space, own))
+        return; /* no process of the job: CRIU tries what the kernel can */
+    done = 1;
+    int fd = open(path, O_WRONLY | O_CLOEXEC);
+    if (fd < 0 || write(fd, "1", 1) != 1) _exit(1);
+    close(fd);
+}
+
+long ptrace(enum __ptrace_request request, ...)
+{
+    va_list list;
+    va_start(list, request);
+    pid_t pid = va_arg(list, pid_t);
+    void *address = va_arg(list, void *), *data = va_arg(list, void *);
+    va_end(list);
+    if (request == PTRACE_DETACH) freeze_once(pid);
+    long (*real)(enum __ptrace_request, pid_t, void *, void *);
+    *(void **)&real = dlsym(RTLD_NEXT, "ptrace");
+    return real(request, pid, address, data);
+}
