@@ -1,0 +1,89 @@
+"""The volume in which a user's checkpoints lie, and how xosd, which has no ticket, works in it: with the user's rights.
+
+The user can change anything there. So no link in it is followed, and nothing in it is believed beyond what the user could do anyway.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater
+from xtreemos.fabric import rpc
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX
+
+ASK_S: Final = 30.0
+MODE: Final = 0o700
+POLICY: Final = {"copies": 2, "nights": 0}
+
+_libc = ctypes.CDLL(None)
+
+
+@dataclass(frozen=True)
+class Whose:
+    """A member of a VO, with the numbers that this node has for them and their groups. Their own group has the number `uid`."""
+
+    user: str
+    vo: str
+    uid: int
+    groups: tuple[int, ...]
+
+
+async def ask(paths: NodePaths, whose: Whose, method: str, **params: Any) -> Any:
+    """Make a call of `users.sock` for a user. RemoteError: it is refused. Unreachable."""
+    peer = await rpc.connect_unix(paths.run / "fs" / whose.vo / "users.sock")
+    try:
+        return await peer.call(method, {**params, "uid": whose.uid}, timeout_s=ASK_S)
+    finally:
+        peer.close()
+
+
+async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | None:
+    """Return where a user's volume of checkpoints is; None if there is none and it is not to be made.
+
+    Raises:
+        PermissionRefused: a volume of that name is somebody else's. RemoteError: the VO lets the user make none. Unreachable, TryLater.
+    """
+    name = f"{CHECKPOINTS_PREFIX}{whose.user}"
+    found = await _find(paths, whose, name)
+    if found is not None or not make:
+        return found
+    try:
+        return Path((await ask(paths, whose, "mkvol", name=name, mode=MODE, policy=POLICY))["path"])
+    except RemoteError as error:
+        if error.code != errno.errorcode[errno.EEXIST]:
+            raise
+    found = await _find(paths, whose, name)  # another job had it made in this moment
+    if found is None:
+        raise TryLater(f"volume {name} is being made", "try again")
+    return found
+
+
+async def _find(paths: NodePaths, whose: Whose, name: str) -> Path | None:
+    row = next((row for row in await ask(paths, whose, "volumes") if row["name"] == name), None)
+    if row is not None and row["owner"] != whose.user:
+        raise PermissionRefused(
+            f"volume {name}, in which checkpoints of {whose.user} would lie, belongs to {row['owner']}",
+            "its owner or an administrator of the VO can remove it",
+        )
+    return None if row is None else Path(row["path"])
+
+
+@contextlib.contextmanager
+def acting_as(whose: Whose) -> Iterator[None]:
+    """Let the calling thread use files as a user, without root's power over them. Never around an `await`."""
+    gid = _libc.setfsgid(whose.uid)
+    uid = _libc.setfsuid(whose.uid)
+    try:
+        if _libc.setfsuid(-1) != whose.uid:  # it tells no failure, only what was
+            raise PermissionRefused(f"this process cannot act as uid {whose.uid}", "a node runs as root")
+        yield
+    finally:
+        _libc.setfsuid(uid)
+        _libc.setfsgid(gid)
