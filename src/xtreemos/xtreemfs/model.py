@@ -26,7 +26,7 @@ FILE_BYTES_MAX = (1 << 63) - 1
 OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OSD, 4 of them fill an object
 WIDTH_MAX = 64
 COPIES_MAX = 4
-CHECKPOINTS_PREFIX: Final = "checkpoints-"  # and a user's name: the volume of their checkpoints
+CHECKPOINTS_PREFIX = "checkpoints-"  # and a user's name: the volume of their checkpoints
 COPIES_OF_NEW = 1
 """Copies of files in new homes and volumes whose maker does not say how many."""
 SUM_BYTES = 16 * 1024  # bytes under one checksum
