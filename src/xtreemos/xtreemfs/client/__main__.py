@@ -24,6 +24,7 @@ from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
+from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.mount import Client, tidy
 from xtreemos.xtreemfs.client.operations.table import Operations
@@ -203,6 +204,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         passthrough=client.passthrough.is_wanted,
     )
     operations = Operations(client)
+    jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}
     guard = _guard(client, operations)
     try:
         mounted = await place.mounted(client, operations, options)
@@ -218,7 +220,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     if guard is not None:
         desk = VolumeService(client, guard.people, found.mountpoint, control.status, guard)
     if found.control is not None:
-        await control.start(found.control, desk.root_methods() if desk is not None else {})
+        await control.start(found.control, {**desk.root_methods(), **jobs} if desk is not None else {})
     if desk is not None and found.users is not None:
         await desk.start(found.users)
     housekeeping.keep("writing back", client.limits.run)

@@ -154,7 +154,7 @@ class Locks:
             return
         row = event.row
         file = self._files.setdefault((row.ino, row.kind), _File())
-        blocker = _blocker(file, event.client, row)
+        blocker = next((found for found in _blockers(file, event.client, row) if found[1][1] not in event.lenders), None)
         if blocker is not None and row.kind == "b":
             self._on_unlock(Unlock(event.client, row.ino, row.kind, row.owner))
         if blocker is None:

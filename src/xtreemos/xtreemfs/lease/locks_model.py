@@ -21,6 +21,8 @@ class Lock(Event, frozen=True):
     client: str
     row: LockRow
     wait: bool = False
+    lenders: frozenset[int] = frozenset()
+    """Owners, of whatever client, whose locks are not in its way (see `protocol_heirs.Inherit`). Not with `wait`."""
 
 
 class Cancel(Event, frozen=True):

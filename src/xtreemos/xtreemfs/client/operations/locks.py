@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import errno
 import fcntl
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Any, cast
 
 import msgspec
@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.errors import errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Level
+from xtreemos.xtreemfs.protocol_heirs import Inherit
 
 HEARD_S = 1.0
 """A program that gets a lock waits so long until those of this node that lost theirs have noticed: the kernel shows what they write until we refuse it."""
@@ -40,6 +41,8 @@ class Locks:
     def __init__(self, handles: Handles, attributes: Attrs) -> None:
         self.client, self.handles = handles.client, handles
         self.attributes = attributes
+        self.lenders_of: Callable[[int], tuple[int, ...] | None] = lambda _thread: None
+        """Whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -112,6 +115,8 @@ class Locks:
         """Ask for a lock; return whether it was got. If that fails or is given up, the owner has what it had, whatever the MRC did."""
         self.client.locks.ask(session.mrc, row, q.fh)
         try:
+            if (lenders := self.lenders_of(q.pid)) is not None:
+                return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, lenders), bool, again=True)
             if q.wait:
                 return await self._wait_for(session, q, row)
             return await self._lock(session, q, row)

@@ -1,4 +1,4 @@
-"""Methods about file locks: `mrc.lock`, `unlock`, `testlock`; the driver of `lease.locks`."""
+"""Methods about file locks: `mrc.lock`, `inherit`, `unlock`, `testlock`; the driver of `lease.locks`."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from xtreemos.xtreemfs.mrc.errors import SessionOver
 from xtreemos.xtreemfs.mrc.machine import rights
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE
 from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.protocol_heirs import Inherit
 
 
 class Locking:
@@ -33,7 +34,7 @@ class Locking:
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.lock": self.lock, "mrc.unlock": self.unlock, "mrc.testlock": self.testlock}
+        return {"mrc.lock": self.lock, "mrc.inherit": self.inherit, "mrc.unlock": self.unlock, "mrc.testlock": self.testlock}
 
     def feed(self, event: locks.Event) -> tuple[p.LockRow, ...]:
         """Feed the machine and give out its answers; returns what a Reclaim lost."""
@@ -73,12 +74,20 @@ class Locking:
     async def lock(self, call: ServerCall) -> bool:
         """Whether it was got; with `wait` it stays open until it was. Closing the call gives up waiting."""
         m, client = self._core.opened(call, p.SetLock)
+        return await self._lock(call, client, m)
+
+    async def inherit(self, call: ServerCall) -> bool:
+        """Whether it was got beside its lenders'."""
+        m, client = self._core.opened(call, Inherit)
+        return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row), frozenset(m.lenders))
+
+    async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: frozenset[int] = frozenset()) -> bool:
         if not self._core.leasing.table.is_live(client):
             raise SessionOver
         self._check(call, client, m.row, m.who)
         request = next(self._requests)
         future = self._waiting[request] = asyncio.get_running_loop().create_future()
-        self.feed(locks.Lock(request, client, m.row, m.wait))
+        self.feed(locks.Lock(request, client, m.row, m.wait, lenders))
         try:
             got = await future
         except asyncio.CancelledError:

@@ -1,0 +1,158 @@
+"""Locks on the grid's files move with a job: POSIX, OFD and BSD locks.
+
+The kernel lists no locks of a FUSE file system, so CRIU saves none. We ask the mount process for them and add them to CRIU's image; the restore
+takes them again. Meanwhile the saved job, the lender, still has them, and the metadata server lets both have them: so they are never free.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import fcntl
+import os
+import struct
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
+from xtreemos.node.moves.volume import Whose, ask_mount, control_of
+from xtreemos.xtreemfs.client.jobs.heirs import WHOSE_AT, LocksStay, tag
+from xtreemos.xtreemfs.client.jobs.roll import folder_beside
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX
+from xtreemos.xtreemfs.protocol import LockRow
+
+# Source: CRIU's criu/include/magic.h, criu/include/file-lock.h, images/file-lock.proto.
+IMAGE: Final = "filelocks.img"
+MAGIC: Final = struct.pack("=II", 0x54564319, 0x54323616)
+POSIX, BSD, OFD = 1, 2, 4
+
+_PIDFD_GETFD: Final = 438  # on all architectures
+_FLOCK: Final = struct.Struct("@hhqqi4x")
+_libc = ctypes.CDLL(None, use_errno=True)
+
+
+class Lent(msgspec.Struct, frozen=True):
+    """What a job has locked in the files of one VO, and the numbers under which it owns these locks."""
+
+    inos: tuple[int, ...]
+    lenders: tuple[int, ...]
+
+
+class Held(NamedTuple):
+    """A lock, its sort, and the descriptor through which it is to be taken again."""
+
+    row: LockRow
+    sort: int
+    through: Opened
+
+
+class Locks:
+    """See the module."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._paths = paths
+
+    async def lend(self, whose: Whose, pids: Sequence[int], images: Path) -> bytes:  # noqa: ARG002  # a job may have files of several VOs
+        """Add the locks of a frozen job to its dump in `images`. Return what `inherit` needs; b"" if it has none.
+
+        Raises:
+            LocksStay: one cannot be handed on. Unreachable.
+        """
+        opened = await asyncio.to_thread(opened_by, pids)
+        lent: dict[str, Lent] = {}
+        for vo in {one.vo for one in opened}:
+            held = await self._held(vo, [one for one in opened if one.vo == vo], set(pids))
+            if held:
+                lent[vo] = Lent(tuple({one.row.ino for one in held}), tuple({one.row.owner for one in held}))
+                await ask_mount(self._paths, vo, "fs.inherit", inos=lent[vo].inos)
+                await asyncio.to_thread(_add, images / IMAGE, held)
+        return msgspec.msgpack.encode(lent) if lent else b""
+
+    async def _held(self, vo: str, opened: list[Opened], pids: set[int]) -> list[Held]:
+        said = await ask_mount(self._paths, vo, "fs.locks", inos=[one.ino for one in opened])
+        for one in opened:
+            if one.ino in said["lost"]:
+                raise LocksStay(f"a lock on {one.shown} was lost while its metadata server was away", "the program has to close that file")
+        rows = msgspec.convert(said["rows"], list[LockRow])
+        return await asyncio.to_thread(_of_job, rows, opened, pids) if rows else []
+
+    async def inherit(self, whose: Whose, record: bytes, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
+        """Until `settle`, let a job take the locks of its lender, and wait for no others. The lender is frozen, or gone.
+
+        Raises:
+            LocksStay: a server is too old. Unreachable.
+        """
+        for vo, lent in (msgspec.msgpack.decode(record, type=dict[str, Lent]) if record else {}).items():
+            await ask_mount(self._paths, vo, "fs.inherit", job=f"{job}.{attempt}", inos=lent.inos, lenders=lent.lenders)
+
+    async def settle(self, whose: Whose, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
+        """The restore is over, well or not: the job's locks are as anybody's. Unreachable: then it must not run."""
+        for vo in (path.parent.name for path in (self._paths.run / "fs").glob("*/mount.sock")):
+            if (folder_beside(control_of(self._paths, vo)) / f"{job}.{attempt}.heir").exists():
+                await ask_mount(self._paths, vo, "fs.settle", job=f"{job}.{attempt}")
+
+
+def _of_job(rows: list[LockRow], opened: list[Opened], pids: set[int]) -> list[Held]:
+    """Return those of a node's locks that are the job's. BSD and OFD locks belong to open files, whoever took them; POSIX locks to processes."""
+    locked = {row.ino for row in rows}
+    descriptors = [one for one in opened if one.ino in locked and one.fd != MAPPED]
+    files = {(one.ino, _tag_of(one)): one for one in descriptors}
+    held = []
+    for row in rows:
+        if (through := files.get((row.ino, tag(row.owner)))) is not None:
+            held.append(Held(row, BSD if row.kind == "b" else OFD, through))
+        elif row.pid in pids:
+            unfit = os.O_RDONLY if row.write else os.O_WRONLY
+            through = next((one for one in descriptors if (one.pid, one.ino) == (row.pid, row.ino) and one.access != unfit), None)
+            if through is None or row.kind == "b":
+                shown = next(one.shown for one in opened if one.ino == row.ino)
+                raise LocksStay(f"the job holds a lock on {shown} by a mapping alone, without a descriptor")
+            held.append(Held(row, POSIX, through))
+    return held
+
+
+def _tag_of(one: Opened) -> int:
+    with _borrowed(one) as fd:
+        answer = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_RDLCK, os.SEEK_SET, WHOSE_AT, 1, 0))
+    return int(_FLOCK.unpack(answer)[2])
+
+
+@contextlib.contextmanager
+def _borrowed(one: Opened) -> Iterator[int]:
+    """Have a descriptor of the very open file that another process has."""
+    process = os.pidfd_open(one.pid)
+    try:
+        fd = _libc.syscall(_PIDFD_GETFD, process, one.fd, 0)
+        if fd < 0:
+            raise LocksStay(f"the locks on {one.shown} cannot be looked at: {os.strerror(ctypes.get_errno())}")
+    finally:
+        os.close(process)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _add(image: Path, held: list[Held]) -> None:
+    """Add locks to CRIU's file of them; it makes none if it has found none."""
+    with image.open("ab") as file:
+        file.write(b"" if file.tell() else MAGIC)
+        for row, sort, through in held:
+            length = 0 if row.end == FILE_BYTES_MAX else row.end - row.start + 1
+            fields = sort, fcntl.F_WRLCK if row.write else fcntl.F_RDLCK, _inner_pid(through.pid), through.fd, row.start, length
+            entry = b"".join(_varint(number << 3) + _varint(value) for number, value in enumerate(fields, 1))
+            file.write(struct.pack("=I", len(entry)) + entry)
+
+
+def _inner_pid(pid: int) -> int:
+    """Return the number that a process has within its job."""
+    return next(int(line.split()[-1]) for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n") if line.startswith(b"NSpid:"))
+
+
+def _varint(value: int) -> bytes:
+    return bytes([value]) if value < 0x80 else bytes([value & 0x7F | 0x80]) + _varint(value >> 7)

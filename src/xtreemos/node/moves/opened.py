@@ -1,0 +1,66 @@
+"""Which of the grid's files the processes of a frozen job have open or mapped, read from /proc. No file system is asked."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from xtreemos.foundation.mountinfo import MountRow, mount_list, mount_rows
+from xtreemos.node.files.binds import FS_TYPE
+
+MAPPED = -1
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """A descriptor of a process, or (`fd` is MAPPED) a shared mapping that may be written."""
+
+    pid: int
+    fd: int
+    access: int
+    """O_RDONLY, O_WRONLY or O_RDWR."""
+    vo: str
+    ino: int
+    shown: str
+    """Its path as the job sees it."""
+    path: str
+    """Its path on this node."""
+
+
+def opened_by(pids: Sequence[int]) -> list[Opened]:
+    """Return what these processes have of the grid's files."""
+    tops = {row.device: row.place for row in reversed(mount_rows(mount_list())) if row.kind == FS_TYPE and row.root == "/"}
+    found: list[Opened] = []
+    for pid in pids:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it has been killed
+            mounts = [row for row in mount_rows(mount_list(Path(f"/proc/{pid}"))) if row.device in tops]
+            for fd, access, ino, link, rows in (*_descriptors(pid, mounts), *_mappings(pid, mounts)):
+                shown = os.readlink(link)
+                row = max(rows, key=lambda row: len(row.place) if f"{shown}/".startswith(f"{row.place}/") else 0)
+                top = tops[row.device]
+                path = os.path.normpath(f"{top}/{row.root}/{shown.removeprefix(row.place)}")
+                found.append(Opened(pid, fd, access, os.path.basename(top), ino, shown, path))
+    return found
+
+
+def _descriptors(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:
+    """Yield rows of (descriptor, access, inode, its link in /proc, the mounts that it may be in)."""
+    for fd in os.listdir(f"/proc/{pid}/fdinfo"):
+        with open(f"/proc/{pid}/fdinfo/{fd}", "rb") as file:
+            said = dict(file.readline().split() for _line in ("pos", "flags", "mnt_id", "ino"))
+        flags, rows = int(said[b"flags:"], 8), [row for row in mounts if row.id == said[b"mnt_id:"].decode()]
+        if rows and not flags & os.O_PATH:
+            yield int(fd), flags & os.O_ACCMODE, int(said[b"ino:"]), f"/proc/{pid}/fd/{fd}", rows
+
+
+def _mappings(pid: int, mounts: list[MountRow]) -> Iterator[tuple[int, int, int, str, list[MountRow]]]:
+    """As `_descriptors`. What counts is how the file was opened, for mprotect(2) may come later: its link's mode says that."""
+    for line in Path(f"/proc/{pid}/maps").read_bytes().split(b"\n")[:-1]:
+        span, rights, _offset, device, ino = (word.decode() for word in line.split(maxsplit=5)[:5])
+        if rights.endswith("s") and (rows := [row for row in mounts if "{:02x}:{:02x}".format(*row.device) == device]):
+            link = f"/proc/{pid}/map_files/" + "-".join(f"{int(end, 16):x}" for end in span.split("-"))
+            if os.lstat(link).st_mode & 0o200:
+                yield MAPPED, os.O_RDWR, int(ino), link, rows

@@ -1,0 +1,92 @@
+"""Locks of a job that is saved and restored. The kernel lists none of them, so xosd asks here; the restored job, their heir, takes them again.
+
+Methods of the control socket: `fs.locks {inos}` -> {rows, lost}; `fs.inherit {job, inos, lenders}`; `fs.settle {job}`.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.errors import Unreachable, XosError
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
+from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.protocol_heirs import Inherit
+
+WHOSE_AT: Final = (1 << 63) - 3
+"""Root asks F_OFD_GETLK for this byte, and hears as `l_start` the `tag` of the open file's number as an owner of locks. No call of Linux tells it."""
+
+
+def tag(owner: int) -> int:
+    """Return as much of an owner's number as fits into an offset."""
+    return owner >> 2
+
+
+class LocksStay(XosError):
+    """A job's locks on the grid's files cannot be handed on; the text says why. The job goes on where it is."""
+
+    fault = "environment"
+    code = "locks-stay"
+
+
+class Heirs:
+    """Stands before the operations on locks."""
+
+    def __init__(self, operations: Operations, folder: Path) -> None:
+        self._client, self._handles = operations.client, operations.handles
+        self._roll: Roll[tuple[int, ...]] = Roll(folder, ".heir", tuple[int, ...])
+        """The lenders of each job that is being restored."""
+        self.sweep = self._roll.sweep
+        self._getlk, self._flush = operations.getlk, operations.flush
+        operations.getlk, operations.flush = self.getlk, self.flush  # type: ignore[method-assign, assignment]  # as `table` does
+        operations.locks.lenders_of = self._lenders_of
+
+    def methods(self) -> dict[str, Handler]:
+        """Return those of the control socket."""
+        return {"fs.locks": self._locks, "fs.inherit": self._inherit, "fs.settle": self._settle}
+
+    def _lenders_of(self, thread: int) -> tuple[int, ...] | None:
+        return self._roll.entries.get(job_of(thread)) if self._roll.entries else None
+
+    def getlk(self, q: m.Lock) -> Any:
+        if q.start == WHOSE_AT and not q.uid:
+            return m.LockReply(fcntl.F_RDLCK, tag(q.owner), tag(q.owner), 0)
+        return self._getlk(q)
+
+    def flush(self, q: m.Flush) -> Any:
+        """CRIU closes its own descriptors of mapped files after it has taken the locks again: that ends none."""
+        return self._flush(q if self._lenders_of(q.pid) is None else msgspec.structs.replace(q, lock_owner=0))
+
+    async def _locks(self, call: ServerCall) -> dict[str, Any]:
+        """Tell all locks that programs here have on these files, and on which of them one was lost."""
+        client, inos = self._client, set(call.params["inos"])
+        rows = [row for mrc in client.sessions for row in client.locks.rows(mrc) if row.ino in inos]
+        handles = [handle for handle in self._handles.files.values() if handle.lock_owners and handle.inode.ino in inos]
+        return {"rows": rows, "lost": [one.inode.ino for one in handles if client.locks.is_lost(one.inode.ino, one.lock_owners)]}
+
+    async def _inherit(self, call: ServerCall) -> None:
+        """Have the locks that a job asks for from now on not conflict with those of `lenders`. Without `job`: only say whether that could be."""
+        try:
+            for session in {self._client.session_of(ino) for ino in call.params["inos"]}:
+                await session.link.wait_peer()
+                try:
+                    await session.link.call("mrc.inherit", Inherit(p.Who(0)), bool)
+                except FuseError as error:
+                    if error.errno == errno.ETIMEDOUT:
+                        raise
+                    raise LocksStay(f"the metadata server on {session.mrc} cannot hand on locks", "upgrade that machine") from error
+        except FuseError as error:
+            raise Unreachable("the metadata server of a locked file does not answer, or its volume is gone", "try again later") from error
+        if call.params.get("job"):
+            self._roll.put(call.params["job"], tuple(call.params["lenders"]))
+
+    async def _settle(self, call: ServerCall) -> None:
+        self._roll.remove(call.params["job"])

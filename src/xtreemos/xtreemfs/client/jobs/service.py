@@ -1,0 +1,33 @@
+"""Joins what a node's mount does for jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Final
+
+from xtreemos.fabric.rpc import Handler
+from xtreemos.xtreemfs.client.jobs.heirs import Heirs
+from xtreemos.xtreemfs.client.jobs.roll import folder_beside
+from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.housekeeping import Housekeeping
+
+SWEEP_S: Final = 5.0
+
+
+class JobService:
+    """To be made before the guard, which then stands before it."""
+
+    def __init__(self, operations: Operations, control: Path, housekeeping: Housekeeping) -> None:
+        self._parts = (Heirs(operations, folder_beside(control)),)
+        housekeeping.keep("forgetting jobs that have ended", self._sweep)
+
+    def methods(self) -> dict[str, Handler]:
+        """Return its methods for the control socket."""
+        return {name: method for part in self._parts for name, method in part.methods().items()}
+
+    async def _sweep(self) -> None:
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            for part in self._parts:
+                part.sweep()

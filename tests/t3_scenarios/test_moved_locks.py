@@ -1,0 +1,143 @@
+"""Locks on the grid's files are handed from a saved job to the restored one, on real mounts. A small program plays CRIU's part."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import json
+import struct
+
+import pytest
+
+from instruments.fsgrid import wait_for
+from kits.fsgrid import on_mounts
+from kits.membermounts import ALICE, Groups, two_nodes
+from xtreemos.node.moves import locks
+from xtreemos.node.moves.locks import Locks
+from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
+
+pytestmark = on_mounts(timeout_s=120)
+
+PROGRAM = """
+import ctypes, fcntl, json, os, struct, sys
+def ofd(fd, start, length, kind=fcntl.F_WRLCK, how=fcntl.F_OFD_SETLKW):
+    fcntl.fcntl(fd, how, struct.pack("hhqqi4x", kind, 0, start, length, 0))
+def opened(name):
+    return os.open(name, os.O_RDWR | os.O_CREAT)
+for line in sys.stdin:
+    try:
+        print(json.dumps(eval(line)), flush=True)
+    except OSError as error:
+        print(json.dumps(error.strerror), flush=True)
+"""
+BUSY = "Resource temporarily unavailable"
+TAKES = {
+    "posix": "fcntl.lockf({}, fcntl.LOCK_EX, 10, 300)",
+    "bsd": "fcntl.flock({}, fcntl.LOCK_EX)",
+    "ofd": "ofd({}, 1 << 40, 0)",
+}
+TRIES = {
+    "posix": "fcntl.lockf({}, fcntl.LOCK_EX | fcntl.LOCK_NB, 10, 300)",
+    "bsd": "fcntl.flock({}, fcntl.LOCK_EX | fcntl.LOCK_NB)",
+    "ofd": "ofd({}, 1 << 40, 0, how=fcntl.F_OFD_SETLK)",
+}
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with two_nodes() as both:
+        yield both
+
+
+@pytest.fixture
+def groups():
+    with contextlib.closing(Groups()) as one:
+        yield one
+
+
+def program(groups, node, job=""):
+    """Return a function that has a new process evaluate a line."""
+    process = groups.start(node.home, "python3", "-c", PROGRAM, job=job)
+
+    def do(line):
+        print(line, file=process.stdin, flush=True)
+        return json.loads(process.stdout.readline())
+
+    return do
+
+
+def lend(node, groups, job, folder):
+    return asyncio.run(Locks(node.paths).lend(ALICE, groups.pids(job), folder))
+
+
+def entries(image):
+    """Read CRIU's file: rows of (sort, type, pid, descriptor, start, length)."""
+    raw, rows = image.read_bytes().removeprefix(locks.MAGIC), []
+    while raw:
+        end = 4 + struct.unpack_from("=I", raw)[0]
+        numbers, value, shift = [], 0, 0
+        for byte in raw[4:end]:
+            value, shift = value | (byte & 0x7F) << shift, shift + 7
+            if byte < 0x80:
+                numbers, value, shift = [*numbers, value], 0, 0
+        assert numbers[::2] == [8, 16, 24, 32, 40, 48]
+        rows, raw = [*rows, tuple(numbers[1::2])], raw[end:]
+    return sorted(rows)
+
+
+def test_each_lock_is_saved_with_its_sort_and_descriptor_and_those_of_others_are_not(nodes, groups, tmp_path):
+    job, other = program(groups, nodes[0], "saved.1"), program(groups, nodes[0])
+    first, second, third = (job("opened('saved')") for _ in range(3))
+    other("fcntl.lockf(opened('saved'), fcntl.LOCK_EX, 1, 5)")
+    assert lend(nodes[0], groups, "saved.1", tmp_path) == b""
+    assert not (tmp_path / locks.IMAGE).exists()
+    job(f"[{TAKES['posix'].format(first)}, fcntl.flock({second}, fcntl.LOCK_SH), {TAKES['ofd'].format(third)}]")
+    pid = job("os.getpid()")
+    assert lend(nodes[0], groups, "saved.1", tmp_path)
+    assert entries(tmp_path / locks.IMAGE) == [
+        (locks.POSIX, fcntl.F_WRLCK, pid, first, 300, 10),
+        (locks.BSD, fcntl.F_RDLCK, pid, second, 0, 0),
+        (locks.OFD, fcntl.F_WRLCK, pid, third, 1 << 40, 0),
+    ]
+    assert [other(one.format("opened('saved')")) for one in TRIES.values()] == [BUSY] * 3, "looking at them has ended none"
+
+
+@pytest.mark.parametrize("sort", TAKES)
+@pytest.mark.parametrize("survivor", ["heir", "lender"])
+def test_a_lock_is_never_free_and_stays_with_who_survives(nodes, groups, tmp_path, sort, survivor):
+    name = f"opened('{sort}-{survivor}')"
+    lender, heir, third = program(groups, nodes[0], "lender.1"), program(groups, nodes[1], "heir.2"), program(groups, nodes[1])
+    assert lender(TAKES[sort].format(name)) is None
+    asyncio.run(Locks(nodes[1].paths).inherit(ALICE, lend(nodes[0], groups, "lender.1", tmp_path), "heir", 2))
+    assert third(TRIES[sort].format(name)) == BUSY
+    assert heir(TAKES[sort].format(name)) is None
+    heir(f"os.close({name})")  # as CRIU does with a file that is mapped
+    asyncio.run(Locks(nodes[1].paths).settle(ALICE, "heir", 2))
+    first, last = ("lender.1", "heir.2") if survivor == "heir" else ("heir.2", "lender.1")
+    groups.kill(first)
+    gone = nodes[survivor != "heir"].mount
+    wait_for(lambda: gone.ask("fs.status")["locks"] == 0, "the end of the other's lock")
+    assert third(TRIES[sort].format(name)) == BUSY
+    groups.kill(last)
+    assert third(TAKES[sort].format(name)) is None
+
+
+def test_an_heir_does_not_wait_for_a_lock_that_somebody_else_has_got_also_after_a_restart_of_the_mount(nodes, groups, tmp_path):
+    take = TAKES["bsd"].format("opened('taken')")
+    program(groups, nodes[0], "late.1")(take)
+    record = lend(nodes[0], groups, "late.1", tmp_path)
+    groups.kill("late.1")
+    assert program(groups, nodes[0])(take) is None
+    asyncio.run(Locks(nodes[1].paths).inherit(ALICE, record, "late", 2))
+    nodes[1].mount.kill_and_restart()
+    assert program(groups, nodes[1], "late.2")(take) == BUSY
+    asyncio.run(Locks(nodes[1].paths).settle(ALICE, "late", 2))
+
+
+def test_a_lock_that_only_a_mapping_holds_is_refused_with_its_path(nodes, groups, tmp_path):
+    job = program(groups, nodes[0], "mapped.1")
+    fd = job("opened('mapped')")
+    job(f"[os.ftruncate({fd}, 4096), {TAKES['bsd'].format(fd)}, ctypes.CDLL(None).mmap(None, 4096, 3, 1, {fd}, 0), os.close({fd})]")
+    with pytest.raises(LocksStay, match="holds a lock on .*/home-alice/mapped"):
+        lend(nodes[0], groups, "mapped.1", tmp_path)
