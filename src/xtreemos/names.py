@@ -17,6 +17,7 @@ _NAME = re.compile(r"[a-z_][a-z0-9_-]{0,30}")
 _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _SID = re.compile(r"[0-9a-f]{32}")
 _JOB = re.compile(r"j[a-z2-7]{12}")
+_CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 ARRAY_TASKS_MAX = 10_000
@@ -66,6 +67,11 @@ def check_node(text: str) -> str:
 def check_job(text: str) -> str:
     """Return `text` if it is a job id; raise BadName otherwise."""
     return _check("name of a job", _JOB, text, "take it from `xos ps`")
+
+
+def check_checkpoint(text: str) -> str:
+    """Return `text` if it is the id of a checkpoint. The last one of a job with `--keep` has the job's id."""
+    return _check("checkpoint", _CHECKPOINT, text, "see `xos checkpoint`")
 
 
 def check_sid(text: str) -> str:

@@ -11,11 +11,13 @@ from typing import Any
 import msgspec
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import (
     ARRAY_TASKS_MAX,
     LOST_AFTER_S,
+    check_checkpoint,
     check_job,
     check_node,
     check_user,
@@ -28,6 +30,8 @@ from xtreemos.names import (
 ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 CPUS_MAX = 4096.0
+RETRY_MAX = 100
+KEEP_S_MIN = 1.0
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
@@ -107,6 +111,14 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A detached job's ticket for the user's files (`xtreemfs.ticket`)."""
     lost_after_s: float | None = None
     """A detached job without `retry` ends as lost when its node was silent for so long; None: the manager's own limit."""
+    keep_s: float | None = None
+    """It is saved so often, and a later attempt goes on from there; 0: its node chooses how often. Such a job has `retry`, and `where` asks for `checkpoints`."""
+    drop_connections: bool = False
+    """It may be saved and moved though it has connections to others, which end then."""
+    resume: str = ""
+    """The checkpoint from which it goes on, in place of a start."""
+    seen: Seen | None = None
+    """Of a foreground job that goes on from a checkpoint."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -130,10 +142,14 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec("--time must be above zero", "write for example --time 90s, 10m or 2h")
         if not 0 <= self.umask <= 0o777:
             raise BadSpec("the umask is not between 0 and 0777")
-        if not 0 <= self.retry <= 100:
-            raise BadSpec("--retry is not between 0 and 100")
+        if not 0 <= self.retry <= RETRY_MAX:
+            raise BadSpec(f"--retry is not between 0 and {RETRY_MAX}")
         if self.lost_after_s is not None and not LOST_AFTER_S[0] <= self.lost_after_s <= LOST_AFTER_S[1]:
             raise BadSpec("--lost-after is not between 30s and 30d", "write for example --lost-after 2h")
+        if self.keep_s and not self.keep_s >= KEEP_S_MIN:
+            raise BadSpec(f"--keep is below {KEEP_S_MIN:g}s", "write for example --keep 10m")
+        if self.resume:
+            check_checkpoint(self.resume)
         if not 1 <= self.count <= ARRAY_TASKS_MAX:
             raise BadSpec(f"--count {self.count} is not between 1 and {ARRAY_TASKS_MAX}")
         if self.count > 1 and (task_index(self.job) != 0 or not self.detached):
@@ -172,6 +188,11 @@ def from_wire(wire: Any) -> JobSpec:
         return msgspec.convert(wire, JobSpec)
     except msgspec.ValidationError as error:
         raise BadSpec(f"the job description is not valid: {error}") from error
+
+
+def both(where: str | None, more: str) -> str:
+    """Return the query for nodes that match `where`, if there is any, and `more`."""
+    return f"({where}) and {more}" if where else more
 
 
 def is_everywhere(path: str, user: str, vo: str) -> bool:

@@ -73,6 +73,7 @@ class Hooks:
     started, another node may try; not definite = its fate is not known. It must be safe to repeat (`job-exists` is success).
     `signal(job, attempt, signal, tree)`: to the program, or to all its processes; NotFound is fine.
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
+    `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
     `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts).
     """
 
@@ -86,6 +87,7 @@ class Hooks:
     clock_s: Callable[[], float]
     wall_at: Callable[[], float]
     told_time: Callable[[float, float], None] = lambda _now_at, _clock_s: None
+    has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
 
 
 @dataclass(slots=True, eq=False)
@@ -151,6 +153,7 @@ class NodeJobs:
         self._wake_launch = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
         self._want_facts = True
+        self._manager_moves = False
         self._ahead: tuple[int, float] | None = None
         """See `Report.ahead`."""
         self._empty_s = -math.inf
@@ -213,6 +216,11 @@ class NodeJobs:
         self._wake_report.set()
         self._wake_launch.set()
 
+    @property
+    def may_move(self) -> bool:
+        """Whether the manager is there, and would follow a job that moves."""
+        return self._manager_moves and self._hooks.clock_s() - self._contact_s < model.AWAY_S
+
     async def wait_idle(self) -> None:
         """Wait until no attempt is held and the manager has confirmed how each ended; for a node that drains: else new ones come."""
         self._idle.clear()
@@ -270,7 +278,8 @@ class NodeJobs:
         elif offers:
             free = max(0, self._hooks.capacity().slots - len(self._held))
             new = {(o.job, o.attempt) for o in offers} - self._held.keys()
-            answers, handed = await self._commit.do(self._accept, offers, new, free)
+            arriving = {key for key, submission in submissions.items() if submission.arrives}
+            answers, handed = await self._commit.do(self._accept, offers, new, free, arriving)
             self._hold(answers, handed, submissions)
         missed = [(kill.job, kill.attempt) for kill in orders.kills if not await self._kill(kill)]
         return OrdersReply(orders.fence, valid=True, answers=answers, missed=missed)
@@ -294,8 +303,11 @@ class NodeJobs:
                 judged.submission = self._hooks.verify(judged.record)
             spec = judged.submission.spec
             user, name, leased = spec.user, short_name(spec.argv), spec.retry > 0
-            submission = _task_of(judged.submission, start.job)
-            if (start.job, start.attempt) not in self._held:
+            submission = replace(_task_of(judged.submission, start.job), arrives=start.arrives)
+            is_new = (start.job, start.attempt) not in self._held
+            if is_new and start.arrives:
+                self._check_arrived(start)
+            elif is_new:
                 self._check_room()
                 if not judged.admitted:
                     await self._hooks.admit(submission, start.attempt)
@@ -307,6 +319,10 @@ class NodeJobs:
             refusal = (Said.REFUSED, error.line()[:300])
         return Offer(start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal)
 
+    def _check_arrived(self, start: Start) -> None:
+        if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):
+            raise NotFound(f"node {self._node} went down meanwhile")
+
     def _check_room(self) -> None:
         if self._hooks.draining():
             raise TryLater(f"node {self._node} takes no new jobs")
@@ -317,19 +333,23 @@ class NodeJobs:
         slots = self._hooks.capacity().slots
         return slots + min(slots, AHEAD_MAX)
 
-    def _accept(self, offers: list[Offer], new: set[Key], free: int) -> tuple[list[Answer], list[Key]]:
-        """Inside one transaction: accept, and hand over what can start at once, which saves a second fsync."""
+    def _accept(self, offers: list[Offer], new: set[Key], free: int, arriving: set[Key]) -> tuple[list[Answer], list[Key]]:
+        """Inside one transaction: accept, and hand over what can start at once, which saves a second fsync. What has moved here never waits: it must not start anew."""
         answers = self._store.accept(offers, self._hooks.wall_at())
         fresh = [(a.job, a.attempt) for a in answers if a.said is Said.ACCEPTED and (a.job, a.attempt) in new]
-        return answers, self._store.hand_over(fresh[:free], self._life)
+        return answers, self._store.hand_over([key for place, key in enumerate(fresh) if place < free or key in arriving], self._life)
 
     def _hold(self, answers: list[Answer], handed: list[Key], submissions: dict[Key, Submission]) -> None:
         for answer in answers:
             key = (answer.job, answer.attempt)
             if answer.said is Said.ACCEPTED and key not in self._held and key in submissions:
                 submission = submissions[key]
-                self._held[key] = _Held(submission, submission.spec.retry > 0, handed=key in handed)
-                self._pending.append(key)
+                held = self._held[key] = _Held(submission, submission.spec.retry > 0, handed=key in handed)
+                if submission.arrives:
+                    held.launched = True
+                    self._spawn(self._launch(key, held, submission))
+                else:
+                    self._pending.append(key)
         if any(held.leased for held in self._held.values()):
             self._contact.save(self._contact_s)
         self._wake_launch.set()
@@ -422,7 +442,7 @@ class NodeJobs:
             return False  # an older manager than one that we heard of
         self._hear(report.clock_s)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
-        self._want_facts = reply.want_facts
+        self._want_facts, self._manager_moves = reply.want_facts, reply.moves
         if reply.acks:
             await self._commit.do(self._store.acknowledge, self._vo, reply.acks)
         leaves = self._hooks.draining() and bool(reply.acks)  # `wait_idle` waits for a look at what is left

@@ -19,6 +19,7 @@ from xtreemos.names import ARRAY_TASKS_MAX
 OPTIONS_KEPT = 32
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
+_COUNT = re.compile(r"\d+")
 _UNITS_S = {"ms": 0.001, "s": 1.0, "": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
@@ -94,6 +95,8 @@ class RunOptions:
     lost_after_s: float | None = None
     again: bool = False
     """`argv` are names of jobs, of which those that failed run once more."""
+    keep_s: float | None = None
+    drop_connections: bool = False
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -115,6 +118,10 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--retry", type=int, nargs="?", const=3, default=0, metavar="N", help="start again elsewhere if the node dies (3 times)"
     )
+    parser.add_argument(
+        "--keep", type=duration_s, nargs="?", const=0.0, metavar="TIME", help="save it so often, and go on from there elsewhere if the node dies"
+    )
+    parser.add_argument("--drop-connections", action="store_true", help="it may move though it has connections to others, which end then")
 
 
 @functools.cache  # making one costs a tenth of a start
@@ -188,7 +195,8 @@ def split(parser: argparse.ArgumentParser, words: list[str]) -> tuple[list[str],
         if action is None or action.nargs == 0:  # unknown, or --option=value, or a flag: one word
             at += 1
         elif action.nargs == "?":
-            at += 2 if at + 1 < len(words) and words[at + 1].isdigit() else 1
+            value = _DURATION if action.type is duration_s else _COUNT
+            at += 2 if at + 1 < len(words) and value.fullmatch(words[at + 1]) else 1
         else:
             at += 1 + (action.nargs if isinstance(action.nargs, int) else 1)
     return words[:at], words[at:]
@@ -250,4 +258,6 @@ def parse(name: str, words: list[str]) -> RunOptions:
         array=asked is not None,
         lost_after_s=getattr(found, "lost_after", None),
         again=bool(getattr(found, "again", False)),
+        keep_s=found.keep,
+        drop_connections=found.drop_connections,
     )

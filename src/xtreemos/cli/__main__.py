@@ -31,7 +31,7 @@ import typer
 from typer.exceptions import TyperException
 
 from xtreemos import __version__
-from xtreemos.cli import agent_commands, context, fs, node, session
+from xtreemos.cli import agent_commands, context, fs, node, owner, session
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -81,6 +81,9 @@ app.command()(node.down)
 app.command()(node.status)
 app.command()(node.join)
 app.command()(node.leave)
+app.command()(owner.trust)
+app.command()(owner.pause)
+app.command()(owner.balance)
 app.command()(session.login)
 app.command()(session.logout)
 app.command()(session.shell)

@@ -156,6 +156,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print(f"VO {vo}: is being opened")
     if found.get("grows"):
         print("the grid grows to three core nodes: log-ins and submissions wait meanwhile, programs run on")
+    if found.get("paused"):
+        print("this machine is paused: it takes no jobs until you say `xos pause --end`")
     if found.get("tmp"):
         print(f"programs have memory as /tmp here, 2 GB each, counted as their own: {found['tmp']}")
     if stopped := [name for name in found.get("stopped", ()) if name not in found.get("failed", ())]:
@@ -210,7 +212,7 @@ def join(
 
 def leave(
     vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="Not needed if the machine is in one VO only.")] = None,
-    drain: Annotated[bool, typer.Option("--drain", help="Move the files here to other machines, take no new jobs, and wait until the running ones have ended.")] = False,
+    drain: Annotated[bool, typer.Option("--drain", help="Move the files and jobs here to other machines, take no new jobs, and wait for those that cannot move.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Leave without being asked, though files have data here.")] = False,
 ) -> None:
     """Take this machine out of a VO; its running jobs end. If files have data here, it says of how many, and asks."""

@@ -24,6 +24,8 @@ _UNREAD = "not tried: only root can read the firewall's rules, by nft"
 RESEND_MENDED = ((6, 12, 111), (6, 18, 51))  # and 7.2.3: from 6.9 on, a file system whose process starts anew asks waiting programs' questions again
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronised
 
+CRIU_LEAST = (4, 2)  # earlier ones cannot save sockets on Linux 6.16 or newer
+
 
 @dataclass(frozen=True, slots=True)
 class Check:
@@ -156,7 +158,7 @@ def judge_criu(version_text: str | None, trial: tuple[int, str], *, root: bool) 
         return Check("criu", "warn", "not installed", cost, SETUP)
     number = version_of(version_text)
     text = ".".join(map(str, number))
-    if number < (4, 1):
+    if number < CRIU_LEAST:
         return Check("criu", "warn", f"{text or 'unknown version'} is too old", cost, SETUP)
     if not root:
         return Check("criu", "warn", f"{text}, not tried", "only root can check it", "sudo xos doctor")

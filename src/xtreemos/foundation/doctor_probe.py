@@ -18,6 +18,7 @@ from pathlib import Path
 from xtreemos.foundation import doctor, loopdisk, paths, tools
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.firewall import Rules, legacy_ruleset
+from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.foundation.jobnet import PREFIX
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.resolver import choose_resolver, name_servers, read_resolver, serves_jobs
@@ -105,7 +106,8 @@ def _probe_crun() -> Check:
 
 def _probe_criu() -> Check:
     version = _version(tools.criu_path)
-    trial = _try(tools.criu_path(), "check") if version is not None and _is_root() else (0, "")
+    # As jobd runs it: CRIU keeps what it finds out about the machine.
+    trial = _try("env", f"LD_PRELOAD={tools.native(PRELOAD) or ''}", tools.criu_path(), "check") if version is not None and _is_root() else (0, "")
     return doctor.judge_criu(version, trial, root=_is_root())
 
 

@@ -40,7 +40,8 @@ def _meminfo() -> dict[str, int]:
     return {row[0].rstrip(":"): int(row[1]) * 1024 for row in rows if len(row) == 3}
 
 
-def _os_name() -> str:
+def os_name() -> str:
+    """Return the distribution and its release, as `debian-12`."""
     try:
         release = platform.freedesktop_os_release()
     except OSError:
@@ -69,7 +70,7 @@ def static_facts(node: str, state_dir: Path, tags_file: Path) -> dict[str, Any]:
         "disk": disk.total,
         "arch": platform.machine(),
         "kernel": platform.release(),
-        "os": _os_name(),
+        "os": os_name(),
         "gpus": gpu_count(),
         "runtimes": [name for name in RUNTIMES if shutil.which(name)],
         "tags": read_tags(tags_file),

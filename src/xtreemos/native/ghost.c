@@ -871,7 +871,8 @@ static void mirror(void)
 
 static int is_fast(char **argv)
 {
-    static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config"};
+    static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config",
+                                        "migrate", "checkpoint", "restart"};
     int i = 1;
     while (argv[i] && argv[i][0] == '-') {
         int has_value = !strcmp(argv[i], "--grid") || !strcmp(argv[i], "--vo");

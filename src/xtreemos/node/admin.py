@@ -20,6 +20,7 @@ from xtreemos.node.core import growing, replacing
 from xtreemos.node.files import servers
 from xtreemos.node.files.directory import names_of
 from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.moves import wishes
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.vo import authority, backups, joining
@@ -50,6 +51,7 @@ class Admin:
             "vo.create": self._vo_create,
             "vo.joined": self._vo_joined,
             "leave": self._leave,
+            "pause": self._pause,
             "audit.noted": self._audit_noted,
             "vo.backup": self._vo_backup,
             "vo.recover": self._vo_recover,
@@ -96,7 +98,7 @@ class Admin:
             "ailments": sorted(ailments - {""}), "jobs": node.jobs.running_count, "free": node.jobs.free, "jobd": node.jobs.life != "", "vos": rows,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
-            "tmp": node.scratch.trouble,
+            "tmp": node.scratch.trouble, "paused": wishes.is_paused(node.paths),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
             "policy": node.policy.trouble(), "moved": node.moving.doubt,
         }  # fmt: skip
@@ -190,7 +192,7 @@ class Admin:
         return noted and {"count": noted.count, "hash": noted.hash}
 
     async def _leave(self, call: ServerCall) -> Any:
-        """`leave {vo, drain?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` by themselves.
+        """`leave {vo, drain?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` they move away or end by themselves.
 
         If that fails or the caller gives up, the node takes jobs of the VO again. Answers `{vo, told, unwritten}`: a VO that cannot be served
         cannot be told either; `unwritten` says what of the files that were written here did not reach its server.
@@ -210,8 +212,7 @@ class Admin:
         node.detached[vo].wake()  # its manager hears of it at once
         try:
             if call.params.get("drain"):
-                await node.detached[vo].wait_idle()
-                await self._wait_ended(vo)
+                await self._drain(vo)
             else:
                 await self.end_jobs(vo)
             unwritten = await node.files.part(vo)
@@ -222,6 +223,22 @@ class Admin:
             raise
         node.forget(vo)
         return {"vo": vo, "told": True, "unwritten": unwritten}
+
+    async def _drain(self, vo: str) -> None:
+        moving = self.node.spawn(self.node.moves.handing.clear_for_ever(vo), f"move the programs of {vo} away")
+        try:
+            await self.node.detached[vo].wait_idle()
+            await self._wait_ended(vo)
+        finally:
+            moving.cancel()
+
+    async def _pause(self, call: ServerCall) -> Any:
+        """`pause {on}` of root: this node takes no new jobs, and moves the running ones away; or it takes jobs again. Answers rows `{job, user, node, stays}`."""
+        paused = bool(call.params.get("on"))
+        wishes.set_paused(self.node.paths, paused=paused)
+        for detached in self.node.detached.values():
+            detached.wake()  # its manager hears of it at once
+        return await self.node.moves.handing.clear() if paused else []
 
     async def end_jobs(self, vo: str) -> None:
         """End every job of a VO that runs here."""

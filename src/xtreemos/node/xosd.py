@@ -67,6 +67,8 @@ from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService, guarded
 from xtreemos.node.jobs.topic_door import keeper_for
+from xtreemos.node.moves import wishes
+from xtreemos.node.moves.service import MoveService
 from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
@@ -130,7 +132,9 @@ class Xosd:
         self.jobs.decided = self._note_program
         self.arrays = Arrays(self.jobs)
         self.deposits = Deposits(self.vos)
-        self.service = JobService(self.jobs, self.deposits)
+        self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
+        self.jobs.origin_of, self.jobs.on_ended = self.moves.checkpoints.origin_of, self.moves.ended
+        self.service = JobService(self.jobs, self.deposits, self.moves)
         self.moving = Moving(self)
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
@@ -168,19 +172,22 @@ class Xosd:
         users = sorted({one.user for one in self.jobs.live.values() if one.vo == vo})
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
-        return {**self._facts, **self._live_facts[1], **own}
+        return {**self._facts, **self._live_facts[1], **own, **self.moves.facts()}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node, so that no program may be sent to it. One that comes all the same has come, and is taken."""
         return vo in self.vos and self.vos[vo].reach.is_shut
 
     def _takes_none(self, vo: str) -> bool:
-        """Tell whether nobody may place programs here: others cannot reach this node, its clock is wrong, or it is leaving the VO."""
-        return vo in self.leaving or self._is_shut(vo) or (vo in self.vos and self.vos[vo].clock_off_s != 0)
+        """Tell whether nobody may place programs here: others cannot reach this node, its clock is wrong, it is paused, or leaving the VO."""
+        is_off = vo in self.vos and self.vos[vo].clock_off_s != 0
+        return vo in self.leaving or self._is_shut(vo) or is_off or wishes.is_paused(self.paths)
 
     def _allowed(self, spec: JobSpec) -> None:
         if spec.vo in self.leaving:
             raise NodeLeaves(f"node {self.config.name} is leaving VO {spec.vo}", "use another node")
+        if wishes.is_paused(self.paths):
+            raise NodeLeaves(f"the owner of node {self.config.name} has paused it", "use another node")
         self.policy.check_run(spec)
 
     def _note_program(self, spec: JobSpec, error: XosError | None, submission: Submission | None = None) -> None:
@@ -229,6 +236,7 @@ class Xosd:
             self.nets = await self._open_nets()
             self.jobs.adopt_net = self.nets.adopt
         self.ssh.start()
+        await self.moves.saver.look_at_tools(has_files=self.config.files == "grid")
         for_all = {**self.deposits.methods(), **admin.methods_for_all()}
         self._servers.append(await rpc.serve_unix(self.paths.guests_socket, for_all, mode=0o666, strangers=True))
         logins = {**self.logins.methods(), **self.seats.methods()}
@@ -253,6 +261,8 @@ class Xosd:
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
         self.spawn(self.jobs.sweep(), "sweep")
+        self.spawn(self.moves.run(), "checkpoints and moves")
+        self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
         self.spawn(self.arrays.tidy(), "sandboxes of arrays")
         self.spawn(self.home_rule.look_for_ever(self.vos), "homes and rules")
@@ -417,6 +427,7 @@ class Xosd:
             clock_s=clocks.boot_clock_s,
             wall_at=time.time,
             told_time=runtime.hear_time,
+            has_arrived=lambda job, attempt, word: self.jobs.arrival(runtime.vo, job, attempt, word) is not None,
         )
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         contact = ContactFile(self.paths.private / f"contact-{runtime.vo}", boot)
@@ -439,7 +450,10 @@ class Xosd:
         runtime.check_may_start(submission)  # nothing may wait between this and the job's entry among the live ones, which `_revoked` ends
         try:
             spec, sid = submission.spec, submission.caller.sid
-            if submission.array and may_share(spec):
+            if submission.arrives:
+                running = self.jobs.arrival(spec.vo, spec.job, attempt, submission.arrives) or self.jobs.find(spec.job, spec.vo, spec.user, attempt)
+                await self.jobs.go(running)
+            elif submission.array and may_share(spec):
                 running = await self.arrays.launch(spec, submission.array, attempt=attempt, sid=sid)
             else:
                 running = await self.jobs.start(spec, attempt=attempt, sid=sid)
@@ -499,7 +513,7 @@ class Xosd:
             "files.leave": guarded(user, self.home_rule.leave),
             "seat.take": guarded(user, self.seats.take),
         }
-        return {**table, **self.service.methods(), **own}
+        return {**table, **self.service.methods(), **self.moves.methods(), **own}
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

@@ -9,14 +9,10 @@ import json
 import logging
 import os
 import random
-import secrets
 import signal
 import sys
-import time
 from pathlib import Path
 from typing import Any
-
-import msgspec
 
 from xtreemos.aem.agent import whereabouts
 from xtreemos.aem.agent.commands import Commands
@@ -26,13 +22,13 @@ from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.ending import Ending, relieve
 from xtreemos.aem.agent.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.local import LocalNode
-from xtreemos.aem.agent.nodes import NodePool, NodesSilent
+from xtreemos.aem.agent.nodes import NodePool, gather
 from xtreemos.aem.agent.ports import Hello, Run
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
 from xtreemos.aem.agent.tickets import Tickets
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
-from xtreemos.fabric import rpc, subjects
+from xtreemos.fabric import rpc
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
@@ -200,30 +196,12 @@ class Agent:
         return self.session.is_over or self._is_refused()
 
     async def _gather(self, where: str, wanted: int, wait_s: float) -> list[dict[str, Any]]:
-        """Ask the nodes; returns as soon as `wanted` or all members of the VO have answered, or after `wait_s`."""
+        """Ask the nodes, if this session still may."""
         if self._is_void():
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
             )
-        end = time.monotonic() + wait_s
-        inbox = f"{self.fabric.settings.inbox}.g{secrets.token_hex(8)}"
-        heard = await self.fabric.listen(inbox)
-        found: list[dict[str, Any]] = []
-        try:
-            await self.fabric.publish(subjects.nodes("query"), msgspec.msgpack.encode({"where": where, "all": True}), reply=inbox)
-            missing = wanted
-            while missing > 0:
-                message = await heard.next(max(0.0, end - time.monotonic()))
-                if message is not None and message.data:
-                    found.append(msgspec.msgpack.decode(message.data))
-                    missing = min(wanted, found[-1]["members"]) - len(found)
-        except TimeoutError:
-            log.debug("not all nodes answered in time")
-        finally:
-            await heard.close()
-        if not found:
-            raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
-        return [one["candidate"] for one in found if "candidate" in one]
+        return await gather(self.fabric, where, wanted, wait_s)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
         commands: Commands = self.core.commands

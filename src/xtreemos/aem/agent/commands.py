@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import again, killing
+from xtreemos.aem.agent import again, killing, moving
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.input import Given, input_for
@@ -26,7 +26,7 @@ from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
 from xtreemos.aem.agent.named import Named, ids_of, mark_arrays, resolve
 from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.agent.ports import Done, Ended, Hello, Output, Run, RunEvent
-from xtreemos.aem.agent.remote import Placement, RemoteRun
+from xtreemos.aem.agent.remote import Placement
 from xtreemos.aem.agent.since import since_at
 from xtreemos.aem.agent.tables import (
     add_rows,
@@ -174,11 +174,14 @@ class Commands:
         self.whoami = whoami
         self.detached = detached
         self.ssh_config = ssh_config
+        self._moving = moving.Moving(core, detached, self._row_named)
 
     async def start(self, name: str, words: list[str], hello: Hello) -> Run | Done:
         """Start one command."""
         if name == "attach":
             return await self._attach(words, hello)
+        if name == "restart":
+            return await self._moving.restart(words, hello)
         if name == "sub":  # the ghost side closes the descriptor when we have returned
             given = Given(hello.stdin) if hello.stdin is not None else None
             return CommandRun(f"sub-{time.monotonic_ns()}", lambda out: self._sub(words, hello, out, given), hello)
@@ -187,13 +190,13 @@ class Commands:
 
     # -- jobs ------------------------------------------------------------------------------------------------------------
 
-    async def rows(self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None) -> list[dict[str, Any]]:
+    async def rows(self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False) -> list[dict[str, Any]]:
         """Return rows of the user's jobs (see LocalJobs.usage), the VO's nodes asked at once, queued detached ones included.
 
         `everybody`: of all users, for administrators of the VO. `since_at`: with what ended since then, foreground programs too.
-        With `jobs` detached ones are asked for by name, and not all that ended within a day.
+        With `jobs` detached ones are asked for by name, and not all that ended within a day. `moves`: with whether they can move.
         """
-        asked: dict[str, Any] = {"everybody": everybody} if since_at is None else {"everybody": everybody, "since_at": since_at}
+        asked = {"everybody": everybody, "since_at": since_at, "moves": moves}
         wanted = "" if everybody or since_at is not None else f"users=={self.core.user}"
         nodes = await self._ask_nodes(wanted)
         answers = await asyncio.gather(
@@ -224,7 +227,7 @@ class Commands:
         """Return the rows of the jobs that `words` name, also of those that have ended; raises NotFound."""
         named = await self.named(words)
         jobs = ids_of(named)
-        found = {row["job"]: row for row in await self.rows(jobs=jobs, since_at=0.0)}
+        found = {row["job"]: row for row in await self.rows(jobs=jobs, since_at=0.0, moves=True)}
         for one in named:
             if not found.keys() & set(one.jobs):
                 raise NotFound(f"there is no job {one.word} of yours", "see `xos ps -a`")
@@ -252,7 +255,7 @@ class Commands:
             rows = await self._rows_named(chosen.jobs)
         else:
             wanted = None if not ended else time.time() - DAY_S if chosen.since is None else chosen.since
-            rows = await self.rows(everybody=chosen.all and "admin" in self.whoami()["roles"], since_at=wanted)
+            rows = await self.rows(everybody=chosen.all and "admin" in self.whoami()["roles"], since_at=wanted, moves=True)
             rows = rows if chosen.since is None else since(rows, chosen.since)
         if chosen.json:
             shown = [row for row in rows if ended or chosen.jobs or not has_ended(row)]
@@ -294,6 +297,19 @@ class Commands:
             if row["job"] == job:
                 return row
         raise NotFound(f"there is no job {called or job} of yours", "see `xos ps -a`")
+
+    async def _row_named(self, word: str) -> dict[str, Any]:
+        """Return the row of the one job that a word names."""
+        [named] = await self.named([word])
+        if len(named.jobs) > 1:
+            raise UsageError(f"{word} is an array", f"name one of its tasks, such as {word}.0")
+        return await self._find(named.jobs[0], word)
+
+    async def _migrate(self, words: list[str], _hello: Hello, out: Out) -> int:
+        return await self._moving.migrate(words, out.write, out.error)
+
+    async def _checkpoint(self, words: list[str], _hello: Hello, out: Out) -> int:
+        return await self._moving.checkpoint(words, out.write, out.error)
 
     async def _rows_to_kill(self, words: list[str]) -> dict[str, list[dict[str, Any]] | XosError]:
         """Return for each name the rows of the jobs that it stands for, of an array those that have not ended, or why there are none."""
@@ -362,9 +378,7 @@ class Commands:
     async def _wait_one(self, row: dict[str, Any]) -> dict[str, Any]:
         if row.get("exit"):
             return dict(row["exit"])
-        job = row["job"]
-        peer = await self.core.pool.peer(row["node"])
-        return dict(await peer.open("job.wait", {"job": job}).result())
+        return await moving.wait_end(self.core.pool, row["job"], row["node"])
 
     async def _logs(self, words: list[str], _hello: Hello, out: Out) -> int:
         parser = _parser("logs", "Show what detached jobs wrote; lines of an array begin with the task's number.", as_json=False)
@@ -427,11 +441,7 @@ class Commands:
         first = await call.receive()
         spec: JobSpec = from_wire(first.body["spec"])
         placement = Placement(node, call, int(first.body["attempt"]), await call.receive())
-        core = self.core
-        run = RemoteRun(
-            spec, placement, place=core.place, reattach=core.reattach, unwanted=core.unwanted, retryable=False, joined=True
-        )
-        core.remember(run)
+        run = self.core.follow(spec, placement, joined=True)
         if spec.tty is not None and hello.tty is not None:
             await run.winsize(hello.tty.rows, hello.tty.cols)
         return run

@@ -51,9 +51,11 @@ ELSEWHERE = frozenset(
         "try-later",
         "jobd-restarted",
         "job-store-broken",
+        "cannot-restore",
+        "not-trusted",
     }
 )
-COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config")
+COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
@@ -104,17 +106,8 @@ class AgentCore:
         spec = describe(chosen, hello, self.vo, self.user)
         await self.check(spec)
         placement = await self._place_here(spec, chosen, hello)
-        run = RemoteRun(
-            spec,
-            placement,
-            place=self.place,
-            reattach=self.reattach,
-            unwanted=self.unwanted,
-            retryable=True,
-            no_stdin=placement is not None or chosen.no_stdin,  # if placed: it has the descriptors itself
-            times=chosen.times,
-        )
-        self.remember(run)
+        # if placed: it has the descriptors itself
+        run = self.follow(spec, placement, no_stdin=placement is not None or chosen.no_stdin, times=chosen.times)
         if chosen.no_stdin:
             await run.close_stdin()
         return run
@@ -124,10 +117,25 @@ class AgentCore:
         if spec.where:
             await self.pool.check_query(spec.where)
 
-    def remember(self, run: RemoteRun) -> None:
-        """Keep `run` until it is done; one that attached later takes its place and stays."""
-        self.runs[run.spec.job] = run
-        run.on_done(lambda: self.runs.pop(run.spec.job) if self.runs.get(run.spec.job) is run else None)
+    def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
+        """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
+        retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
+        run = self.runs[spec.job] = RemoteRun(
+            spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce,
+            retryable=retryable, joined=joined, no_stdin=no_stdin, times=times,
+        )  # fmt: skip
+        run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
+        return run
+
+    def _introduce(self, job: str, node: str, other: str) -> None:
+        async def introduce() -> None:
+            try:
+                await self.pool.peer(other)
+                await self.pool.call(node, "job.follow", {"job": job, "node": other})
+            except XosError as error:  # then the job stays where it is
+                log.info("job %s is not followed to node %s: %s", job, other, error)
+
+        self._beside.start(introduce(), f"follow {job} to {other}")
 
     async def _place_here(self, spec: JobSpec, chosen: options.RunOptions, hello: Hello) -> Placement | None:
         """Start a program with the caller's own descriptors if this machine's node is the best place for it; else None.
@@ -243,7 +251,7 @@ class AgentCore:
     async def _first_frame(self, call: ClientCall, spec: JobSpec, node: str) -> Frame:
         """Return a node's first word on a program that is being started: it runs."""
         try:
-            async with asyncio.timeout(START_S):
+            async with asyncio.timeout(None if spec.seen else START_S):  # to restore takes as long as the job is large
                 return await call.receive()
         except TimeoutError:
             call.close()

@@ -6,7 +6,7 @@ import os
 import time
 
 from xtreemos.aem.agent.ports import Hello
-from xtreemos.aem.jobspec import JobSpec, Winsize, carried_env, carried_limits
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize, both, carried_env, carried_limits
 from xtreemos.aem.options import RunOptions
 from xtreemos.errors import UsageError
 from xtreemos.foundation.words import text_of
@@ -22,6 +22,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         env["XOS_INDEX"] = "0"  # of more tasks than one each gets its own
     terminal = bool(hello.tty and hello.tty.raw_allowed) if chosen.force_tty is None else chosen.force_tty
     size = Winsize(hello.tty.rows, hello.tty.cols) if hello.tty else Winsize(24, 80)
+    kept = chosen.keep_s is not None
     return JobSpec(
         job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
         vo=vo,
@@ -37,18 +38,20 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         cpus=chosen.cpus,
         memory_bytes=chosen.memory_bytes,
         wall_s=chosen.wall_s,
-        where=chosen.where,
+        where=both(chosen.where, "checkpoints") if kept else chosen.where,
         node=chosen.node,
         tty=size if terminal and not detached else None,
         merged=hello.merged and not terminal and not detached,
         stderr_apart=terminal and not detached and not hello.isatty[2],
         shown=tuple(number for number in (1, 2) if hello.isatty[number]),
         detached=detached,
-        retry=chosen.retry,
+        retry=chosen.retry or (RETRY_MAX if kept else 0),
         ignored_signals=list(hello.ignored),
         submitted_at=time.time(),
         count=chosen.count if detached else 1,
         lost_after_s=chosen.lost_after_s,
+        keep_s=chosen.keep_s,
+        drop_connections=chosen.drop_connections,
     )
 
 

@@ -84,6 +84,7 @@ def _row(row: dict[str, Any]) -> dict[str, Any]:
         "submitted_at": row.get("submitted_at"),
         "started_at": row.get("started_at") or (record or {}).get("started_at"),
         "attempt": row.get("attempt", 0),
+        "moves": row.get("moves", 0),
         "detached": True,
         "tty": False,
         "exit": record,

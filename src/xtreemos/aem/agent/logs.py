@@ -17,7 +17,7 @@ from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.aem.agent.remote import LOST_S, RECONNECT_EVERY_S, SAY_AFTER_S
 from xtreemos.aem.agent.silence import Silence
 from xtreemos.aem.agent.tables import has_ended
-from xtreemos.errors import NotFound, Unreachable, XosError
+from xtreemos.errors import NotFound, RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.window import ReceiveWindow
@@ -77,13 +77,14 @@ def why_none(row: dict[str, Any], name: str) -> NotFound | None:
     return None
 
 
-async def _copy(call: ClientCall, windows: dict[int, ReceiveWindow], write: Write) -> None:
-    """Write what comes and `windows` do not have yet. Unreachable: the line broke."""
+async def _copy(call: ClientCall, windows: dict[int, ReceiveWindow], write: Write) -> bool:
+    """Write what comes and `windows` do not have yet; tell whether the job has moved away. Unreachable: the line broke."""
     try:
         while (frame := await call.receive()).kind is not Kind.RESULT:
             if frame.kind is Kind.DATA:
                 await write(windows[frame.stream].accept(frame.offset, frame.body), frame.stream)
                 call.send_ack(frame.stream, frame.offset + len(frame.body))
+        return bool(frame.body.get("moved"))
     finally:
         call.close()  # else the node goes on sending, and holds up all that shares the connection
 
@@ -125,14 +126,17 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
     Raises:
         NotFound: it never started.
     """
-    row, place, broken, silence = log.row, None, False, Silence()
+    row, place, starts, broken, silence = log.row, None, 0, False, Silence()
     windows: dict[int, ReceiveWindow] = {}
     while True:
         if not has_ended(row) and why_none(row, log.name) is not None:
             await asyncio.sleep(LOOK_S)  # the manager tells of ends, not of starts
             row = await row_of(row["job"])
             continue
+        if place is not None and row.get("attempt", 0) - row.get("moves", 0) == starts:
+            place = (row["node"], row.get("attempt"))  # its output has moved with it
         if place != (row.get("node"), row.get("attempt")):
+            starts = row.get("attempt", 0) - row.get("moves", 0)
             if (error := why_none(row, log.name)) is not None:
                 raise error
             if place is not None:
@@ -141,8 +145,11 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
         over = has_ended(row)
         try:
             params = {"job": row["job"], "follow": not over, "streams": list(streams)}
-            await _copy(await pool.open(row["node"], "job.logs", params), windows, write)
-            over = over or not broken  # else it may have died with its node, and starts elsewhere
+            moved = await _copy(await pool.open(row["node"], "job.logs", params), windows, write)
+            over = over or not (broken or moved)  # else it may have died with its node, and starts elsewhere
+        except RemoteError as error:
+            if error.code != "job-not-here" or over or not row.get("moves"):  # else it is just arriving
+                raise
         except Unreachable:
             broken = True
             silent = [{"job": log.name, "count": 1, "reason": row["reason"]}] if row.get("reason") else []

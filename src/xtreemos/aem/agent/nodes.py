@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import secrets
 import ssl
 import time
 from collections.abc import Awaitable, Callable
@@ -18,7 +19,8 @@ from typing import Any
 import msgspec
 
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
-from xtreemos.fabric import rpc
+from xtreemos.fabric import rpc, subjects
+from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation import attributes
 from xtreemos.foundation.cancelling import Tasks
@@ -87,6 +89,29 @@ Connected = Callable[[str, Peer], Awaitable[None]]
 
 async def _nothing(_node: str, _peer: Peer) -> None:
     return
+
+
+async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float) -> list[dict[str, Any]]:
+    """Ask the nodes; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`."""
+    end = time.monotonic() + wait_s
+    inbox = f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
+    heard = await fabric.listen(inbox)
+    found: list[dict[str, Any]] = []
+    try:
+        await fabric.publish(subjects.nodes("query"), msgspec.msgpack.encode({"where": where, "all": True}), reply=inbox)
+        missing = wanted
+        while missing > 0:
+            message = await heard.next(max(0.0, end - time.monotonic()))
+            if message is not None and message.data:
+                found.append(msgspec.msgpack.decode(message.data))
+                missing = min(wanted - sum("candidate" in one for one in found), found[-1]["members"] - len(found))
+    except TimeoutError:
+        log.debug("not all nodes answered in time")
+    finally:
+        await heard.close()
+    if not found:
+        raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
+    return [one["candidate"] for one in found if "candidate" in one]
 
 
 def candidate(answer: dict[str, Any]) -> Candidate:

@@ -2,6 +2,9 @@
 
 The agent is the job's manager: it alone decides that a node is lost, and starts the program again (`--retry`) only after the node
 must have fenced the first attempt itself. A broken connection is not a lost node: the streams go on where they stopped.
+
+A job that moves ends its attempt with the word where its copy waits. That is followed as a broken connection is, to another node. A job with `--keep`
+that is lost goes back to a checkpoint: its input is sent again from there, and what it writes a second time is left out, except on a terminal.
 """
 
 from __future__ import annotations
@@ -16,13 +19,24 @@ from dataclasses import dataclass, replace
 from signal import SIGKILL
 from typing import Any
 
+import msgspec
+
+from xtreemos.aem.agent.feed import Feed
 from xtreemos.aem.agent.ports import Continued, Ended, Message, Output, OutputEnded, RunEvent, Stopped
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import moved_to
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Frame, Kind
-from xtreemos.foundation.jobd.model import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
-from xtreemos.foundation.window import ReceiveWindow, SendWindow
+from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
+from xtreemos.foundation.jobd.model import (
+    REASON_FENCED,
+    REASON_JOBD,
+    REASON_NO_FOLDER,
+    REASON_NOT_EXECUTABLE,
+    REASON_NOT_FOUND,
+    Seen,
+)
+from xtreemos.foundation.window import ReceiveWindow
 from xtreemos.foundation.words import readable
 
 log = logging.getLogger(__name__)
@@ -31,6 +45,7 @@ LOST_S = 15.0  # without any contact for so long a node counts as lost; must exc
 RECONNECT_EVERY_S = 0.5
 SAY_AFTER_S = 1.5  # the user reads what is going on after so long without contact
 REPLAY_BYTES_MAX = WINDOW_BYTES  # standard input kept for another attempt: what fits one window
+KEPT_BYTES_MAX = 64 << 20  # the same since the last checkpoint
 EVENTS_MAX = 64
 SIGNALS_MAX = 64
 ANSWER_S = 5.0
@@ -53,18 +68,25 @@ class NodeDied(TryLater):
     definite = False
 
 
+class _Moved(Exception):
+    """The job's line has ended, and a new one is to be opened to where `placement` says."""
+
+
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where an attempt runs: the open call that started it. `first`: what was received on it already."""
+    """Where an attempt runs: the open call that started it. `first`: what was received on it already. `arrives`: see `manager.model.Row`."""
 
     node: str
     call: ClientCall
     attempt: int
     first: Frame | None = None
+    arrives: str = ""
 
 
 Place = Callable[[JobSpec, int, frozenset[str], Any], Awaitable[Placement]]
 Reattach = Callable[[str, dict[str, Any]], Awaitable[ClientCall]]
+Introduce = Callable[[str, str, str], None]
+"""(job, its node, another node): the job is about to move; get ready, and tell its node."""
 
 
 class RemoteRun:
@@ -82,6 +104,7 @@ class RemoteRun:
         reattach: Reattach,
         unwanted: Callable[[ClientCall, JobSpec], None],
         retryable: bool,
+        introduce: Introduce = lambda _job, _node, _other: None,
         joined: bool = False,
         no_stdin: bool = False,
         times: bool = False,
@@ -90,7 +113,7 @@ class RemoteRun:
         self.spec = spec
         self.token = spec.job
         self.wants_tty = spec.tty is not None
-        self.program_words = 0 if joined else len(spec.argv)
+        self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
         self._placed = asyncio.Event()
         if placement is not None and not joined:
@@ -98,6 +121,8 @@ class RemoteRun:
         self._place = place
         self._reattach = reattach
         self._unwanted = unwanted
+        self._introduce = introduce
+        self._losses = 0
         self._times = times
         self._began = time.monotonic()
         self._retryable = retryable and spec.retry > 0
@@ -105,11 +130,12 @@ class RemoteRun:
         self._winsize = spec.tty
         self._ack_timer: asyncio.TimerHandle | None = None
         self._stale = {1: 0, 2: 0}  # bytes of a lost attempt that are not written yet: not to be acknowledged to the next
-        self._reset_streams()
-        self._joining = {0, 1, 2} if joined else set()
-        self._replay: list[bytes] = []
-        self._replay_bytes = 0
-        self._stdin_end_wanted = False
+        self._reset_outputs()
+        self._joining = {1, 2} if joined else set()
+        self._stdin = Feed(0 if not self._retryable else REPLAY_BYTES_MAX if spec.keep_s is None else KEPT_BYTES_MAX)
+        self._room = asyncio.Event()
+        self._meet: Callable[[dict[str, Any]], None] | None = self._begin_input if joined or spec.resume else None
+        """No input is sent until the node has said how much it has; this takes that word."""
         self._stdin_closed = asyncio.Event()
         if no_stdin:
             self._stdin_closed.set()
@@ -135,13 +161,10 @@ class RemoteRun:
         """Call `hook` when the job has ended here or was detached."""
         self._task.add_done_callback(lambda _task: hook())
 
-    def _reset_streams(self) -> None:
-        self._stdin = SendWindow()
+    def _reset_outputs(self) -> None:
         self._outputs = {1: ReceiveWindow(), 2: ReceiveWindow()}
         self._consumed = {1: 0, 2: 0}
         self._told = {1: 0, 2: 0}
-        self._room = asyncio.Event()
-        self._room.set()
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
@@ -184,27 +207,36 @@ class RemoteRun:
     async def write_stdin(self, data: bytes) -> None:
         """Give bytes to the program; waits while the window is full. Bytes for a closed stdin are dropped, as by a pipe's writer that ignores SIGPIPE."""
         await self._placed.wait()
-        self._remember(data)
-        view = memoryview(data)
-        while view and not self._stdin_closed.is_set():
-            while self._stdin.room <= 0 and not self._stdin_closed.is_set():
-                self._room.clear()
-                await self._room.wait()
-            piece = bytes(view[: min(len(view), CHUNK_BYTES, max(self._stdin.room, 0))])
-            if not piece:
-                continue
-            offset = self._stdin.push(piece)
-            self.placement.call.send_data(STDIN, offset, piece, self._take_acks())
-            view = view[len(piece) :]
+        self._stdin.put(data)
+        self._send_input()
+        while self._stdin.waits and not self._stdin_closed.is_set():
+            self._room.clear()
+            await self._room.wait()
         await self.placement.call.peer.drain()
 
     async def close_stdin(self) -> None:
         """Standard input ends here."""
-        self._stdin_end_wanted = True
         self._stdin.ended = True
-        if self._placement is None:
-            return  # told when it is placed
-        self.placement.call.send_eof(STDIN, self._stdin.sent)
+        self._send_input()
+
+    def _send_input(self) -> None:
+        if self._placement is None or self._meet is not None:
+            return
+        for offset, piece in self._stdin.take():
+            self._placement.call.send_data(STDIN, offset, piece, self._take_acks())
+        if (end := self._stdin.take_end()) is not None:
+            self._placement.call.send_eof(STDIN, end)
+        self._room.set()
+
+    def _go_on_with_input(self, said: dict[str, Any]) -> None:
+        accepted = int(said.get("stdin", 0))
+        self._stdin.go_on(accepted, int(said.get("written", accepted)))
+
+    def _begin_input(self, said: dict[str, Any]) -> None:
+        self._stdin.begin_at(int(said.get("stdin", 0)))
+
+    def _replay_input(self, said: dict[str, Any]) -> None:
+        self._stdin.go_back(int(said.get("stdin", 0)))
 
     async def stdin_closed(self) -> None:
         """Wait until the program no longer reads its standard input."""
@@ -287,7 +319,7 @@ class RemoteRun:
                         continue
                     await self._end_with(error.exit_code, f"xos: {error.line()}")
                     return
-                except Unreachable:
+                except (Unreachable, _Moved):
                     if not await self._recover():
                         return
         except XosError as error:
@@ -303,18 +335,24 @@ class RemoteRun:
     def _on_placed(self) -> None:
         """Tell the node what was said while it was looked for."""
         self._placed.set()
+        self._send_input()
+        self._tell_again(always_size=bool(self.spec.resume))
+
+    def _tell_again(self, *, always_size: bool = True) -> None:
         call = self.placement.call
-        if self._stdin.ended:
-            call.send_eof(STDIN, self._stdin.sent)
         for stream in self._broken:
             call.send_event({"type": "broken", "stream": stream})
-        if self._winsize is not None and self._winsize != self.spec.tty:
+        if self._winsize is not None and (always_size or self._winsize != self.spec.tty):
             call.send_event({"type": "winsize", "rows": self._winsize.rows, "cols": self._winsize.cols})
 
     async def _follow_call(self) -> None:
-        call, frame = self.placement.call, self.placement.first
-        while not await self._on_frame(frame or await call.receive()):
-            frame = None
+        """Follow the job until it has ended, from attempt to attempt."""
+        placement = None
+        while placement is not self.placement:
+            placement = self.placement
+            frame = placement.first
+            while not await self._on_frame(frame or await placement.call.receive()):
+                frame = None
 
     async def _on_frame(self, frame: Frame) -> bool:
         if frame.kind in (Kind.DATA, Kind.EOF) and frame.stream in self._joining:
@@ -327,12 +365,12 @@ class RemoteRun:
                 await self._events.put(Output(frame.stream, fresh))
         elif frame.kind is Kind.ACK:
             self._stdin.on_ack(frame.offset)
-            if self._stdin.room > 0:
-                self._room.set()
+            self._send_input()
         elif frame.kind is Kind.EOF:
+            is_news = self._outputs[frame.stream].end is None
             self._outputs[frame.stream].on_eof(frame.offset)
             self._acknowledge(frame.stream)
-            if not self._retryable:  # else another attempt may write on: it ends with the program
+            if is_news and not self._retryable:  # else another attempt may write on: it ends with the program
                 await self._events.put(OutputEnded(frame.stream))
         elif frame.kind is Kind.EVENT:
             await self._on_event(frame.body)
@@ -347,13 +385,11 @@ class RemoteRun:
         elif kind == "state" and body.get("state") == "running":
             await self._events.put(Continued())
         elif kind == "attached":
-            accepted, taken = int(body.get("stdin", 0)), int(body.get("signals", 0))
-            self._signal_count = max(self._signal_count, taken)
-            if STDIN in self._joining:
-                self._joining.discard(STDIN)
-                self._stdin.acked = self._stdin.sent = accepted
-                self._on_placed()
-            self._resend(accepted)
+            self._on_attached(body)
+        elif kind == "moving":
+            self._introduce(self.spec.job, self.node, str(body.get("node")))
+        elif kind == "kept":
+            self._stdin.on_saved(int(body.get("stdin", 0)))
         elif kind == "stdin-closed":
             self._stdin_closed.set()
             self._room.set()
@@ -363,11 +399,24 @@ class RemoteRun:
         elif kind == "message":
             await self._events.put(Message(f"xos: {body.get('text', '')}"))
 
+    def _on_attached(self, said: dict[str, Any]) -> None:
+        self._signal_count = max(self._signal_count, int(said.get("signals", 0)))
+        meet, self._meet = self._meet, None
+        if meet is not None:
+            meet(said)
+        if not self._placed.is_set():  # it was joined
+            self._on_placed()
+        self._send_input()
+
     async def _on_result(self, body: dict[str, Any]) -> bool:
+        """Take the end of an attempt. If there is another one, it is the placement afterwards."""
         record = body.get("exit") or {}
+        if (to := moved_to(record)) is not None:
+            self._placement = Placement(to.node, self.placement.call, self.placement.attempt + 1, arrives=to.arrives)
+            self.spec = msgspec.structs.replace(self.spec, node=None)
+            raise _Moved
         if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED):
-            if await self._start_again(f"node {self.placement.node} lost the job ({lost})"):
-                await self._follow_call()
+            await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
@@ -377,22 +426,13 @@ class RemoteRun:
         await self._events.put(Ended(record))
         return True
 
-    def _resend(self, accepted: int) -> None:
-        self._stdin.on_ack(accepted)
-        call = self.placement.call
-        for offset, data in self._stdin.resend():
-            call.send_data(STDIN, offset, data)
-        if self._stdin.ended:
-            call.send_eof(STDIN, self._stdin.sent)
-        if self._stdin.room > 0:
-            self._room.set()
-
     # -- a node that does not answer -------------------------------------------------------------------------------------
 
     async def _recover(self) -> bool:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         since = time.monotonic()
         self._away = True
+        self._meet = self._meet or self._go_on_with_input
         said, why = False, f"no contact with node {self.placement.node} for {LOST_S:g} s"
         try:
             while time.monotonic() - since < LOST_S:
@@ -421,8 +461,8 @@ class RemoteRun:
 
     async def _attach_again(self) -> None:
         """Open the streams again; only the node's first answer counts as contact, a connection alone may yet be refused."""
-        offsets = {str(stream): window.offset for stream, window in self._outputs.items()}
-        params = {"job": self.spec.job, "attempt": self.placement.attempt, "offsets": offsets, "steal": True}
+        offsets = {str(stream): window.offset for stream, window in self._outputs.items() if stream not in self._joining}
+        params = {"job": self.spec.job, "attempt": self.placement.attempt, "offsets": offsets, "steal": True, "arrives": self.placement.arrives}
         call = await self._reattach(self.placement.node, params)
         try:
             async with asyncio.timeout(ANSWER_S):
@@ -431,52 +471,42 @@ class RemoteRun:
             call.close()
             raise Unreachable(f"node {self.placement.node} does not answer") from None
         self._placement = replace(self.placement, call=call, first=first)
-        for stream in self._broken:
-            call.send_event({"type": "broken", "stream": stream})
-        if self._winsize is not None:
-            call.send_event({"type": "winsize", "rows": self._winsize.rows, "cols": self._winsize.cols})
+        self._tell_again()
         self._send_signals_again(int(first.body.get("signals", 0)) if isinstance(first.body, dict) else 0)
 
     async def _start_again(self, why: str) -> bool:
-        attempt = self.placement.attempt + 1
-        if attempt > self.spec.retry + 1:
-            hint = "use --retry to have it started again elsewhere" if self.spec.retry == 0 else f"that was attempt {attempt - 1}"
-            await self._end_with(EXIT_TRY_LATER, f"xos: {why} while it ran job {self.spec.job}; {hint}")
+        spec, lost, attempt = self.spec, self.placement.node, self.placement.attempt + 1
+        is_kept = spec.keep_s is not None
+        is_typed = is_kept and spec.tty is not None  # what was typed since the checkpoint is not typed again
+        self._losses += 1
+        if self._losses > spec.retry:
+            hint = "use --retry to have it started again elsewhere" if spec.retry == 0 else f"that was attempt {self._losses}"
+            await self._end_with(EXIT_TRY_LATER, f"xos: {why} while it ran job {spec.job}; {hint}")
             return False
-        if not self._retryable or self._replay_bytes > REPLAY_BYTES_MAX:
+        if not self._retryable or not (is_typed or self._stdin.can_replay):
             await self._end_with(EXIT_TRY_LATER, f"xos: {why}; the program cannot start again: its standard input is {'used up' if self._retryable else 'not known here'}")
             return False
-        await self._events.put(Message(f"xos: {why}; starting {readable(self.spec.argv[0])} again elsewhere (attempt {attempt})"))
-        lost = self.placement.node
-        self._placement = await self._place(self.spec, attempt, frozenset({lost}), self.say)  # no await from here to the last send
-        for stream, window in self._outputs.items():
-            self._stale[stream] += window.offset - self._consumed[stream]
-        self._reset_streams()
+        name = readable(spec.argv[0])
+        await self._events.put(Message(f"xos: {why}; {name} goes on elsewhere" if is_kept else f"xos: {why}; starting {name} again elsewhere (attempt {self._losses + 1})"))
+        self._meet = self._begin_input if is_typed else self._replay_input
+        if is_kept:
+            spec = msgspec.structs.replace(spec, seen=Seen({stream: window.offset for stream, window in self._outputs.items()}, anew=is_typed))
+        self._placement = await self._place(spec, attempt, frozenset({lost}), self.say)  # no await from here to the last send
+        if not is_kept:
+            for stream, window in self._outputs.items():
+                self._stale[stream] += window.offset - self._consumed[stream]
+            self._reset_outputs()
         self._signals.clear()
         self._signal_count = 0
-        for stream in self._broken:
-            self.placement.call.send_event({"type": "broken", "stream": stream})
-        for data in self._replay:
-            offset = self._stdin.push(data)
-            self.placement.call.send_data(STDIN, offset, data)
-        if self._stdin_end_wanted or self._stdin_closed.is_set():  # closed: nothing was read for it since
-            self._stdin.ended = True
-            self.placement.call.send_eof(STDIN, self._stdin.sent)
-        await self._events.put(Message(f"xos: started again on node {self.placement.node}; files that it wrote on {lost} may be unreadable until {lost} is back"))
+        self._stdin.ended |= self._stdin_closed.is_set()  # nothing was read for it since
+        self._tell_again()
+        note = "" if is_kept else f"; files that it wrote on {lost} may be unreadable until {lost} is back"
+        await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
 
     def say(self, text: str) -> None:
         with contextlib.suppress(asyncio.QueueFull):
             self._events.put_nowait(Message(text))
-
-    def _remember(self, data: bytes) -> None:
-        if not self._retryable or self._replay_bytes > REPLAY_BYTES_MAX:
-            return
-        self._replay_bytes += len(data)
-        if self._replay_bytes > REPLAY_BYTES_MAX:
-            self._replay.clear()
-        else:
-            self._replay.append(data)
 
     async def _end_with(self, code: int, text: str) -> None:
         self._stdin_closed.set()

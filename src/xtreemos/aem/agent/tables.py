@@ -11,7 +11,7 @@ from collections import Counter
 from typing import Any
 
 from xtreemos.aem.agent.nodes import Candidate
-from xtreemos.foundation.clocks import moment
+from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.dayclock import off_line
 
 FAILURES_TOLD = 10
@@ -79,7 +79,8 @@ def _age(row: dict[str, Any]) -> str:
     return f"{hours}:{rest // 60:02d}:{rest % 60:02d}" if hours else f"{rest // 60}:{rest % 60:02d}"
 
 
-def _mib(count: float) -> str:
+def size_text(count: float) -> str:
+    """Say so many bytes, as `1.5M`."""
     return f"{count / (1 << 20):.1f}M" if count < 1 << 30 else f"{count / (1 << 30):.1f}G"
 
 
@@ -132,6 +133,7 @@ def _array_row(tasks: list[dict[str, Any]]) -> dict[str, Any]:
         "cpu_s": sum(float(row.get("cpu_s") or 0) for row in tasks),
         "memory_bytes": sum(memory) if live else max(memory),
         "reason": "",
+        "stays": "",
         "command": f"{len(tasks)} tasks: {', '.join(f'{count[kind]} {kind}' for kind in kinds if count[kind])}: {tasks[0].get('command', '')}",
     }
 
@@ -170,12 +172,22 @@ def ps_table(rows: list[dict[str, Any]], width: int | None, *, users: bool = Fal
 
     lines = [f"{'JOB':<14} {user('USER')}{'NODE':<10} {'STATE':<9} {ended(None)}{'TIME':>8} {'CPU':>8} {'MEM':>8} COMMAND"]
     for row in rows:
-        command = str(row.get("command", "")) + (f"   ({row['reason']})" if row.get("reason") else "")
+        note = row.get("reason") or (row.get("stays") and f"cannot move: {row['stays']}")
+        command = str(row.get("command", "")) + (f"   ({note})" if note else "")
         cpu = f"{float(row.get('cpu_s') or 0):.2f}s"
         lines.append(
-            f"{row['job']:<14} {user(row.get('user', ''))}{row.get('node') or '-':<10} {_state(row):<9} {ended(row)}{_age(row):>8} {cpu:>8} {_mib(row.get('memory_bytes') or 0):>8} {command}"
+            f"{row['job']:<14} {user(row.get('user', ''))}{row.get('node') or '-':<10} {_state(row):<9} {ended(row)}{_age(row):>8} {cpu:>8} {size_text(row.get('memory_bytes') or 0):>8} {command}"
         )
     return "".join(f"{line[:width] if width else line}\n" for line in lines)
+
+
+def checkpoints_table(rows: list[dict[str, Any]]) -> str:
+    """Return the listing of `xos checkpoint`."""
+    lines = [f"{'ID':<14} {'JOB':<14} {'AGE':>10} {'SIZE':>8} COMMAND"]
+    lines += [
+        f"{row['id']:<14} {row['job']:<14} {span(time.time() - row['made_at']):>10} {size_text(row['bytes']):>8} {row['command']}" for row in rows
+    ]
+    return "\n".join(lines) + "\n"
 
 
 def nodes_table(nodes: list[Candidate]) -> str:
@@ -184,7 +196,7 @@ def nodes_table(nodes: list[Candidate]) -> str:
     for one in nodes:
         facts = one.facts
         lines.append(
-            f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {_mib(facts.get('memory', 0)):>8} {_mib(facts.get('memory_free', 0)):>8} "
+            f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
             f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {','.join(facts.get('tags', []))}"
             + ("" if facts.get("reachable", True) else f"  cannot be reached at {one.address}:{one.port}")
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")

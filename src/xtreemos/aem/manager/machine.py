@@ -11,6 +11,9 @@ the one before could answer until its own lease ended. Starts are void LEASE_S a
 A job without `retry` is never started twice: it is `away` until its node comes back, or for as long as its user set (GONE_S if he did
 not). Then it counts as lost, and if it still runs when the node is back it is killed there (`_compare_live`). A node that was taken
 out of the VO does not come back, and its reports are not answered.
+
+A job moves without us, up to the last step. Its node has a frozen copy made on another one, kills the original and reports that as the attempt's end.
+The copy runs only as the next attempt, on our order: so the row in the log is the one word that says who has the job.
 """
 
 from __future__ import annotations
@@ -264,7 +267,7 @@ class Machine:
             self._on_attempt_ended(node, end)
         self._compare_live(node, report.live)
         self._due[node.name] = None
-        message = ReportReply(self.epoch, acks, want_facts=node.facts_id != report.facts_id, ahead_s=self._most_ahead_s())
+        message = ReportReply(self.epoch, acks, want_facts=node.facts_id != report.facts_id, ahead_s=self._most_ahead_s(), moves=True)
         self._send.append(AnswerNode(reply, message))
 
     def _most_ahead_s(self) -> float | None:
@@ -301,7 +304,9 @@ class Machine:
         job = self._current(node, end.job, end.attempt)
         if job is None:
             return  # superseded or known already: acknowledged, so that the node forgets it
-        if end.cause is Cause.EXITED:
+        if end.cause is Cause.EXITED and (to := model.moved_to(end.exit)) is not None:
+            self._follow(job, to)
+        elif end.cause is Cause.EXITED:
             self._end(job, Outcome.EXITED, end.reason, end.exit)
         elif end.cause is Cause.KILLED:
             self._end(job, Outcome.KILLED, end.reason)
@@ -312,6 +317,15 @@ class Machine:
                 job.without_folder[node.name] = end.reason
                 self._without_folder[end.job] = None
             self._try_elsewhere(job, node, end.reason, model.REFUSED_BACKOFF_S)
+
+    def _follow(self, job: Job, to: model.MovedTo) -> None:
+        """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
+        row, node = job.row, self._node(to.node)
+        self._leave_node(job)
+        self._write(job, node=to.node, store=to.store, attempt=row.attempt + 1, arrives=to.arrives, moves=row.moves + 1, signalled=False)
+        job.confirmed, job.sent_s, job.gentle = False, float("-inf"), 0
+        node.add(job)
+        self._due[node.name] = None
 
     def _lose(self, job: Job, reason: str) -> None:
         """An attempt's result will never be known: start it again if its user allowed that."""
@@ -325,6 +339,9 @@ class Machine:
 
     def _try_elsewhere(self, job: Job, node: NodeView, why: str, backoff_s: float) -> None:
         """The node certainly did not start it."""
+        if job.row.arrives:  # it has run before
+            self._lose(job, f"it was lost on its way to node {node.name}: {why}")
+            return
         if job.row.cancelled:
             self._end(job, Outcome.KILLED, "killed before it started")
             return
@@ -333,7 +350,7 @@ class Machine:
 
     def _requeue(self, job: Job, **changes: Any) -> None:
         self._leave_node(job)
-        self._write(job, state=State.QUEUED, node="", store="", **changes)
+        self._write(job, state=State.QUEUED, node="", store="", arrives="", **changes)
         job.confirmed, job.started_at, job.sent_s = False, None, float("-inf")
         self._queue.add(job, first=True)
         self._dirty = True
@@ -479,7 +496,7 @@ class Machine:
                 self._due[node.name] = None
                 break
             job.sent_s, job.unsent, before = self._now_s, False, job.record
-            starts.append(Start(job.row.job, job.row.attempt, record))
+            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives))
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()
@@ -629,10 +646,12 @@ class Machine:
             self._end(job, Outcome.KILLED, "killed before it started")
         elif signal == model.SIGKILL:
             self._cancel(job)
-        elif (not job.confirmed or self._is_away(job)) and signal in model.ENDING_SIGNALS:
+        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job)) and signal in model.ENDING_SIGNALS:
             self._cancel_gently(job, signal)
         elif job.row.state is State.QUEUED:
             raise TryLater(f"job {job.row.job} did not start yet, so it cannot be signalled")
+        elif job.row.arrives and not job.confirmed and not self._is_away(job):
+            raise TryLater(f"job {job.row.job} is just moving to node {job.row.node}", "try again")
         elif self._is_away(job):
             raise TryLater(f"node {job.row.node} does not answer, so job {job.row.job} cannot be signalled", "try again when it is back: xos ps")
         else:
@@ -672,7 +691,7 @@ class Machine:
             "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
             "attempt": row.attempt, "losses": row.losses, "retry": row.retry, "cancelled": row.cancelled,
             "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
-            "reason": self._shown_reason(job), "seq": row.seq,
+            "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
         }  # fmt: skip
 
     def _shown_state(self, job: Job) -> str:

@@ -135,6 +135,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `store` names the node's job store by which the attempt was accepted: a node set up anew has another one and knows nothing.
     `cancelled`: its user called it off, so it is never started again. It is killed until it has ended, unless `signalled`: the gentler
     signal that he sent has reached it, and what it makes of that is its own affair.
+    `arrives`: this attempt is no start: the one before has left a copy of the job on its node, under this word. `moves`: how often that was so.
     """
 
     job: str
@@ -153,6 +154,16 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     reason: str = ""
     exit: dict[str, Any] | None = None
     signalled: bool = False
+    arrives: str = ""
+    moves: int = 0
+
+
+class MovedTo(msgspec.Struct, frozen=True):
+    """Where the copy of a job waits to be its next attempt: `moved` in the exit record of the attempt that has left. `store`: see `Row`."""
+
+    node: str
+    store: str
+    arrives: str
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
@@ -215,7 +226,7 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """The manager's answer, sent after `acks` are safe in the log: the node may forget them.
 
     `now_at`: the time by the manager's own clock when it was sent, 0 from an earlier version; `ahead_s`: by how much the clocks of most nodes are
-    ahead of that, None as long as most have not compared theirs.
+    ahead of that, None as long as most have not compared theirs. `moves`: it knows that an attempt which has moved is no end of its job.
     """
 
     fence: int
@@ -223,14 +234,16 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     want_facts: bool = False
     now_at: float = 0.0
     ahead_s: float | None = None
+    moves: bool = False
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True):
-    """Start this attempt of the signed submission `record`; empty: that of the start before it (tasks of one array share one)."""
+    """Start this attempt of the signed submission `record`; empty: that of the start before it (tasks of one array share one). `arrives`: see `Row`."""
 
     job: str
     attempt: int
     record: bytes
+    arrives: str = ""
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):
@@ -307,6 +320,14 @@ def decode(raw: bytes, kind: type[T]) -> T:
         return msgspec.msgpack.decode(raw, type=kind)
     except (msgspec.MsgspecError, ValueError) as error:
         raise BadMessage(f"a {kind.__name__} message cannot be read") from error
+
+
+def moved_to(record: dict[str, Any] | None) -> MovedTo | None:
+    """Return where a job goes on, by the exit record of an attempt; None: it did not move, or the record is none of ours."""
+    try:
+        return msgspec.convert((record or {}).get("moved"), MovedTo)
+    except msgspec.ValidationError:
+        return None
 
 
 def short_name(argv: Sequence[str]) -> str:

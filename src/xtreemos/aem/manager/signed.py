@@ -29,12 +29,13 @@ VerifyChain = Callable[[Sequence[bytes], float], Caller]
 
 @dataclass(frozen=True, slots=True)
 class Submission:
-    """A record whose signature was checked. `array`: the id of the array if `spec` is one task of it."""
+    """A record whose signature was checked. `array`: the id of the array if `spec` is one task of it. `arrives`: see `model.Row`."""
 
     spec: JobSpec
     caller: Caller
     record: bytes
     array: str = ""
+    arrives: str = ""
 
 
 Verify = Callable[[bytes], Submission]

@@ -73,7 +73,6 @@ RESTORE_TIMEOUT_S = 1800.0  # a terabyte from a fast disk
 DRAIN_TIMEOUT_S = 1.0
 REMOVE_RETRY_S = 0.05
 PERSIST_RETRY_S = 1.0
-BURY_DELAY_S = 2.0
 ACK_BYTES = WINDOW_BYTES // 8
 ACK_DELAY_S = 0.05  # an answer to each keystroke costs as much as its echo: told when much was taken, at the end, or after this
 
@@ -261,10 +260,11 @@ class Job:
         if self.request.stdio is Stdio.SPOOL:
             path = Path(self.request.spool_dir or "", SPOOL_NAMES[number])
             return Reader(self._loop, fd, SpoolStream(path, self.request.spool_bytes_max), self._pump)
-        base, kept = self._saved.outputs.get(number, (0, b""))
-        seen = self.request.seen
-        at = seen.offsets.get(number, 0) if seen else None
-        return Reader(self._loop, fd, OutStream(at or 0) if seen and seen.anew else OutStream.going_on(base, kept, at), self._pump)
+        first, kept, at = self._saved.outputs.get(number, (0, b"", 0))
+        if seen := self.request.seen:
+            at = seen.offsets.get(number, 0)
+            first, kept = (at, b"") if seen.anew else (first, kept)
+        return Reader(self._loop, fd, OutStream.going_on(first, kept, at), self._pump)
 
     def _make_writer(self, fd: int, *, terminal: bool) -> Writer:
         written = self._saved.written
@@ -387,8 +387,7 @@ class Job:
             self._loop.unregister(self._fifo)
             os.close(self._fifo)
             self._fifo = -1
-        # not at once: a `crun checkpoint` that just ended this container is still about to remove the same folder, and fails if it is gone
-        self._loop.call_later(BURY_DELAY_S, partial(self._runtime.bury, self.request.job))
+        self._runtime.bury(self.request.job)
         self._remove_group()
 
     def _remove_group(self) -> None:

@@ -381,7 +381,7 @@ class Saved(msgspec.Struct, frozen=True):
     """What jobd knows of a job beside its processes, at the moment in which these were saved.
 
     `pipes`: the inodes of the pipes that were its 0, 1 and 2, by which CRIU's images know them. `written`: bytes of standard input that
-    it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, the first offset that was not acknowledged, and all from there on.
+    it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, see `OutStream.going_on`.
     `signals`: the number of the last one that it got.
     """
 
@@ -389,7 +389,7 @@ class Saved(msgspec.Struct, frozen=True):
     pipes: dict[int, int] = {}
     written: int = 0
     unread: bytes = b""
-    outputs: dict[int, tuple[int, bytes]] = {}
+    outputs: dict[int, tuple[int, bytes, int]] = {}
     signals: int = 0
 
 

@@ -29,18 +29,18 @@ class OutStream:
         self._known = 0  # bytes yet to come that the follower has from an earlier attempt
 
     @classmethod
-    def going_on(cls, base: int, kept: bytes, seen: int | None) -> OutStream:
-        """Return the stream of a job that had written up to the end of `kept`, which begins at `base`. Its follower has `seen` bytes, maybe more than these."""
-        stream = cls(base if seen is None else seen)
-        stream._known = max(0, stream.base - base)
+    def going_on(cls, first: int, kept: bytes, seen: int) -> OutStream:
+        """Return the stream of a job that had written up to the end of `kept`, which begins at `first`. Its follower has `seen` bytes, maybe more than these."""
+        stream = cls(seen)
+        stream._known = max(0, seen - first)
         for at in range(0, len(kept), CHUNK_BYTES):
             stream.put(kept[at : at + CHUNK_BYTES])
         return stream
 
-    def unacknowledged(self) -> tuple[int, bytes]:
-        """Return (offset, bytes) of all that is kept, as the job counts."""
+    def unacknowledged(self) -> tuple[int, bytes, int]:
+        """Return what `going_on` makes this stream of."""
         kept = b"".join(data for _start, data in self._chunks)
-        return self.base - self._known, kept[len(kept) - (self.end - self.base) :]
+        return self.base - self._known, kept[len(kept) - (self.end - self.base) :], self.base
 
     @property
     def room(self) -> int:

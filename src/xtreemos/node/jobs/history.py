@@ -18,8 +18,8 @@ def used(record: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def rows(ended: Iterable[Attempt], node: str, live: Container[str]) -> list[dict[str, Any]]:
-    """Return the rows of ended attempts, oldest first, but for those that are listed as `live` (their keys) all the same."""
-    return [_row(one, node) for one in ended if f"{one.job}.{one.attempt}" not in live][::-1]
+    """Return the rows of ended attempts, oldest first, but for those that are listed as `live` (their keys) all the same, or have moved."""
+    return [_row(one, node) for one in ended if f"{one.job}.{one.attempt}" not in live and "moved" not in (one.exit or {})][::-1]
 
 
 def _row(one: Attempt, node: str) -> dict[str, Any]:

@@ -23,6 +23,7 @@ import msgspec
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, short_name
+from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.nodestore import AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
@@ -30,13 +31,14 @@ from xtreemos.foundation import clocks, query, sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Stats, cgroup_path
-from xtreemos.foundation.jobd.model import REASON_JOBD
+from xtreemos.foundation.jobd.model import REASON_JOBD, Restore
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.names import unix_name
 from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import history
 from xtreemos.node.jobs import line as jobs_line
+from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import JobdRestarted, NodeFull, NoSuchJob, NotMatching, OwnerRefuses, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
@@ -99,6 +101,10 @@ class LocalJobs:
         self.adopt_net: Callable[[str | None], str | None] = lambda _path: None
         self.decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
         """Told of each program in the foreground that is taken, or refused with an error."""
+        self.origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
+        self.on_ended: Callable[[Running], None] = lambda _running: None
+        self.jobd_saves = False
+        """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
         self._jobd: rpc.Peer | None = None
         self.sandboxes = Sandboxes(paths, node)
         self._changed = asyncio.Condition()
@@ -145,7 +151,7 @@ class LocalJobs:
         life = f"{hello['pid']}@{hello['started_at']}"
         rows = await peer.call("list", timeout_s=10)
         known = {split_key(row["job"]): row for row in rows}
-        self.life = life
+        self.life, self.jobd_saves = life, bool(hello.get("saves"))
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:
@@ -154,6 +160,7 @@ class LocalJobs:
                 known_here.state = str(row["state"])
         for running in [one for one in self.live.values() if one.started.is_set() and split_key(one.key) not in known]:
             self.let_go(running)
+        await self._go_on_with_held()
         if self.on_jobd is not None:
             await self.on_jobd({key: row.get("started_at") for key, row in known.items()}, life)
         self._alive.set()
@@ -169,6 +176,16 @@ class LocalJobs:
             for end in lost:
                 self.live.pop(f"{end.job}.{end.attempt}", None)
                 await self._tell()
+
+    async def _go_on_with_held(self) -> None:
+        """Let restored jobs run that an earlier daemon had written down as started."""
+        held = [one for one in self.live.values() if one.state == "held" and one.started.is_set()]
+        wanted = {one.key for one in self.store.live()} if held else set()
+        for running in held:
+            if (running.job, running.attempt) in wanted:
+                await self.go(running)
+            elif not running.arrives:
+                await self.discard(running)
 
     def _is_starting(self, key: str) -> bool:
         """Tell whether its start is under way: whoever waits for that finds out by himself what became of it."""
@@ -210,7 +227,7 @@ class LocalJobs:
         running.exit, running.state = record, "exited"
         running.left_s = clocks.boot_clock_s()
         cause = Cause.LOST if record.get("reason") == REASON_JOBD else Cause.EXITED
-        if running.attempt == SANDBOX:
+        if running.attempt == SANDBOX or running.arrives:
             pass  # no attempt of a job: the store does not know it
         elif running.detached and self.on_detached_ended is not None:
             await self.on_detached_ended(running.job, running.attempt, record, cause)
@@ -218,8 +235,9 @@ class LocalJobs:
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record)
             await self.commit.do(self.store.ended, [end], time.time())
         self._free_net(running)
+        self.on_ended(running)
         await self._tell()
-        if running.detached:
+        if running.detached or running.arrives:
             await self.forget(running)
 
     async def _tell(self) -> None:
@@ -234,7 +252,7 @@ class LocalJobs:
         if self._forgetting is None or self._forgetting.done():
             self._forgetting = self._beside.start(self._forget_all(), "forget")
         await asyncio.shield(self._forgetting)
-        if not running.detached or running.attempt == SANDBOX:
+        if not running.detached or running.attempt == SANDBOX or running.arrives:
             await asyncio.to_thread(jobs_folders.remove, self.paths.jobs, [running.key])
         running.gone.set()
 
@@ -330,21 +348,13 @@ class LocalJobs:
             NodeFull, NotMatching, OwnerRefuses, JobdRestarted: not started, another node may take it. StartUnknown: nobody knows.
             XosError: not started.
         """
+        await self._make_way(spec, attempt)
         self._check_free(spec, attempt)
         refusal = self.refusal(spec)
         self.decided(spec, refusal)
         if refusal is not None:
             raise refusal
-        offer = Offer(
-            spec.job,
-            attempt,
-            spec.vo,
-            spec.user,
-            short_name(spec.argv),
-            msgspec.msgpack.encode(spec),
-            origin="run",
-            leased=spec.retry > 0,
-        )
+        offer = _offer(spec, attempt)
 
         @cache
         def recording() -> asyncio.Future[Any]:
@@ -366,6 +376,12 @@ class LocalJobs:
             raise NoSuchJob(f"job {spec.job} was already given to node {self.node}", answer.reason)
         return running
 
+    async def _make_way(self, spec: JobSpec, attempt: int) -> None:
+        """Remove the copy that a move has left here which was given up."""
+        holder = self.live.get(f"{spec.job}.{attempt}")
+        if holder is not None and holder.arrives and (holder.vo, holder.user) == (spec.vo, spec.user):
+            await self.discard(holder)
+
     def _check_free(self, spec: JobSpec, attempt: int) -> None:
         """Raise NoSuchJob if the attempt's name is in use: a start must not disturb what runs, least of all another's.
 
@@ -386,7 +402,7 @@ class LocalJobs:
         self._check_free(spec, attempt)
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
-            state="starting", array=array,
+            state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -402,9 +418,13 @@ class LocalJobs:
         netns: str | None = None,
         follow: bool = False,
         meanwhile: Callable[[], object] = lambda: None,
+        origin: Origin | None = None,
     ) -> Running:
         """Make the sandbox and hand the recorded attempt to jobd. `stdio` "tasks" makes the sandbox of an array (see `arrays`)."""
+        await self._make_way(spec, attempt)
         running = self.enter(spec, attempt=attempt, sid=sid)
+        origin = origin or self.origin_of(spec)
+        running.own_streams, running.arrives = bool(fds), origin.arrives if origin else ""
         uid = self.accounts.uid_for(spec.user, spec.vo)
         home: asyncio.Future[Path] | None = None
         try:
@@ -413,12 +433,16 @@ class LocalJobs:
             home = asyncio.ensure_future(self.home(spec.user, spec.vo, uid))
             running.netns = None if netns else await self.take_net(spec.vo)
             work = (*await self.shared(spec.vo), *await self.scratch(spec.user, spec.vo, uid))
-            await self.sandboxes.check_folder(spec, work)
+            if origin is None:  # else the folder may come with the job
+                await self.sandboxes.check_folder(spec, work)
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
             params = self._prepare(spec, running, uid, work, netns or running.netns, stdio=stdio, fds=bool(fds))
             await home
             meanwhile()
-            await self._hand_over(running, params, fds, follow=follow)
+            if origin is None:
+                await self._hand_over(running, params, fds, follow=follow)
+            else:
+                await self._restore(running, params, origin)
         except RemoteError as error:
             if error.code == "job-exists" and spec.detached:
                 return await self.adopt(running)
@@ -433,18 +457,57 @@ class LocalJobs:
             running.started.set()
             if home is not None:
                 home.cancel()
-        if running.exit is None:
+        if running.state == "starting":
             running.state = "running"
         return running
 
-    async def _hand_over(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], *, follow: bool) -> None:
+    async def _restore(self, running: Running, params: dict[str, Any], origin: Origin) -> None:
+        """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives."""
+        async with origin.prepared(running) as restore:
+            await self._hand_over(running, params, (), follow=False, restore=restore)
+        if restore is not None and running.exit is None:
+            running.state = "held"
+            if not running.arrives:
+                await self.go(running)
+
+    def arrival(self, vo: str, job: str, attempt: int, word: str) -> Running | None:
+        """Return the copy of a job that waits here under that word."""
+        running = self.live.get(f"{job}.{attempt}")
+        return running if running is not None and (running.vo, running.state, running.arrives) == (vo, "held", word) else None
+
+    async def take_arrival(self, running: Running, spec: JobSpec) -> None:
+        """Record the copy of a foreground job as its attempt, and let it run. Raises NoSuchJob: that attempt was here before."""
+        answer = await self.commit.do(self._accept_and_hand_over, _offer(spec, running.attempt))
+        if answer.said is not Said.ACCEPTED:
+            raise NoSuchJob(f"job {spec.job} was already given to node {self.node}", answer.reason)
+        await self.go(running)
+
+    async def go(self, running: Running) -> None:
+        """Let a restored job run, whose attempt is in the store."""
+        running.arrives, running.left_s = "", clocks.boot_clock_s()
+        row = await (await self.jobd()).call("go", {"job": running.key}, timeout_s=10)
+        if running.exit is None:
+            running.state, running.started_at = str(row["state"]), float(row["started_at"])
+
+    async def discard(self, running: Running) -> None:
+        """Remove a restored job that has not run; its name is free then."""
+        running.arrives = running.arrives or "given up"
+        await running.started.wait()
+        if self.live.get(running.key) is running:
+            await self.end(running)
+            if self._alive.is_set():  # else nobody hears of its end yet
+                await running.gone.wait()
+
+    async def _hand_over(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], *, follow: bool, restore: Restore | None = None) -> None:
         """Have jobd start it; returns when it runs, or ran and is lost with a jobd that died.
 
         Raises:
             RemoteError: jobd refused. JobdRestarted, StartUnknown: see there.
         """
         try:
-            if follow:
+            if restore is not None:  # takes as long as the job is large; jobd has a limit for that
+                await (await self.jobd()).call("restore", {**params, "restore": restore})
+            elif follow:
                 running.line = await jobs_line.start(self.paths.jobd_socket, params, fds, START_S)
             else:
                 await (await self.jobd()).call("start", params, timeout_s=START_S, fds=fds)
@@ -527,6 +590,7 @@ class LocalJobs:
             "wall_s": spec.wall_s,
             "cgroup": {"cpus": spec.cpus, "memory_bytes": spec.memory_bytes, "pids_max": PIDS_MAX},
             "meta": meta_of(running),
+            "seen": spec.seen,
         }
 
     # -- what callers do with jobs ---------------------------------------------------------------------------------------
@@ -536,7 +600,7 @@ class LocalJobs:
         found = [
             one
             for one in self.live.values()
-            if one.job == job and one.vo == vo and attempt in (None, one.attempt) and one.attempt != SANDBOX
+            if one.job == job and one.vo == vo and attempt in (None, one.attempt) and one.attempt != SANDBOX and not one.arrives
         ]
         if not found or (user is not None and found[-1].user != user):
             raise NoSuchJob(f"node {self.node} runs no job {job} of yours", "see `xos ps`")
@@ -565,6 +629,7 @@ class LocalJobs:
         """Join a caller's open call to jobd's: frames go both ways until the job has ended and all was acknowledged."""
         wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal"))}
         running.attached += 1
+        running.follower = call
         try:
             line = await jobs_line.open_line(self.paths.jobd_socket, running, wanted)
             result = running.told(await jobs_line.join(call, line, running.key))
@@ -573,15 +638,15 @@ class LocalJobs:
             return result
         finally:
             running.attached -= 1
+            running.follower = None if running.follower is call else running.follower
             running.left_s = call.peer.heard_s if running.leased else clocks.boot_clock_s()
 
     def _finish(self, running: Running, result: Any) -> None:
         async def finish() -> None:
             if running.exit is None and isinstance(result, dict) and result.get("exit"):
                 await self._ended(running, result["exit"])
-            if (
-                not running.detached and running.attempt == 1
-            ):  # a later one is listed for as long as a lost one may be (see `orphans`)
+            # a later one is listed for as long as a lost one may be (see `orphans`)
+            if not running.detached and (running.attempt == 1 or running.has_moved):
                 await self.forget(running)
 
         self._beside.start(finish(), f"finish {running.key}")
@@ -600,12 +665,16 @@ class LocalJobs:
         Raises:
             NoSuchJob: it is a detached one, which has no terminal to attach to.
         """
-        attempts = [
-            one for one in self.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt and one.record
-        ]
-        if not attempts or running.detached:
+        if running.detached:
             raise NoSuchJob(f"job {running.job} has no terminal to attach to", f"follow its output: xos logs -f {running.job}")
-        return msgspec.msgpack.decode(attempts[0].record, type=JobSpec)
+        return self.spec_of(running)
+
+    def spec_of(self, running: Running) -> JobSpec:
+        """Return what an attempt was started as. Raises NoSuchJob: it has ended."""
+        for one in self.store.get(running.vo, running.job, running.user):
+            if one.attempt == running.attempt and one.record:
+                return peek_spec(one.record).task(running.job) if running.detached else msgspec.msgpack.decode(one.record, type=JobSpec)
+        raise NoSuchJob(f"job {running.job} has ended", "see `xos ps -a`")
 
     def spool_of(self, job: str, vo: str, user: str) -> tuple[Path, Callable[[], bool]]:
         """Return the folder of a detached job's output, and a function that tells whether it has ended.
@@ -638,6 +707,11 @@ class LocalJobs:
             stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.cgroups.adopt(running.key))
             row |= {"cpu_s": stats.cpu_s, "memory_bytes": stats.memory_bytes, "pids": stats.pids}
         return row | ({"reason": f"left: {running.left}"} if running.left else {})
+
+
+def _offer(spec: JobSpec, attempt: int) -> Offer:
+    record = msgspec.msgpack.encode(spec)
+    return Offer(spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0)
 
 
 async def _no_ticket(_user: str, _vo: str, _ticket: bytes) -> None:

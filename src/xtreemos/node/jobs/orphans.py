@@ -41,7 +41,7 @@ async def reap(jobs: LocalJobs) -> None:
         await asyncio.sleep(LOOK_S if jobs.live else IDLE_LOOK_S)
         before, alone = alone, set()
         for running in list(jobs.live.values()):
-            if running.detached or running.attached or not running.started.is_set():
+            if running.detached or running.attached or running.arrives or not running.started.is_set():
                 continue
             alone.add(running.key)
             if running.key not in before:

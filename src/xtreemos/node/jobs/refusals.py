@@ -24,7 +24,7 @@ class FolderMissing(TryLater):
 
 
 class NodeLeaves(TryLater):
-    """The node is leaving the VO and takes no new program of its members; nothing was started."""
+    """The node is leaving the VO, or its owner has paused it, and takes no new program; nothing was started."""
 
     code = "node-leaves"
 
@@ -52,3 +52,9 @@ class NoSuchJob(NotFound):
     """This node does not know the job (any more)."""
 
     code = "job-not-here"
+
+
+class CannotRestore(TryLater):
+    """The node cannot go on with what was saved of a job; the text says why. Nothing of it ran there, and another node may be able to."""
+
+    code = "cannot-restore"

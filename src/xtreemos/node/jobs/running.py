@@ -12,7 +12,7 @@ from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.model import REASON_FENCED
 
 if TYPE_CHECKING:
-    from xtreemos.fabric.rpc import ClientCall
+    from xtreemos.fabric.rpc import ClientCall, ServerCall
 
 SANDBOX = 0  # attempts of jobs count from 1
 
@@ -51,6 +51,27 @@ class Running:
     """Names of what keeps it going though its program has ended."""
     why: str = ""
     """Why it has to end, if it has."""
+
+    own_streams: bool = False
+    """It has its caller's very descriptors."""
+    follower: ServerCall | None = None
+    """The call of who has its streams."""
+    keep_s: float | None = None
+    drop_connections: bool = False
+    notes: list[str] = field(default_factory=list)
+    """Lines for whoever follows it first."""
+    arrives: str = ""
+    """It is the copy of a job that moves here, and runs when its manager names this word."""
+
+    @property
+    def has_moved(self) -> bool:
+        """It has ended here, and goes on elsewhere."""
+        return self.exit is not None and "moved" in self.exit
+
+    def say(self, text: str) -> None:
+        """Tell its user a line, if somebody follows it."""
+        if self.follower is not None:
+            self.follower.send_event({"type": "message", "text": text})
 
     def revoked(self, kind: str, *, standing: bool) -> str:
         """Note that its user's right to run it has ended; return that in words, for the log. Who waits for it is told why (see `told`).
@@ -93,7 +114,7 @@ def meta_of(running: Running) -> dict[str, Any]:
     return {
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
-        "array": running.array,
+        "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
     }  # fmt: skip
 
 
@@ -116,6 +137,10 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         array=str(meta.get("array", "")),
         keeper=row.get("pid"),
         left=" ".join(row.get("left") or ()),
+        own_streams=row.get("stdio") == "fds",
+        keep_s=meta.get("keep_s"),
+        drop_connections=bool(meta.get("drop_connections")),
+        arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
     )
     found.started.set()
     return found

@@ -9,13 +9,13 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, from_wire, to_wire
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
-from xtreemos.fabric.caller import CallerKind
+from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Kind
 from xtreemos.node.jobs import history
@@ -56,12 +56,23 @@ def after(ready: Callable[[], Awaitable[object]], handler: Handler) -> Handler:
     return wait_and_handle
 
 
+class Moves(Protocol):
+    """What calls about jobs have to know of their moves."""
+
+    async def take_arrival(self, caller: Caller, job: str, attempt: int, word: str) -> None:
+        """Let the copy of a caller's foreground job run, if it waits here under that word."""
+
+    async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
+        """Say for each why it cannot move, "" if nothing is known."""
+
+
 class JobService:
     """Handlers of `run.start` and `job.*`."""
 
-    def __init__(self, jobs: LocalJobs, deposits: Deposits) -> None:
+    def __init__(self, jobs: LocalJobs, deposits: Deposits, moves: Moves | None = None) -> None:
         self.jobs = jobs
         self.deposits = deposits
+        self.moves = moves
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for users' connections."""
@@ -104,6 +115,8 @@ class JobService:
             for fd in fds:
                 os.close(fd)
         call.send_event({"type": "started", "node": self.jobs.node, "attempt": attempt})
+        for line in running.notes:
+            call.send_event({"type": "message", "text": line})
         return await self.jobs.attach(running, call, {"offsets": {}})
 
     async def void(self, call: ServerCall) -> Any:
@@ -133,10 +146,12 @@ class JobService:
         return running
 
     async def attach(self, call: ServerCall) -> Any:
-        """`job.attach {job, attempt?, offsets, steal?, describe?}` of a user: joins the streams of a job again, as soon as it runs.
+        """`job.attach {job, attempt?, offsets, steal?, describe?, arrives?}` of a user: joins the streams of a job again, as soon as it runs.
 
-        Of a job that has ended and gave everything away it returns the end, but not with `describe`.
+        Of a job that has ended and gave everything away it returns the end, but not with `describe`. `arrives`: the job has moved here, and runs from now on.
         """
+        if call.params.get("arrives") and self.moves is not None:
+            await self.moves.take_arrival(call.caller, str(call.params.get("job")), int(call.params.get("attempt") or 0), str(call.params["arrives"]))
         try:
             await self._find(call).started.wait()
             running = self._find(call)  # it may have failed to start
@@ -164,16 +179,18 @@ class JobService:
         return {}
 
     async def list(self, call: ServerCall) -> Any:
-        """`job.list {everybody?, since_at?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
+        """`job.list {everybody?, since_at?, moves?}` of a user: `{jobs, more?}`, the caller's jobs here, or for an administrator everybody's.
 
         With `since_at` (seconds since 1970) also the latest 2,000 that ended since then; `more`: there may be others. A node keeps them for 7 days.
+        With `moves` those that run have `movable`, and `stays`: why not.
         """
         everybody = bool(call.params.get("everybody")) and call.caller.has_role("admin")
-        rows = [
-            self.jobs.usage(one)
-            for one in self.jobs.live.values()
-            if one.vo == call.caller.vo and (everybody or one.user == call.caller.name) and one.attempt != SANDBOX
-        ]
+        theirs = [one for one in self.jobs.live.values() if one.vo == call.caller.vo and (everybody or one.user == call.caller.name)]
+        theirs = [one for one in theirs if one.attempt != SANDBOX and not one.arrives and not one.has_moved]
+        rows = [self.jobs.usage(one) for one in theirs]
+        if call.params.get("moves") and self.moves is not None:
+            for row, why in zip(rows, await self.moves.obstacles(theirs), strict=True):
+                row.update({} if row["exit"] else {"movable": not why, "stays": why})
         since_at = call.params.get("since_at")
         if not isinstance(since_at, int | float):
             return {"jobs": rows}
@@ -189,7 +206,7 @@ class JobService:
         return running.exit
 
     async def logs(self, call: ServerCall) -> Any:
-        """`job.logs {job, streams?, follow?}` of a user: DATA of a detached job's output, which the caller acknowledges; with `follow` until the job has ended."""
+        """`job.logs {job, streams?, follow?}` of a user: DATA of a detached job's output, which the caller acknowledges; with `follow` until the job has ended here: `{moved}`."""
         job = str(call.params.get("job", ""))
         folder, ended = self.jobs.spool_of(job, call.caller.vo, call.caller.name)
         streams = [stream for stream in call.params.get("streams") or (1, 2) if stream in (1, 2)]
@@ -201,7 +218,7 @@ class JobService:
                 for stream, reader in readers.items():
                     await _send_file(call, stream, reader, acked)
                 if last or not call.params.get("follow"):
-                    return {}
+                    return {"moved": "moved" in (self.jobs.store.get(call.caller.vo, job, call.caller.name)[-1].exit or {})}
                 await asyncio.sleep(POLL_S)
         finally:
             for reader in readers.values():

@@ -1,0 +1,172 @@
+"""`xos migrate`, `xos checkpoint` and `xos restart`. The job's node does the work; here are the words."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import msgspec
+
+from xtreemos.aem import options
+from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.nodes import NodePool
+from xtreemos.aem.agent.ports import Done, Hello, Run
+from xtreemos.aem.agent.remote import LOST_S
+from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
+from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
+from xtreemos.aem.manager.model import moved_to
+from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError, XosError
+from xtreemos.foundation.jobd.model import Seen
+from xtreemos.names import check_checkpoint, check_node, job_id
+
+LOOK_S = 0.05
+SAY_AFTER_S = 3.0
+ASK_S = 60.0  # the volume's server may be changing its node
+NOT_HERE = "job-not-here"
+
+Write = Callable[[str], Awaitable[None]]
+
+
+def _parser(name: str, text: str) -> options.Parser:
+    parser = options.Parser(prog=f"xos {name}", description=text)
+    parser.add_argument("--vo", help=argparse.SUPPRESS)
+    return parser
+
+
+def _add_saving(parser: options.Parser) -> None:
+    parser.add_argument("--drop-connections", action="store_true", help="though it has connections to others, which it finds closed afterwards")
+    parser.add_argument("--json", action="store_true", help="one JSON value for programs")
+
+
+async def wait_end(pool: NodePool, job: str, node: str) -> dict[str, Any]:
+    """Return the exit record of a foreground job that runs on `node` now, wherever it ends."""
+    record = dict(await (await pool.open(node, "job.wait", {"job": job})).result())
+    while (to := moved_to(record)) is not None:
+        await _wait_there(pool, job, to.node)
+        record = dict(await (await pool.open(to.node, "job.wait", {"job": job})).result())
+    return record
+
+
+async def _wait_there(pool: NodePool, job: str, node: str) -> None:
+    """Wait until a job that has left for a node runs there, or has ended there. Raises TryLater: its manager has not followed it."""
+    since_at, end_s = time.time() - LOST_S, time.monotonic() + LOST_S
+    while not any(row["job"] == job for row in (await pool.call(node, "job.list", {"since_at": since_at}))["jobs"]):
+        if time.monotonic() > end_s:
+            raise TryLater(f"job {job} has left for node {node} and waits there for the VO's manager, or its log-in", "see `xos ps`")
+        await asyncio.sleep(LOOK_S)
+
+
+class Moving:
+    """The commands of one session. `row_named` finds the job that a user has named."""
+
+    def __init__(self, core: AgentCore, detached: Detached, row_named: Callable[[str], Awaitable[dict[str, Any]]]) -> None:
+        self._core = core
+        self._detached = detached
+        self._row_named = row_named
+
+    async def _with_job(self, word: str, method: str, params: dict[str, Any], doing: str, say: Write) -> tuple[dict[str, Any], Any]:
+        """Make a call about a job that runs, which takes as long as the job is large. Returns its row and the answer."""
+        row = await self._row_named(word)
+        if has_ended(row) or not row.get("node") or row.get("state") == "queued":
+            raise NotFound(f"job {word} {'has ended' if has_ended(row) else 'does not run yet'}", "see `xos ps -a`")
+        call = await self._core.pool.open(row["node"], method, {"job": row["job"], **params})
+        answer = asyncio.ensure_future(call.result())
+        try:
+            if not (await asyncio.wait([answer], timeout=SAY_AFTER_S))[0]:
+                await say(f"job {word} is being {doing}; waiting for that")
+            return row, await answer
+        except RemoteError as error:
+            said = f"job {word} is not {doing}, and runs on where it is: {error.message}"
+            raise error if error.code == NOT_HERE else RemoteError({**error.wire, "message": said}) from None
+        finally:
+            answer.cancel()
+            call.close()
+
+    async def migrate(self, words: list[str], write: Write, say: Write) -> int:
+        """Carry out `xos migrate`."""
+        parser = _parser("migrate", "Move a running job to another node. It goes on there as it was; if that fails, it runs on where it is.")
+        parser.add_argument("job", metavar="JOB")
+        parser.add_argument("node", metavar="NODE", nargs="?", help="without it, the best one that fits")
+        _add_saving(parser)
+        chosen = parser.parse_args(words)
+        params = {"node": chosen.node and check_node(chosen.node), "drop_connections": chosen.drop_connections}
+        row, moved = await self._with_job(chosen.job, "job.move", params, "moved", say)
+        await _wait_there(self._core.pool, row["job"], moved["node"])
+        line = f"job {chosen.job} has moved from {row['node']} to {moved['node']}: {size_text(moved['bytes'])}, a pause of {moved['pause_s']:.1f} s"
+        await write((json.dumps({"job": row["job"], "from": row["node"], **moved}, indent=1) if chosen.json else line) + "\n")
+        return 0
+
+    async def checkpoint(self, words: list[str], write: Write, say: Write) -> int:
+        """Carry out `xos checkpoint`."""
+        parser = _parser("checkpoint", "Save a running job, which goes on, and print the id for `xos restart`. Without a job, list your checkpoints.")
+        parser.add_argument("job", metavar="JOB", nargs="?")
+        parser.add_argument("--remove", nargs="+", default=[], metavar="ID", help="remove checkpoints")
+        _add_saving(parser)
+        chosen = parser.parse_args(words)
+        if chosen.job and chosen.remove:
+            raise UsageError("a job is saved, or checkpoints are removed", "write: xos checkpoint --remove ID...")
+        for name in chosen.remove:
+            await self._ask("checkpoint.remove", {"id": check_checkpoint(name)})
+        if chosen.job:
+            _row, made = await self._with_job(chosen.job, "job.save", {"drop_connections": chosen.drop_connections}, "saved", say)
+            await write((json.dumps(made, indent=1) if chosen.json else made["id"]) + "\n")
+        elif not chosen.remove:
+            rows = await self._ask("checkpoint.list", {})
+            await write(json.dumps(rows, indent=1) + "\n" if chosen.json else checkpoints_table(rows))
+        return 0
+
+    async def _ask(self, method: str, params: dict[str, Any]) -> Any:
+        """Ask about checkpoints, on any node that has the user's files."""
+        pool = self._core.pool
+        *others, last = pool.ordered(await pool.candidates("checkpoints", None), frozenset())
+        for one in others:
+            try:
+                return await pool.call(one.node, method, params, ASK_S)
+            except XosError as error:
+                if error.fault == "caller" and error.code != "EACCES":  # else its owner lets the user have no files there
+                    raise
+        return await pool.call(last.node, method, params, ASK_S)
+
+    async def restart(self, words: list[str], hello: Hello) -> Run | Done:
+        """Carry out `xos restart`."""
+        text = "Go on from a checkpoint, as a new job: here if it was one of `xos run`, else detached. The files that it has changed since go back, too."
+        parser = _parser("restart", text)
+        parser.add_argument("id", metavar="ID", help="see `xos checkpoint`")
+        parser.add_argument("--node", metavar="NAME", help="this node and no other")
+        chosen = parser.parse_args(words)
+        saved = from_wire(await self._ask("checkpoint.read", {"id": check_checkpoint(chosen.id)}))
+        await self._check_over(saved.job)
+        spec = _restarted(saved, chosen.id, chosen.node, hello)
+        if spec.detached:
+            await self._detached.submit(spec)
+            return Done(0, f"{spec.job}\n".encode(), b"")
+        return self._core.follow(spec, None)
+
+    async def _check_over(self, job: str) -> None:
+        try:
+            row = await self._row_named(job)
+        except NotFound:
+            return
+        if not has_ended(row):
+            raise UsageError(f"job {job} still runs, and its files would go back under it", f"end it first: xos kill {job}")
+
+
+def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) -> JobSpec:
+    """Return the job that goes on from a checkpoint of `saved`. A node that does not know checkpoints would run it from its beginning."""
+    return msgspec.structs.replace(
+        saved,
+        job=job_id(os.urandom(8)),
+        resume=checkpoint,
+        where=saved.where if saved.keep_s is not None or saved.resume else both(saved.where, "checkpoints"),
+        node=node,
+        seen=None if saved.detached else Seen(anew=True),
+        tty=Winsize(hello.tty.rows, hello.tty.cols) if saved.tty and hello.tty else saved.tty,
+        submitted_at=time.time(),
+        files=b"",
+    )

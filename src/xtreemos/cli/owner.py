@@ -1,0 +1,53 @@
+"""What the owner of a machine says about running programs that move: `xos trust`, `xos pause`, `xos balance`."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from xtreemos.cli import context
+from xtreemos.errors import UsageError
+from xtreemos.names import check_node
+
+
+def trust(
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE...]", help="In place of what was said before.")] = None,
+) -> None:
+    """Say from which machines this one takes running programs and checkpoints. Their owners could become root here: name only those whom you trust so far."""
+    from xtreemos.node.config import load_node
+    from xtreemos.node.moves.trust import ALL, set_trusted, trusted
+
+    context.need_root()
+    paths = context.node_paths()
+    load_node(paths)
+    if nodes and "none" in nodes and len(nodes) > 1:
+        raise UsageError("`none` stands alone", "write: xos trust none")
+    if nodes:
+        set_trusted(paths, [check_node(node) for node in nodes if node != "none"])
+    words = trusted(paths)
+    whom = "all machines of its VOs" if ALL in words else ", ".join(words) or "no other machine"
+    print(f"this machine takes running programs from {whom}")
+
+
+def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False) -> None:
+    """Have this machine back for a while: it takes no new jobs, and the running ones move to other machines."""
+    context.need_root()
+    rows = context.run(context.admin_call("pause", {"on": not end}, None))
+    for row in rows:
+        print(f"job {row['job']} of {row['user']} " + (f"stays: {row['stays']}" if row["stays"] else f"has moved to {row['node']}"))
+    later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
+    print("this machine takes jobs again" if end else f"this machine takes no jobs until you say `xos pause --end`{later}")
+
+
+def balance(policy: Annotated[str | None, typer.Argument(metavar="[POLICY]", help="balance, round-robin, pack or stay.")] = None) -> None:
+    """Say when this machine hands running jobs to others by itself."""
+    from xtreemos.node.config import load_node
+    from xtreemos.node.moves import wishes
+
+    context.need_root()
+    paths = context.node_paths()
+    load_node(paths)
+    if policy is not None:
+        wishes.set_policy(paths, policy)
+    print(wishes.policy_name(paths))

@@ -1,0 +1,79 @@
+"""What keeps a job's processes from going on elsewhere, by a look at /proc: CRIU has no dry run, and of some things it would say nothing until it is too late.
+
+No file system is asked, so a server that is away holds nothing up. Processes may come and go meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import re
+import struct
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+GPU = re.compile(r"/dev/(nvidia|dri/|kfd|accel/)")
+SOCKET = re.compile(r"socket:\[(\d+)\]")
+TCP_OPEN = frozenset({"01", "02", "04", "05", "08"})  # established, connecting, and closed by one side only
+UNIX_CONNECTED = "03"
+
+
+def open_files(pids: Iterable[int]) -> set[str]:
+    """Return all that processes have open, mapped or as their working folder, by the names that they know."""
+    found: set[str] = set()
+    for pid in pids:
+        for link in (f"/proc/{pid}/cwd", *_entries(f"/proc/{pid}/fd"), *_entries(f"/proc/{pid}/map_files")):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                found.add(os.readlink(link))
+    return found
+
+
+def obstacle(pids: Sequence[int], *, drop_connections: bool = False) -> str:
+    """Say why these processes of one job cannot move, as in "holds a GPU"; "" if nothing is seen. Blocks for some milliseconds."""
+    names = open_files(pids)
+    if any(GPU.match(name) for name in names):
+        return "holds a GPU"
+    if any(re.search(r"^TracerPid:\s*[1-9]", _text(f"/proc/{pid}/status"), re.MULTILINE) for pid in pids):
+        return "is being traced"
+    sockets = {found[1] for name in names if (found := SOCKET.fullmatch(name))}
+    if not sockets:
+        return ""
+    net = f"/proc/{pids[0]}/net"
+    far = [] if drop_connections else [*far_ends(_text(f"{net}/tcp"), sockets), *far_ends(_text(f"{net}/tcp6"), sockets)]
+    far += served_outside(_text(f"{net}/unix"), sockets)
+    return f"talks to {far[0]}" if far else ""
+
+
+def far_ends(table: str, sockets: set[str]) -> Iterator[str]:
+    """Yield `ADDRESS:PORT` of the connections that leave the job, out of the kernel's table of TCP sockets. Pure."""
+    for line in table.splitlines()[1:]:
+        _number, _own, far, state, *_counts, inode = line.split()[:10]
+        words, _colon, port = far.partition(":")
+        address = ipaddress.ip_address(b"".join(struct.pack("=I", int(words[at : at + 8], 16)) for at in range(0, len(words), 8)))
+        address = getattr(address, "ipv4_mapped", None) or address
+        if state in TCP_OPEN and inode in sockets and not address.is_loopback:
+            yield f"{address}:{int(port, 16)}" if address.version == 4 else f"[{address}]:{int(port, 16)}"
+
+
+def served_outside(table: str, sockets: set[str]) -> list[str]:
+    """Return the names of the Unix sockets of others that the job is connected to. Pure.
+
+    The server's end of a connection stands in the table of the client's network. Inode 0: it was not accepted yet.
+    """
+    rows = [row for line in table.splitlines()[1:] if len(row := line.split(None, 7)) == 8]
+    return [name for *_before, state, inode, name in rows if state == UNIX_CONNECTED and inode != "0" and inode not in sockets]
+
+
+def _entries(folder: str) -> list[str]:
+    try:
+        return [f"{folder}/{name}" for name in os.listdir(folder)]
+    except (FileNotFoundError, ProcessLookupError):
+        return []
+
+
+def _text(path: str) -> str:
+    try:
+        return Path(path).read_text(errors="replace")
+    except (FileNotFoundError, ProcessLookupError):
+        return ""

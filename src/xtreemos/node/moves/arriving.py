@@ -1,0 +1,130 @@
+"""A job moves here: the side of the node that takes it. It makes a complete copy that stands still, and runs that only on the word of the job's manager."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.jobd.model import Restore
+from xtreemos.node.jobs.origin import Origin
+from xtreemos.node.jobs.orphans import KEEP_ENDED_S
+from xtreemos.node.jobs.refusals import NodeFull
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import members, trust
+from xtreemos.node.moves.model import Image, read_image
+from xtreemos.node.moves.saving import Saver
+
+log = logging.getLogger(__name__)
+
+WAITS_S = KEEP_ENDED_S
+"""So long a copy waits for its word: as long as the other node keeps the record that says where it is."""
+
+
+class Arriving:
+    """Takes jobs of other nodes."""
+
+    def __init__(self, saver: Saver) -> None:
+        self._saver = saver
+        self._jobs = saver.jobs
+        self._beside = Tasks()
+
+    async def take(self, call: ServerCall) -> Any:
+        """`move.take {attempt, arrives, image}` of a node that the owner trusts: makes a frozen copy of a job, and answers `{store}` when that is complete.
+
+        `image` is without files. After the EVENT `{type: "ready"}` the caller sends the whole one as an EVENT, and its files as DATA.
+        """
+        trust.check(self._jobs.paths, self._jobs.node, call.caller.name)
+        about = read_image(bytes(call.params.get("image") or b""))
+        attempt, word = int(call.params.get("attempt") or 0), str(call.params.get("arrives") or "")
+        if about.spec.vo != call.caller.vo or attempt < 2 or not word:
+            raise PermissionRefused(f"{call.caller} cannot send attempt {attempt} of a job of VO {about.spec.vo}")
+        refusal = self._jobs.refusal(about.spec) or (None if self._jobs.free else NodeFull(f"node {self._jobs.node} is full"))
+        self._jobs.decided(about.spec, refusal)
+        if refusal is not None:
+            raise refusal
+        restoring = asyncio.Event()
+        origin = Origin(lambda running: self._received(running, call, about, restoring), word)
+        copying = asyncio.ensure_future(self._jobs.start(about.spec, attempt=attempt, sid=about.sid, origin=origin))
+        try:
+            await asyncio.shield(copying)
+        except asyncio.CancelledError:
+            if not restoring.is_set():  # else jobd has to come to an end first
+                copying.cancel()
+            self._beside.start(self._give_up(copying), f"give up {about.spec.job}")
+            raise
+        return {"store": self._jobs.store.store_id}
+
+    async def _give_up(self, copying: asyncio.Future[Running]) -> None:
+        await asyncio.wait([copying])
+        if not copying.cancelled() and copying.exception() is None:
+            await self._jobs.discard(copying.result())
+
+    @contextlib.asynccontextmanager
+    async def _received(self, running: Running, call: ServerCall, about: Image, restoring: asyncio.Event) -> AsyncIterator[Restore]:
+        self._saver.check_fit(running, about)
+        self._spec_path(running).write_bytes(msgspec.msgpack.encode(about.spec))
+        call.send_event({"type": "ready"})
+        async with self._saver.turn(running):
+            image = await self._receive(running, call)
+            restoring.set()
+            async with self._saver.restoring(running, image) as restore:
+                yield restore
+
+    async def _receive(self, running: Running, call: ServerCall) -> Image:
+        said = (await call.receive()).body
+        image = read_image(said if isinstance(said, bytes) else b"")
+        unpacker = await asyncio.to_thread(members.Unpacker, self._saver.folder(running), image)
+        left = image.size_bytes
+        while left > 0:
+            parts: list[bytes] = []
+            enough = max(0, left - members.PIECE_BYTES)
+            while left > enough:
+                frame = await call.receive()
+                if frame.kind is not Kind.DATA:
+                    raise BadImage("the saved job breaks off")
+                parts.append(frame.body)
+                left -= len(frame.body)
+            await asyncio.to_thread(unpacker.put, *parts)
+        return image
+
+    def _spec_path(self, running: Running) -> Path:
+        """Until the attempt is in the store: this daemon may die while the copy waits."""
+        return self._saver.folder(running).with_name("spec")
+
+    async def drop(self, call: ServerCall) -> Any:
+        """`move.drop {job, attempt, arrives}` of a node: the copy that it has sent will never run."""
+        asked = call.params
+        running = self._jobs.live.get(f"{asked.get('job')}.{asked.get('attempt')}")
+        if running is not None and running.arrives and (running.vo, running.arrives) == (call.caller.vo, asked.get("arrives")):
+            await self._jobs.discard(running)
+        return {}
+
+    async def take_arrival(self, caller: Caller, job: str, attempt: int, word: str) -> None:
+        """Let the copy of a caller's foreground job run, if it waits here under that word."""
+        running = self._jobs.arrival(caller.vo, job, attempt, word)
+        if running is not None and running.user == caller.name and not running.detached:
+            spec = msgspec.msgpack.decode(self._spec_path(running).read_bytes(), type=JobSpec)
+            await asyncio.shield(self._jobs.take_arrival(running, spec))
+
+    async def look(self) -> None:
+        """Remove copies that nobody came for."""
+        for running in [one for one in self._jobs.live.values() if one.arrives and one.state == "held"]:
+            if boot_clock_s() - running.left_s > WAITS_S:
+                try:
+                    await self._jobs.discard(running)
+                except XosError as error:
+                    log.warning("the copy of %s stays: %s", running.key, error)

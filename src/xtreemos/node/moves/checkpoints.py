@@ -1,0 +1,196 @@
+"""Checkpoints: a job is saved to its user's volume and goes on, and some node goes on from there later, with its files as they were."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import os
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.foundation.jobd.model import Restore
+from xtreemos.names import job_id
+from xtreemos.node.jobs.origin import Origin
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import shelf, trust, volume
+from xtreemos.node.moves.model import Image
+from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
+from xtreemos.node.moves.volume import Whose
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.statement import check_signature, sign_statement
+from xtreemos.vo.x509 import verify_node_x509
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+
+class ShelfAway(TryLater):
+    """The volume of the user's checkpoints cannot be read or written; the text has the file system's word. Jobs go on."""
+
+    code = "checkpoints-away"
+
+
+def new_id() -> str:
+    """Return a name for a checkpoint that is kept until its user removes it."""
+    return "c" + job_id(os.urandom(8))[1:]
+
+
+def row_of(label: Label) -> dict[str, Any]:
+    """Return a checkpoint as listings have it."""
+    return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.bytes}
+
+
+async def _blocking(work: Callable[..., T], *args: Any) -> T:
+    try:
+        return await asyncio.to_thread(work, *args)
+    except OSError as error:
+        raise ShelfAway(f"the volume of your checkpoints cannot be used: {error.strerror}", "see `xos fs osds`") from error
+
+
+class Checkpoints:
+    """Of one node."""
+
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime]) -> None:
+        self._saver = saver
+        self._jobs = saver.jobs
+        self._vos = vos
+
+    async def _shelf(self, whose: Whose) -> Shelf:
+        folder = await volume.folder_of(self._jobs.paths, whose, make=True)
+        assert folder is not None
+        return Shelf(folder, whose)
+
+    async def _find(self, whose: Whose, name: str) -> tuple[Shelf, bytes] | None:
+        """Return where a checkpoint is and its signed label."""
+        folder = await volume.folder_of(self._jobs.paths, whose, make=False)
+        record = await _blocking(Shelf(folder, whose).record, name) if folder else None
+        return (Shelf(folder, whose), record) if folder and record else None
+
+    async def _need(self, whose: Whose, name: str) -> tuple[Shelf, bytes]:
+        found = await self._find(whose, name)
+        if found is None:
+            raise NoCheckpoint(f"you have no checkpoint {name}", "see `xos checkpoint`")
+        return found
+
+    # -- saving ----------------------------------------------------------------------------------------------------------
+
+    async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
+        """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
+        spec = self._jobs.spec_of(running)
+        spec = replace(spec, drop_connections=drop or spec.drop_connections)
+        whose = self._saver.whose(running.user, running.vo)
+        await self._saver.check(running, drop=spec.drop_connections)
+        async with self._saver.turn(running):
+            place = await self._shelf(whose)
+            async with self._saver.held(running, self._saver.describe(running, spec)) as held:
+                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids))
+            return await self._store(place, running, name, image), held.stdin
+
+    async def _store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
+        """Store an image, whose moment was just taken. Of it and the one that had this name only one is left."""
+        issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo)
+        label = Label(
+            id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, command=running.name, node=self._jobs.node,
+            made_at=time.time(), bytes=image.size_bytes, moment=image.moment,
+        )  # fmt: skip
+        self._saver.note_moment(running, image.moment)
+        before = await _blocking(place.record, name)
+        try:
+            await _blocking(
+                place.put, label, image, self._saver.folder(running),
+                lambda body: sign_statement(shelf.DOMAIN, body, issued.credentials.x509, issued.keys.x509),
+            )  # fmt: skip
+        except XosError:
+            if await _blocking(place.record, name) == before:
+                await self._saver.moments.drop(whose, image.moment)
+            raise
+        if before is not None:
+            await self._saver.moments.drop(whose, shelf.label_of(before)[0].moment)
+        return label
+
+    # -- going on --------------------------------------------------------------------------------------------------------
+
+    def origin_of(self, spec: JobSpec) -> Origin | None:
+        """Tell where a job comes from that is to start here; None: it just starts."""
+        return Origin(lambda running: self._prepared(running, spec)) if spec.resume or spec.keep_s is not None else None
+
+    @contextlib.asynccontextmanager
+    async def _prepared(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
+        whose = self._saver.whose(spec.user, spec.vo)
+        found = await self._find(whose, spec.job) if spec.keep_s is not None and running.attempt > 1 else None
+        found = found or (await self._need(whose, spec.resume) if spec.resume else None)
+        async with self._saver.turn(running):
+            if found is None:  # should its node die before it was saved, it starts anew with the files of now
+                began = await self._saver.moments.take(whose, running.job, running.attempt, ())
+                await self._store(await self._shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
+                yield None
+                return
+            label = self._verify(found[1], whose)
+            image = await _blocking(found[0].get, label, self._saver.folder(running))
+            if image.members:
+                _check_same_streams(image.spec, spec)
+                self._saver.check_fit(running, image)
+            notes = await self._saver.moments.go_back(whose, image.moment, running.job, running.attempt)
+            if not image.members:
+                self._saver.note_moment(running, image.moment)
+                await self._saver.moments.follow(whose, image.moment, running.job, running.attempt)
+            running.notes = [_goes_on(label), *notes]
+            async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
+                yield restore
+
+    def _verify(self, record: bytes, whose: Whose) -> Label:
+        """Return a label if a node has signed it for this user whose word counts here. Raises BadImage, NotTrusted."""
+        label, statement = shelf.label_of(record)
+        runtime = self._vos[whose.vo]
+        try:
+            signer, _issued_at = verify_node_x509(statement.chain, runtime.issued.trust, int(label.made_at))
+        except XosError as error:
+            raise BadImage(f"checkpoint {label.id} was made by no node that VO {whose.vo} knows") from error
+        check_signature(statement, shelf.DOMAIN, what="checkpoint", refuse=BadImage)
+        if (label.user, label.vo) != (whose.user, whose.vo):
+            raise BadImage(f"checkpoint {label.id} is not yours")
+        if label.bytes:  # else nothing of it reaches CRIU
+            trust.check(self._jobs.paths, self._jobs.node, signer.name, is_member=signer.name in runtime.nodes)
+        return label
+
+    # -- keeping house ---------------------------------------------------------------------------------------------------
+
+    async def rows(self, whose: Whose) -> list[dict[str, Any]]:
+        """Return a user's checkpoints, the oldest first."""
+        folder = await volume.folder_of(self._jobs.paths, whose, make=False)
+        return [row_of(label) for label in await _blocking(Shelf(folder, whose).labels)] if folder else []
+
+    async def spec(self, whose: Whose, name: str) -> JobSpec:
+        """Return what the job of a checkpoint was started as."""
+        place, _record = await self._need(whose, name)
+        return (await _blocking(place.describe, name)).spec
+
+    async def remove(self, whose: Whose, name: str, *, up_to: int | None = None) -> None:
+        """Remove a checkpoint; with `up_to` only if no later attempt has made it. Raises NoCheckpoint."""
+        place, record = await self._need(whose, name)
+        label = shelf.label_of(record)[0]
+        if up_to is None or label.attempt <= up_to:
+            await _blocking(place.remove, name)
+            await self._saver.moments.drop(whose, label.moment)
+
+
+def _goes_on(label: Label) -> str:
+    if not label.bytes:
+        return "it had not been saved yet, and begins anew"
+    age_s = time.time() - label.made_at
+    return f"it goes on as it was {span(age_s)} ago" if age_s < 24 * 3600 else f"it goes on as it was on {moment(label.made_at)}"
+
+
+def _check_same_streams(saved: JobSpec, wanted: JobSpec) -> None:
+    if len({(one.tty is None, one.detached, one.merged, one.stderr_apart) for one in (saved, wanted)}) > 1:
+        raise BadImage("the checkpoint is of a job with other streams")

@@ -1,0 +1,146 @@
+"""Jobs that move without their users' word: all of a machine that is paused or leaves, and single ones by its policy.
+
+A job that was started with `--node` stays: its user may not want other owners to see it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from xtreemos.aem.agent.nodes import Candidate
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import XosError
+from xtreemos.foundation import query
+from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.moves import wishes
+from xtreemos.node.moves.leaving import Leaving
+from xtreemos.node.moves.policies import Policy, Site, Stay, Work
+from xtreemos.node.moves.saving import LOOKED_AT_MAX, Saver
+
+log = logging.getLogger(__name__)
+
+LOOK_S = 5.0
+SETTLED_S = 60.0  # a job stays so long where it has come, or where a move of it has failed
+NEW_PART = 0.3  # of a mean that each look makes up: it follows within some 15 s
+CLEAR_AGAIN_S = 5.0
+
+
+def runnable(group: Path) -> int:
+    """Count the threads of a control group that run or wait for a core."""
+    count = 0
+    with contextlib.suppress(FileNotFoundError):
+        for thread in (group / "cgroup.threads").read_text().split():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                count += Path(f"/proc/{thread}/stat").read_bytes().rpartition(b") ")[2].startswith(b"R")
+    return count
+
+
+def _site(one: Candidate) -> Site:
+    facts = one.facts
+    return Site(one.node, float(facts.get("cpus", 1)), float(facts.get("busy", 0)), one.free, int(facts.get("memory_free", 0)))
+
+
+class Handing:
+    """Of one node."""
+
+    def __init__(self, saver: Saver, leaving: Leaving) -> None:
+        self._saver = saver
+        self._jobs = saver.jobs
+        self._leaving = leaving
+        self._busy: dict[str, float] = {}
+        self._since_s: dict[str, float] = {}
+        """When each job was first seen here, or tried last."""
+        self._policy: tuple[str, Policy] = ("", Stay())
+        self._clearing = asyncio.Lock()
+
+    @property
+    def busy(self) -> float:
+        """How many cores the jobs here would use if they could."""
+        return round(sum(self._busy.values()), 2)
+
+    async def run(self) -> None:
+        """Look now and then, for ever."""
+        await self._jobs.wait_life()
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await self._measure()
+            try:
+                if wishes.is_paused(self._jobs.paths):
+                    await self.clear()
+                elif not self._saver.trouble:
+                    await self._balance(time.monotonic())
+            except XosError as error:
+                log.info("no job is handed over: %s", error.line())
+
+    def _here(self) -> list[Running]:
+        return [one for one in self._jobs.live.values() if one.state in ("running", "stopped") and one.exit is None]
+
+    async def _measure(self) -> None:
+        groups = {one.key: self._jobs.cgroups.adopt(one.key).v2 for one in self._here() if not one.array}
+        counts = await asyncio.to_thread(lambda: {key: runnable(group) for key, group in groups.items()}) if groups else {}
+        self._busy = {key: NEW_PART * count + (1 - NEW_PART) * self._busy.get(key, count) for key, count in counts.items()}
+        self._since_s = {key: self._since_s.get(key, time.monotonic()) for key in counts}
+
+    # -- all of them -----------------------------------------------------------------------------------------------------
+
+    async def clear(self, vo: str | None = None) -> list[dict[str, Any]]:
+        """Try once to move each job away, or those of one VO. Returns rows `{job, user, node, stays}`: where it is, and why if that is here."""
+        async with self._clearing:
+            return [await self._send_away(one) for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo)]
+
+    async def clear_for_ever(self, vo: str) -> None:
+        """Try again and again: what stands in a job's way may end, and other nodes get room."""
+        while True:
+            await self.clear(vo)
+            await asyncio.sleep(CLEAR_AGAIN_S)
+
+    async def _send_away(self, running: Running) -> dict[str, Any]:
+        row = {"job": running.job, "user": running.user, "node": self._jobs.node, "stays": ""}
+        try:
+            if self._jobs.spec_of(running).node == self._jobs.node:
+                return row | {"stays": "its user has asked for this machine"}
+            return row | {"node": (await self._leaving.move(running))["node"]}
+        except XosError as error:
+            return row | {"stays": error.message}
+
+    # -- by the policy ---------------------------------------------------------------------------------------------------
+
+    def _policy_now(self) -> Policy:
+        name = wishes.policy_name(self._jobs.paths)
+        if name != self._policy[0]:
+            self._policy = name, wishes.make_policy(name)
+        return self._policy[1]
+
+    async def _balance(self, now_s: float) -> None:
+        settled = [one for one in self._here() if one.attempt != SANDBOX and now_s - self._since_s.get(one.key, now_s) >= SETTLED_S]
+        for vo in {one.vo for one in settled}:
+            facts = self._jobs.facts(vo)
+            own = _site(Candidate(self._jobs.node, "", 0, self._jobs.free, facts=dict(facts)))
+            if self._policy_now().wants(own) and await self._hand_one(vo, own, [one for one in settled if one.vo == vo][:LOOKED_AT_MAX], facts["load"]):
+                return  # the figures are old now
+
+    async def _hand_one(self, vo: str, own: Site, settled: list[Running], load: float) -> bool:
+        async with self._leaving.pool(vo) as pool:
+            # not to a machine that its owner keeps busy
+            others = [one for one in await self._leaving.others(pool) if one.facts["load"] - one.facts["busy"] < max(load, one.facts["cpus"] / 2) + 0.5]
+        if not others:
+            return False
+        free = {one.key: one for one, why in zip(settled, await self._saver.obstacles(settled), strict=True) if not why and one.exit is None}
+        work = [self._work(one, self._jobs.spec_of(one), others) for one in free.values()]
+        chosen = self._policy_now().choose(own, work, [_site(one) for one in others])
+        if chosen is not None:
+            self._since_s[chosen[0].key] = time.monotonic()
+            await self._leaving.move(free[chosen[0].key], chosen[1].node)
+        return chosen is not None
+
+    def _work(self, running: Running, spec: JobSpec, others: Iterable[Candidate]) -> Work:
+        wanted = query.parse(spec.where)
+        fits = frozenset(one.node for one in others if spec.node != self._jobs.node and wanted.matches(one.facts))
+        memory_bytes = self._jobs.usage(running)["memory_bytes"]
+        return Work(running.key, time.time() - running.started_at, self._busy.get(running.key, 0.0), memory_bytes, fits)

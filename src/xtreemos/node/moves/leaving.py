@@ -1,0 +1,163 @@
+"""A job moves away: the side of the node that it runs on. It decides, and it keeps the job until the other node has all of it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import secrets
+import time
+from collections.abc import AsyncIterator, Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, gather
+from xtreemos.aem.jobspec import JobSpec, both
+from xtreemos.aem.manager.model import MovedTo
+from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.fabric.rpc import ClientCall
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import members, trust
+from xtreemos.node.moves.arriving import WAITS_S
+from xtreemos.node.moves.model import Image, NotMoved
+from xtreemos.node.moves.saving import Saver
+from xtreemos.node.vo.runtime import VoRuntime
+
+log = logging.getLogger(__name__)
+
+TRIES_MAX = 3  # nodes for which a job stands still
+FOLLOW_S = 10.0
+DROP_AGAIN_S = 5.0
+
+
+class Leaving:
+    """Moves jobs of this node. `manager_follows(vo)`: whether the VO's manager of detached jobs would follow one now."""
+
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[str], bool]) -> None:
+        self._saver = saver
+        self._node = saver.jobs.node
+        self._vos = vos
+        self._manager_follows = manager_follows
+        self._asked: dict[tuple[str, str], asyncio.Event] = {}
+        """(job, node) -> set when the job's agent is ready to follow it there."""
+        self._beside = Tasks()
+
+    @contextlib.asynccontextmanager
+    async def pool(self, vo: str) -> AsyncIterator[NodePool]:
+        """Yield the way to the VO's other nodes."""
+        runtime = self._vos[vo]
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric))
+        try:
+            yield pool
+        finally:
+            await pool.close()
+
+    async def others(self, pool: NodePool, where: str | None = None) -> list[Candidate]:
+        """Return the nodes that match, would take a job of this one and have room, the best first."""
+        found = await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S)
+        return pool.ordered([one for one in found if one.free], frozenset())
+
+    async def move(self, running: Running, node: str | None = None, *, drop: bool = False) -> dict[str, Any]:
+        """Move a job to `node`, or to the best that takes it. Returns `{node, pause_s, bytes}`.
+
+        Raises:
+            XosError: it runs on here.
+        """
+        spec = self._saver.jobs.spec_of(running)
+        spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
+        await self._saver.check(running, drop=spec.drop_connections)
+        async with self._saver.turn(running), self.pool(running.vo) as pool:
+            refusals: list[tuple[str, XosError]] = []
+            for one in [node] if node else await self._choose(pool, spec):
+                try:
+                    return await self._move_to(pool, one, running, self._saver.describe(running, spec))
+                except (RemoteError, Unreachable) as error:
+                    refusals.append((one, error))
+            raise NotMoved("; ".join(_naming(one, error) for one, error in refusals), refusals[-1][1].hint if node else "")
+
+    async def _choose(self, pool: NodePool, spec: JobSpec) -> list[str]:
+        found = await self.others(pool, spec.where)
+        if not found:
+            raise NotMoved(f"no other node fits, has room and takes running programs from node {self._node}", "see `xos trust --help`")
+        return [one.node for one in found[:TRIES_MAX]]
+
+    async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image) -> dict[str, Any]:
+        await self._introduce(running, node)
+        copy = {"job": running.job, "attempt": running.attempt + 1, "arrives": secrets.token_hex(16)}
+        call = await pool.open(node, "move.take", {**copy, "image": msgspec.msgpack.encode(about)})
+        try:
+            await call.receive()  # it would take it, and the sandbox is ready
+            began_s = time.monotonic()
+            async with self._saver.held(running, about) as held:
+                await _send(call, self._saver.folder(running), held.image)
+                to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
+                self._check_followed(running)
+                await asyncio.shield(held.leave(to))
+        except XosError:
+            self._beside.start(self._drop(running.vo, node, copy), f"drop {running.key} at {node}")
+            raise
+        finally:
+            call.close()
+        log.info("%s has moved to node %s", running.key, node)
+        return {"node": node, "pause_s": time.monotonic() - began_s, "bytes": held.image.size_bytes}
+
+    def _check_followed(self, running: Running) -> None:
+        if running.detached and not self._manager_follows(running.vo):
+            raise NotMoved("the VO's job manager does not answer, or is of an earlier version", "try again")
+        if not running.detached and running.follower is None:
+            raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
+
+    async def _introduce(self, running: Running, node: str) -> None:
+        """Have the agent of a foreground job connect to the other node, which gets its ticket for the user's files by that."""
+        self._check_followed(running)
+        if running.detached or running.follower is None:
+            return
+        ready = self._asked[running.job, node] = asyncio.Event()
+        running.follower.send_event({"type": "moving", "node": node})
+        try:
+            await asyncio.wait_for(ready.wait(), FOLLOW_S)
+        except TimeoutError:
+            raise Unreachable(f"the log-in that runs it does not reach node {node}, takes none of its output, or is of an earlier version") from None
+        finally:
+            del self._asked[running.job, node]
+
+    def follows(self, job: str, node: str) -> None:
+        """The job's agent is connected to that node."""
+        if (job, node) in self._asked:
+            self._asked[job, node].set()
+
+    async def _drop(self, vo: str, node: str, copy: dict[str, Any]) -> None:
+        """Tell a node that the copy which it may have will never run: it holds memory and locks."""
+        end_s = time.monotonic() + WAITS_S
+        while time.monotonic() < end_s and vo in self._vos:
+            try:
+                async with self.pool(vo) as pool:
+                    await pool.call(node, "move.drop", copy)
+            except Unreachable:
+                await asyncio.sleep(DROP_AGAIN_S)
+            except RemoteError as error:
+                log.info("node %s has no copy of %s: %s", node, copy["job"], error)
+                return
+            else:
+                return
+
+
+def _naming(node: str, error: XosError) -> str:
+    return error.message if f"node {node}" in error.message else f"node {node}: {error.message}"
+
+
+async def _send(call: ClientCall, folder: Path, image: Image) -> None:
+    """Send an image. Nothing is acknowledged: the connection is the move's own, and holds us up while the other side writes."""
+    call.send_event(msgspec.msgpack.encode(image))
+    pieces, offset = members.pieces(folder, image), 0
+    while not call.peer.is_lost and (piece := await asyncio.to_thread(next, pieces, b"")):
+        for at in range(0, len(piece), CHUNK_BYTES):
+            call.send_data(0, offset + at, piece[at : at + CHUNK_BYTES])
+        offset += len(piece)
+        await call.peer.drain()

@@ -1,0 +1,64 @@
+"""What is said of a saved job beside CRIU's images, and why jobs do not move. Values only."""
+
+from __future__ import annotations
+
+import re
+
+import msgspec
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation.criu.fitness import Machine
+from xtreemos.foundation.criu.wire import BadImage
+
+FORMAT = 1
+MEMBER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+
+
+class CannotMove(XosError):
+    """The job has something that cannot be saved; the text says what. It runs on where it is."""
+
+    fault = "caller"
+    code = "cannot-move"
+
+
+class NotMoved(TryLater):
+    """No other node has taken the job; the text has their reasons. It runs on where it is."""
+
+    code = "not-moved"
+
+
+class Image(msgspec.Struct, frozen=True, kw_only=True):
+    """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
+
+    `sid`: the session that started it. `uid`, `machine`: of the node that saved it. `places`: "TYPE PATH" of all that is mounted in its sandbox.
+    `members`: rows of (name, bytes), the files of the image. `locks` and `moment` are those of the modules of these names.
+    """
+
+    format: int = FORMAT
+    spec: JobSpec
+    sid: str
+    uid: int
+    machine: Machine
+    places: frozenset[str]
+    members: tuple[tuple[str, int], ...] = ()
+    locks: bytes = b""
+    moment: bytes = b""
+
+    @property
+    def size_bytes(self) -> int:
+        """Of all its files."""
+        return sum(size for _name, size in self.members)
+
+
+def read_image(data: bytes) -> Image:
+    """Decode one. Raises BadImage, or BadSpec."""
+    try:
+        image = msgspec.msgpack.decode(data, type=Image)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise BadImage("the description of the saved job cannot be read") from error
+    if image.format > FORMAT:
+        raise BadImage("the job was saved by a newer version of XtreemOS", "upgrade this node")
+    if not all(MEMBER.fullmatch(name) and size >= 0 for name, size in image.members):
+        raise BadImage("the saved job names a file that none has")
+    return image

@@ -1,0 +1,232 @@
+"""Makes an image of a job that runs here, and makes a job of an image: the steps that moves and checkpoints have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import RemoteError, TryLater
+from xtreemos.fabric import rpc
+from xtreemos.foundation.cgroups import cgroup_path
+from xtreemos.foundation.criu import fitness, images, obstacles
+from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
+from xtreemos.foundation.jobd.spool import SPOOL_NAMES
+from xtreemos.node.jobs import scratch
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import CannotRestore
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import tmpfiles
+from xtreemos.node.moves.locks import Locks
+from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.moments import Moments
+from xtreemos.node.moves.volume import Whose
+
+TMP_NAME = "tmp.tar"
+LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A job that is saved and stands still. `stdin`: how much of its input the image has."""
+
+    image: Image
+    pids: Sequence[int]
+    stdin: int
+    call: rpc.ClientCall
+
+    async def leave(self, to: msgspec.Struct) -> None:
+        """End it here. RemoteError: it goes on here. Unreachable: jobd has died, and the job with it."""
+        self.call.send_event({"type": "leave", "to": to})
+        await self.call.result()
+
+
+class Saver:
+    """Of one node."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self.jobs = jobs
+        self.moments = Moments(jobs.paths)
+        self._locks = Locks(jobs.paths)
+        self._trouble = "it is just starting"
+        self._busy: set[str] = set()
+
+    async def look_at_tools(self, *, has_files: bool) -> None:
+        """Find out whether this machine can save jobs."""
+        self._trouble = await asyncio.to_thread(fitness.trouble) if has_files else "it has no files of the grid"
+
+    @property
+    def trouble(self) -> str:
+        """Why this node can neither save nor restore; "" if it can."""
+        return self._trouble or ("" if self.jobs.jobd_saves else "its jobd is of an earlier version until the node is started anew")
+
+    def whose(self, user: str, vo: str) -> Whose:
+        """Return a member with the numbers that they have here."""
+        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.gids(user, vo))
+
+    def folder(self, running: Running) -> Path:
+        """Return where the files of a job's image are while somebody has its turn."""
+        return self.jobs.paths.jobs / running.key / "images"
+
+    def pids(self, running: Running) -> list[int]:
+        """Return a job's processes."""
+        return self.jobs.cgroups.pids(self.jobs.cgroups.adopt(running.key))
+
+    # -- what stands in the way ------------------------------------------------------------------------------------------
+
+    async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
+        """Say for each why it cannot move, "" if nothing is known."""
+        return await asyncio.to_thread(
+            lambda: [self._obstacle(one, drop=one.drop_connections, look=at < LOOKED_AT_MAX) for at, one in enumerate(attempts)]
+        )
+
+    def _obstacle(self, running: Running, *, drop: bool, look: bool = True) -> str:
+        if self.trouble:
+            return f"node {self.jobs.node} cannot save programs: {self.trouble}"
+        if running.array:
+            return "shares its sandbox with other tasks of its array"
+        if running.own_streams:
+            return "reads and writes its caller's own descriptors"
+        return obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+
+    async def check(self, running: Running, *, drop: bool) -> None:
+        """Raise CannotMove if something is known to be in the way."""
+        if why := await asyncio.to_thread(self._obstacle, running, drop=drop):
+            hint = "say --drop-connections if it can do without" if why.startswith("talks to") and ":" in why else ""
+            raise CannotMove(why, "start it with --keep" if running.array or running.own_streams else hint)
+
+    # -- saving ----------------------------------------------------------------------------------------------------------
+
+    @contextlib.asynccontextmanager
+    async def turn(self, running: Running) -> AsyncIterator[None]:
+        """Be the only one who saves or restores a job; its image is removed afterwards. Raises TryLater: somebody else is."""
+        if running.key in self._busy:
+            raise TryLater(f"job {running.job} is being saved or moved just now", "try again")
+        self._busy.add(running.key)
+        try:
+            yield
+        finally:
+            try:
+                await asyncio.to_thread(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone
+            finally:
+                self._busy.discard(running.key)
+
+    def describe(self, running: Running, spec: JobSpec) -> Image:
+        """Return the image of a job without its files."""
+        uid = self.jobs.accounts.uid_for(running.user, running.vo)
+        return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running))
+
+    def _places(self, running: Running) -> frozenset[str]:
+        config = json.loads((self.jobs.paths.jobs / running.key / "bundle" / "config.json").read_bytes())
+        return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"])
+
+    @contextlib.asynccontextmanager
+    async def held(self, running: Running, about: Image) -> AsyncIterator[Held]:
+        """Save a job, in its `turn`. It stands still until the block ends, and goes on then unless it has left.
+
+        Raises:
+            CannotMove, or what jobd and the grid's files say: it goes on.
+        """
+        folder = self.folder(running)
+        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
+        folder.mkdir(mode=0o700)
+        peer = await rpc.connect_unix(self.jobs.paths.jobd_socket)
+        try:
+            call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid})
+            try:
+                stdin = int((await call.receive()).body["stdin"])
+            except RemoteError as error:
+                if error.code != NotSaved.code:
+                    raise
+                await self.check(running, drop=about.spec.drop_connections)  # our words are plainer than CRIU's
+                raise NotSaved(error.message) from error
+            await self.check(running, drop=about.spec.drop_connections)
+            pids = self.pids(running)
+            locks = await self._locks.lend(self.whose(running.user, running.vo), pids, folder)
+            members = await asyncio.to_thread(self._add_files, running, about.uid, pids)
+            yield Held(replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
+        finally:
+            peer.close()
+
+    def _add_files(self, running: Running, uid: int, pids: Sequence[int]) -> tuple[tuple[str, int], ...]:
+        """Put the job's /tmp, and the output of a detached one, beside CRIU's images; return all members."""
+        folder, disk = self.folder(running), scratch.folder_of(self.jobs.paths) / str(uid)
+        if any((disk / name).is_dir() and any((disk / name).iterdir()) for name in tmpfiles.PLACES):
+            with (folder / TMP_NAME).open("wb") as archive:
+                if why := _copy_tmp("pack", disk, uid, pids, running.started_at, stdout=archive.fileno()):
+                    raise CannotMove(why)
+        for name in SPOOL_NAMES.values() if running.detached else ():
+            os.link(folder.parent / "spool" / name, folder / name)
+        return tuple((path.name, path.stat().st_size) for path in sorted(folder.iterdir()))
+
+    def moment_of(self, running: Running) -> bytes:
+        """Return the job's last moment, b"" if it has none."""
+        path = self.folder(running).with_name("moment")
+        return path.read_bytes() if path.exists() else b""
+
+    def note_moment(self, running: Running, moment: bytes) -> None:
+        """Remember the job's last moment for as long as it runs here."""
+        self.folder(running).with_name("moment").write_bytes(moment)
+
+    # -- restoring -------------------------------------------------------------------------------------------------------
+
+    def check_fit(self, running: Running, image: Image) -> None:
+        """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
+        lacking = [place.partition(" ")[2] for place in sorted(image.places - self._places(running))]
+        why = self.trouble or fitness.misfit(image.machine, fitness.this_machine())
+        if why or lacking:
+            raise CannotRestore(why or f"its programs have another {lacking[0]}, or none")
+
+    @contextlib.asynccontextmanager
+    async def restoring(self, running: Running, image: Image) -> AsyncIterator[Restore]:
+        """Make all ready for jobd to restore an image whose files are in `folder`. Raises CannotRestore, also for jobd's refusal in the block."""
+        whose = self.whose(running.user, running.vo)
+        others = [pid for one in self.jobs.live.values() if (one.user, one.vo) == (running.user, running.vo) for pid in self.pids(one)]
+        await asyncio.to_thread(self._lay_out, running, image, whose, others)
+        if image.moment:
+            self.note_moment(running, image.moment)
+            await self.moments.follow(whose, image.moment, running.job, running.attempt)
+        if image.locks:
+            await self._locks.inherit(whose, image.locks, running.job, running.attempt)
+        try:
+            yield Restore(str(self.folder(running)), whose.uid, image.spec.drop_connections)
+        except RemoteError as error:
+            if error.code != StartFailed.code:
+                raise
+            raise CannotRestore(error.message) from error
+        finally:
+            if image.locks:
+                await self._locks.settle(whose, running.job, running.attempt)
+
+    def _lay_out(self, running: Running, image: Image, whose: Whose, others: Sequence[int]) -> None:
+        folder = self.folder(running)
+        place = images.Place(cgroup_path(self.jobs.cgroups.tag, running.key), self.jobs.node, whose.uid, whose.groups)
+        images.adapt(folder, place, uid_was=image.uid)
+        for name in SPOOL_NAMES.values() if running.detached else ():
+            (folder / name).replace(folder.parent / "spool" / name)
+        if (folder / TMP_NAME).exists():
+            with (folder / TMP_NAME).open("rb") as archive:
+                disk = scratch.folder_of(self.jobs.paths) / str(whose.uid)
+                if why := _copy_tmp("unpack", disk, whose.uid, others, stdin=archive.fileno()):
+                    raise CannotRestore(why)
+
+
+def _copy_tmp(what: str, disk: Path, uid: int, pids: Iterable[int], since_at: float = 0.0, *, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL) -> str:
+    """Run `tmpfiles`, which is told what `pids` have open; return why it failed, "" if it did not."""
+    with open(os.memfd_create("told"), "w+", encoding="ascii") as told:
+        json.dump({"since_at": since_at, "open": sorted(obstacles.open_files(pids))}, told)
+        told.seek(0)
+        words = [sys.executable, "-I", "-S", tmpfiles.__file__, what, str(disk), str(uid), str(told.fileno())]
+        done = subprocess.run(words, stdin=stdin, stdout=stdout, stderr=subprocess.PIPE, pass_fds=[told.fileno()], check=False)
+    return (done.stderr.decode(errors="replace").strip().rpartition("\n")[2] or "its /tmp cannot be copied") if done.returncode else ""

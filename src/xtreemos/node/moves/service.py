@@ -1,0 +1,124 @@
+"""Moves and checkpoints as the daemon has them: their parts put together, and the methods of users and other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from xtreemos.aem.jobspec import to_wire
+from xtreemos.errors import UsageError
+from xtreemos.fabric.caller import Caller, CallerKind
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.names import check_checkpoint, check_node
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.moves import checkpoints, trust
+from xtreemos.node.moves.arriving import Arriving
+from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.handing import Handing
+from xtreemos.node.moves.keeping import Keeping
+from xtreemos.node.moves.leaving import Leaving
+from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.volume import Whose
+from xtreemos.node.vo.runtime import VoRuntime
+
+LOOK_S = 0.5
+IDLE_LOOK_S = 5.0
+
+
+class MoveService:
+    """Of one node. `manager_follows`: see `Leaving`."""
+
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], manager_follows: Callable[[str], bool]) -> None:
+        self._jobs = jobs
+        self.saver = Saver(jobs)
+        self.checkpoints = Checkpoints(self.saver, vos)
+        self.leaving = Leaving(self.saver, vos, manager_follows)
+        self.handing = Handing(self.saver, self.leaving)
+        self._arriving = Arriving(self.saver)
+        self._keeping = Keeping(self.saver, self.checkpoints)
+
+    def facts(self) -> dict[str, Any]:
+        """Return what this node says of itself about moves."""
+        return {"checkpoints": not self.saver.trouble, "trusts": trust.trusted(self._jobs.paths), "busy": self.handing.busy}
+
+    async def run(self) -> None:
+        """See to what is due, for ever."""
+        await self._jobs.wait_life()
+        while True:
+            self._keeping.look()
+            await self._arriving.look()
+            await asyncio.sleep(LOOK_S if self._jobs.live else IDLE_LOOK_S)
+
+    def ended(self, running: Running) -> None:
+        """An attempt is over here."""
+        self.saver.moments.forget(running.job, running.attempt)
+        self._keeping.ended(running)
+
+    async def take_arrival(self, caller: Caller, job: str, attempt: int, word: str) -> None:
+        """See `Arriving`."""
+        await self._arriving.take_arrival(caller, job, attempt, word)
+
+    async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
+        """Say for each why it cannot move, "" if nothing is known."""
+        return [why or self._keeping.trouble(one) for one, why in zip(attempts, await self.saver.obstacles(attempts), strict=True)]
+
+    def methods(self) -> dict[str, Handler]:
+        """Return the table for the connections of users and nodes."""
+        user: frozenset[CallerKind] = frozenset({"user"})
+        node: frozenset[CallerKind] = frozenset({"node"})
+        table: dict[str, tuple[frozenset[CallerKind], Handler]] = {
+            "job.move": (user, self.move),
+            "job.follow": (user, self.follow),
+            "job.save": (user, self.save),
+            "checkpoint.list": (user, self.listing),
+            "checkpoint.read": (user, self.read),
+            "checkpoint.remove": (user, self.remove),
+            "move.take": (node, self._arriving.take),
+            "move.drop": (node, self._arriving.drop),
+        }
+        return {name: guarded(kinds, after(self._jobs.wait_life, handler)) for name, (kinds, handler) in table.items()}
+
+    async def _own(self, call: ServerCall) -> Running:
+        running = self._jobs.find(str(call.params.get("job", "")), call.caller.vo, call.caller.name)
+        await running.started.wait()
+        return running
+
+    def _whose(self, call: ServerCall) -> Whose:
+        whose = self.saver.whose(call.caller.name, call.caller.vo)
+        if self.saver.trouble:
+            raise UsageError(f"node {self._jobs.node} has no checkpoints: {self.saver.trouble}", "ask another one")
+        return whose
+
+    async def move(self, call: ServerCall) -> Any:
+        """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes}` when it has left."""
+        node = check_node(str(call.params["node"])) if call.params.get("node") else None
+        running = await self._own(call)
+        if node == self._jobs.node:
+            raise UsageError(f"it is on node {node} already")
+        return await self.leaving.move(running, node, drop=bool(call.params.get("drop_connections")))
+
+    async def follow(self, call: ServerCall) -> Any:
+        """`job.follow {job, node}` of a user: the answer to the EVENT `moving` on a job's line: its agent is connected to that node."""
+        self.leaving.follows((await self._own(call)).job, str(call.params.get("node")))
+        return {}
+
+    async def save(self, call: ServerCall) -> Any:
+        """`job.save {job, drop_connections?}` of a user: makes a checkpoint of a job of theirs; answers as a row of `checkpoint.list`."""
+        saving = self.checkpoints.save(await self._own(call), checkpoints.new_id(), drop=bool(call.params.get("drop_connections")))
+        return checkpoints.row_of((await asyncio.shield(saving))[0])
+
+    async def listing(self, call: ServerCall) -> Any:
+        """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes}`."""
+        return await self.checkpoints.rows(self._whose(call))
+
+    async def read(self, call: ServerCall) -> Any:
+        """`checkpoint.read {id}` of a user: the `spec` that the job of a checkpoint of theirs was started with."""
+        return to_wire(await self.checkpoints.spec(self._whose(call), check_checkpoint(str(call.params.get("id")))))
+
+    async def remove(self, call: ServerCall) -> Any:
+        """`checkpoint.remove {id}` of a user: removes a checkpoint of theirs."""
+        await self.checkpoints.remove(self._whose(call), check_checkpoint(str(call.params.get("id"))))
+        return {}

@@ -1,0 +1,82 @@
+"""`python -I tmpfiles.py pack|unpack DISK UID`: takes a user's /tmp and /var/tmp along with a job, as an archive on standard output or input.
+
+A process of its own, shut into the user's disk and with the user's rights: what is in there is the user's, links included. It needs nothing of our package.
+
+The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along. Where the other node has a file of the same
+name, that is replaced only by one that the job has open or may have written.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import sys
+import tarfile
+from typing import Any
+
+PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the disk, and where programs see them
+BYTES_MAX = 1 << 30
+OWN = "XTREEMOS.own"
+
+
+def shown(name: str) -> str:
+    """Return what programs call a file of the disk."""
+    top, slash, rest = name.partition("/")
+    return PLACES[top] + slash + rest
+
+
+def pack(since_at: float, open_files: set[str]) -> None:
+    """Write all that is there. The job began at `since_at`."""
+    left = BYTES_MAX
+    with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
+        for name in [f"{folder}/{entry}" for top in PLACES for folder, folders, files in os.walk(top) for entry in (*folders, *files)]:
+            try:
+                status, member = os.lstat(name), archive.gettarinfo(name)
+                file = open(name, "rb") if member is not None and member.isreg() else None  # noqa: SIM115  # closed below
+            except (FileNotFoundError, PermissionError):
+                continue  # another program has just removed it, or nobody can read it
+            if member is None:
+                continue  # a socket: CRIU makes those of the job
+            if (left := left - member.size) < 0:
+                sys.exit(f"has more than {BYTES_MAX >> 30} GiB in /tmp")
+            member.pax_headers = {OWN: "1"} if status.st_ctime >= since_at or shown(name) in open_files else {}
+            archive.addfile(member, file)
+            if file is not None:
+                file.close()
+
+
+def unpack(open_files: set[str]) -> None:
+    """Add what comes to what is there. `open_files`: what other programs of the user have open here."""
+    with tarfile.open(fileobj=sys.stdin.buffer, mode="r|") as archive:
+        archive.extraction_filter = lambda member, _path: member  # there is no way out of the disk
+        for member in archive:
+            if os.path.lexists(member.name):
+                if member.isdir() or OWN not in member.pax_headers or stat.S_ISDIR(os.lstat(member.name).st_mode):
+                    continue
+                if shown(member.name) in open_files:
+                    sys.exit(f"another program of yours uses {shown(member.name)} there")
+                os.unlink(member.name)
+            member.mode |= stat.S_IRWXU if member.isdir() else 0  # else nothing could be put into it
+            archive.extract(member)
+
+
+def main() -> None:
+    """Beside the words there is JSON on the descriptor that the last one names: `since_at` and `open`."""
+    what, disk, uid, told = sys.argv[1:]
+    with open(int(told), encoding="ascii") as file:
+        facts: dict[str, Any] = json.load(file)
+    tarfile.pwd = tarfile.grp = None  # type: ignore[attr-defined]  # names would be looked up by libraries out of the user's disk
+    os.chroot(disk)
+    os.chdir("/")
+    os.setgroups([])
+    os.setgid(int(uid))
+    os.setuid(int(uid))
+    try:
+        pack(facts["since_at"], set(facts["open"])) if what == "pack" else unpack(set(facts["open"]))
+    except (OSError, tarfile.TarError) as error:
+        sys.exit(f"has files in /tmp that cannot be copied: {error}")
+
+
+if __name__ == "__main__":
+    main()

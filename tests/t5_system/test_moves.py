@@ -1,0 +1,173 @@
+"""Programs move between the two nodes of the shared grid, and go on as if nothing had happened; or they stay, and their user is told why."""
+
+from __future__ import annotations
+
+import json
+import re
+
+import pytest
+
+from kits.grid import until
+
+PRELUDE = r"""
+set -e
+mkdir -p moves/$$ && cd moves/$$
+job_of() { until [ -s job ]; do sleep 0.05; done; cat job; }  # the program writes its name when it is ready
+"""
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+
+
+def run(grid, script, **how):
+    return grid.out(PRELUDE + script, timeout_s=100, **how)
+
+
+def test_a_shell_moves_there_and_back_with_its_jobs_its_terminal_and_what_was_typed_ahead(grid, own_shell):
+    shell = own_shell
+    shell.sendline("xos run --node n2 -- env PS1='far''> ' bash --norc --noediting -i 2>&1")
+    shell.expect_exact("far> ")
+    shell.sendline("x=42; sleep 1000 & echo JOB=$XOS_JOB PID=$!")
+    shell.expect(r"JOB=(j\w{12}) PID=(\d+)")
+    job, pid = shell.match.groups()
+    shell.send("echo half a")
+    shell.expect_exact("half a")
+    assert "from n2 to n1" in grid.out(f"xos migrate {job}")
+    shell.sendline(" line on $(hostname) $x $(jobs -p) $(stty size </dev/tty)")
+    shell.expect_exact(f"half a line on n1 42 {pid} 30 100")
+    shell.sendline("cat")
+    shell.sendline("round one")
+    shell.expect_exact("round one\r\nround one")
+    assert json.loads(grid.out(f"xos migrate --json {job} n2"))["node"] == grid.row(job)["node"] == "n2"
+    shell.sendcontrol("z")
+    shell.expect("Stopped +cat")
+    shell.sendline("disown -a; exit 7")
+    shell.expect_exact("xos-t5> ")
+    assert shell.code() == 7
+
+
+def test_a_pipeline_loses_and_repeats_no_byte_also_of_unread_input(grid):
+    said = run(
+        grid,
+        r"""
+        seq 400000 | xos run --node n2 -- sh -c 'read a; echo $a; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; cat; hostname >&2' 2>err >out &
+        job=$(job_of)
+        for move in 1 2 3; do xos migrate $job >&2; done
+        touch go; wait $!
+        seq 400000 | cmp - out; cat err
+        """,
+    )
+    assert said == "n1\n"
+
+
+def test_a_detached_job_takes_its_output_its_files_and_its_limits_along(grid):
+    program = r"""
+import os, socket, sys, time
+log, gone, tmp = open("log", "w"), open("gone", "w+"), open(f"/tmp/{os.getpid()}.x", "w+")
+os.unlink("gone")
+for file in log, gone, tmp:
+    print("before", file=file, flush=True)
+server = socket.create_server(("127.0.0.1", 4000))
+print("before", flush=True)
+open("job", "w").write(os.environ["XOS_JOB"])
+while not os.path.exists("go"):
+    time.sleep(0.05)
+socket.create_connection(("127.0.0.1", 4000)).send(b"heard")
+print("after", file=log, flush=True)
+print(server.accept()[0].recv(9).decode(), os.pread(gone.fileno(), 6, 0).decode(), open(tmp.name).read().strip(), socket.gethostname(), flush=True)
+if not os.fork():
+    b"x" * (200 << 20)
+    os._exit(0)
+print(os.waitstatus_to_exitcode(os.wait()[1]))
+"""
+    said = run(
+        grid,
+        r"""
+        cat >program.py; job=$(xos sub --node n2 --memory 64M -- python3 program.py </dev/null); job_of >/dev/null
+        xos logs -f $job >followed &
+        for node in n1 n2 n1; do xos migrate $job $node >&2; done
+        touch go; wait $!; xos wait $job
+        xos logs $job | cmp - followed; cat followed log
+        """,
+        stdin=program.encode(),
+    )
+    assert said == "before\nheard before before n1\n-9\nbefore\nafter\n"
+
+
+def test_standard_error_beside_a_terminal_and_who_waits_follow_a_stopped_job(grid, own_shell):
+    shell = own_shell
+    shell.sendline("r -- sh -c 'echo JOB=$XOS_JOB; read x; echo far $x >&2; exit 3' 2>moved.err")
+    shell.expect(r"JOB=(j\w{12})")
+    job = shell.match[1]
+    shell.sendcontrol("z")
+    shell.expect("Stopped")
+    grid.out(f"(xos wait {job}; echo $? >moved.code) >/dev/null 2>&1 & xos migrate {job}")
+    assert (grid.row(job)["node"], grid.row(job)["state"]) == ("n1", "stopped")
+    shell.sendline("fg")
+    until(lambda: grid.row(job)["state"] == "running")
+    shell.sendline("word")
+    until(lambda: grid.sh("cat moved.code moved.err").stdout == b"3\nfar word\n")
+
+
+def test_what_is_in_the_way_is_said_before_it_matters_and_the_job_runs_on(grid):
+    program = r"""
+import os, socket, time
+door = socket.socket(socket.AF_UNIX)
+door.connect("/run/xos/app/door.sock")
+door.recv(1)
+open("job", "w").write(os.environ["XOS_JOB"])
+time.sleep(1000)
+"""
+    job = run(grid, "cat >program.py; xos sub --node n2 -- python3 program.py </dev/null >/dev/null; job_of", stdin=program.encode())
+    assert re.search(rf"{job} .*\(cannot move: talks to \S*door.sock\)", grid.out("xos ps"))
+    refused = grid.sh(f"xos migrate {job}")
+    assert (refused.returncode, b"runs on where it is: talks to" in refused.stderr) == (1, True), refused
+    assert [grid.row(job)[field] for field in ("node", "state", "movable")] == ["n2", "running", False]
+
+
+def test_nobody_moves_or_saves_the_job_of_another_and_an_owner_takes_only_from_whom_he_trusts(grid):
+    job = run(grid, "xos sub --node n2 -- sh -c 'echo $XOS_JOB >job; exec sleep 1000' >/dev/null; job_of").strip()
+    for command in ("migrate", "checkpoint"):
+        assert b"no job" in grid.sh(f"xos {command} {job}", user="bob").stderr
+    grid.out("xos trust none", user=None)
+    try:
+        named, unnamed = grid.sh(f"xos migrate {job} n1"), grid.sh(f"xos migrate {job}")
+    finally:
+        grid.out("xos trust all", user=None)
+    assert (named.returncode, b"its owner can say: xos trust n2" in named.stderr) == (75, True), named
+    assert (unnamed.returncode, b"no other node" in unnamed.stderr) == (75, True), unnamed
+    assert grid.sh("xos trust all").returncode == 77
+    assert (grid.row(job)["node"], grid.row(job)["state"]) == ("n2", "running")
+
+
+def test_a_restore_that_fails_leaves_the_job_running_and_the_users_sandboxes_whole(grid):
+    for node, text in (("n2", "long enough"), ("n1", "other")):
+        grid.out(f"echo {text} >/var/cache/moves-differs", user=None, node=node)
+    job = run(grid, "xos sub --node n2 -- sh -c 'exec 3</var/cache/moves-differs; echo $XOS_JOB >job; exec sleep 1000' >/dev/null; job_of").strip()
+    failed = grid.sh(f"xos migrate {job}")
+    assert (failed.returncode, b"moves-differs has bad size" in failed.stderr) == (75, True), failed
+    assert grid.out("xos run --node n1 -- ls /bin/sh") == "/bin/sh\n"
+    grid.out("echo long enough >/var/cache/moves-differs", user=None)
+    assert "from n2 to n1" in grid.out(f"xos migrate {job}")
+
+
+def test_a_paused_machine_sends_its_jobs_away_but_for_those_that_asked_for_it(grid):
+    free, bound = run(
+        grid,
+        """
+        xos sub --node n2 -- sh -c 'echo $XOS_JOB >bound; exec sleep 1000' >/dev/null
+        xos sub --node n1 -- sh -c 'echo $XOS_JOB >job; exec sleep 1000' >/dev/null
+        xos migrate $(job_of) n2 >&2; until [ -s bound ]; do sleep 0.05; done; cat job bound
+        """,
+    ).split()
+    try:
+        said = grid.out("xos pause", user=None, node="n2")
+        assert f"job {free} of alice has moved to n1" in said
+        assert f"job {bound} of alice stays: its user has asked for this machine" in said
+        assert b"has paused it" in grid.sh("xos run --node n2 -- true").stderr
+    finally:
+        grid.out("xos pause --end", user=None, node="n2")
+    assert grid.out("xos run --node n2 -- hostname") == "n2\n"
