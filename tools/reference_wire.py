@@ -26,6 +26,7 @@ from xtreemos.xtreemfs import (
     protocol,
     protocol_ahead,
     protocol_executing,
+    protocol_heirs,
     protocol_snapshots,
     protocol_standby,
     protocol_writes,
@@ -37,6 +38,7 @@ MESSAGES = {
     "": protocol,  # has sections of its own
     "Asynchronous changes": protocol_ahead,
     "Running programs": protocol_executing,
+    "Locks of programs that move": protocol_heirs,
     "Many writes at once, fences": protocol_writes,
     "Snapshots": protocol_snapshots,
     "Copies of names": protocol_standby,

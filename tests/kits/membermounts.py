@@ -32,7 +32,9 @@ class Node:
         self.top, run = self.paths.dir / "xos" / VO, self.paths.run / "fs" / VO
         self.home = self.top / "home-alice"
         run.mkdir(parents=True)
-        self.paths.snapshot.write_text(json.dumps({"users": [{"user": one.user, "vo": VO, "uid": one.uid} for one in (ALICE, BOB)]}))
+        self.paths.snapshot.write_text(
+            json.dumps({"users": [{"user": one.user, "vo": VO, "uid": one.uid} for one in (ALICE, BOB)]})
+        )
         words = [__name__, str(self.top), "--vo", VO, "--node", name, "--directory", str(grid.directory), "--passthrough", "off",
                  "--control", str(run / "mount.sock"), "--users", str(run / "users.sock"), "--snapshot", str(self.paths.snapshot),
                  "--tickets", str(run / "tickets")]  # fmt: skip
@@ -51,14 +53,25 @@ class Groups:
     """Starts programs of members, within jobs or outside, and ends them all."""
 
     def __init__(self) -> None:
-        self._top = Path(next(row.place for row in mount_rows(mount_list()) if row.kind == "cgroup2"), f"xtreemos-test-{os.getpid()}")
+        self._top = Path(
+            next(row.place for row in mount_rows(mount_list()) if row.kind == "cgroup2"), f"xtreemos-test-{os.getpid()}"
+        )
         self._started: list[subprocess.Popen[str]] = []
 
     def start(self, folder: Path, *argv: str, job: str = "", whose: Whose = ALICE) -> subprocess.Popen[str]:
         """Start a program with pipes, in a folder; `job`: JOB.ATTEMPT."""
         (self._top / (job or "none")).mkdir(parents=True, exist_ok=True)
         enter = ["sh", "-c", 'echo $$ > "$0" && exec "$@"', str(self._top / (job or "none") / "cgroup.procs")]
-        become = ["setpriv", f"--reuid={whose.uid}", f"--regid={whose.uid}", "--clear-groups", "env", "-C", str(folder), "PATH=/usr/bin:/bin"]
+        become = [
+            "setpriv",
+            f"--reuid={whose.uid}",
+            f"--regid={whose.uid}",
+            "--clear-groups",
+            "env",
+            "-C",
+            str(folder),
+            "PATH=/usr/bin:/bin",
+        ]
         self._started.append(subprocess.Popen([*enter, *become, *argv], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True))
         return self._started[-1]
 

@@ -77,7 +77,9 @@ class Locks:
         said = await ask_mount(self._paths, vo, "fs.locks", inos=[one.ino for one in opened])
         for one in opened:
             if one.ino in said["lost"]:
-                raise LocksStay(f"a lock on {one.shown} was lost while its metadata server was away", "the program has to close that file")
+                raise LocksStay(
+                    f"a lock on {one.shown} was lost while its metadata server was away", "the program has to close that file"
+                )
         rows = msgspec.convert(said["rows"], list[LockRow])
         return await asyncio.to_thread(_of_job, rows, opened, pids) if rows else []
 
@@ -151,7 +153,9 @@ def _add(image: Path, held: list[Held]) -> None:
 
 def _inner_pid(pid: int) -> int:
     """Return the number that a process has within its job."""
-    return next(int(line.split()[-1]) for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n") if line.startswith(b"NSpid:"))
+    return next(
+        int(line.split()[-1]) for line in Path(f"/proc/{pid}/status").read_bytes().split(b"\n") if line.startswith(b"NSpid:")
+    )
 
 
 def _varint(value: int) -> bytes:

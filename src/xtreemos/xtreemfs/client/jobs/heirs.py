@@ -84,7 +84,9 @@ class Heirs:
                         raise
                     raise LocksStay(f"the metadata server on {session.mrc} cannot hand on locks", "upgrade that machine") from error
         except FuseError as error:
-            raise Unreachable("the metadata server of a locked file does not answer, or its volume is gone", "try again later") from error
+            raise Unreachable(
+                "the metadata server of a locked file does not answer, or its volume is gone", "try again later"
+            ) from error
         if call.params.get("job"):
             self._roll.put(call.params["job"], tuple(call.params["lenders"]))
 

@@ -40,7 +40,9 @@ class Roll(Generic[T]):
 
     def __init__(self, folder: Path, suffix: str, kind: type[T]) -> None:
         self._folder, self._suffix = folder, suffix
-        self.entries: dict[str, T] = {path.stem: msgspec.json.decode(path.read_bytes(), type=kind) for path in folder.glob(f"[!.]*{suffix}")}
+        self.entries: dict[str, T] = {
+            path.stem: msgspec.json.decode(path.read_bytes(), type=kind) for path in folder.glob(f"[!.]*{suffix}")
+        }
 
     def _path(self, job: str) -> Path:
         if not _JOB.fullmatch(job):

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.fabric.rpc import Handler
+from xtreemos.xtreemfs.client.jobs.following import Following
 from xtreemos.xtreemfs.client.jobs.heirs import Heirs
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.operations.table import Operations
@@ -19,7 +20,7 @@ class JobService:
     """To be made before the guard, which then stands before it."""
 
     def __init__(self, operations: Operations, control: Path, housekeeping: Housekeeping) -> None:
-        self._parts = (Heirs(operations, folder_beside(control)),)
+        self._parts = Heirs(operations, folder_beside(control)), Following(operations, folder_beside(control))
         housekeeping.keep("forgetting jobs that have ended", self._sweep)
 
     def methods(self) -> dict[str, Handler]:

@@ -1,0 +1,232 @@
+"""Moments of a job's files: when it is restarted from a checkpoint, what it has changed since is as it was then. What others changed stays.
+
+The mount process notes what was there before the job changes it (`xtreemfs.notes`), in `moments/LINE` of the user's volume of checkpoints.
+Here segments are begun; `segments` reads them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import sys
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from xtreemos.errors import InternalError, RemoteError, Unreachable
+from xtreemos.fabric import rpc
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.tools import modules
+from xtreemos.node.moves import segments
+from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
+from xtreemos.node.moves.segments import Done, Task, numbers
+from xtreemos.node.moves.undoing import FilesCannotGoBack
+from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, control_of, folder_of
+from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
+from xtreemos.xtreemfs.client.jobs.roll import folder_beside
+from xtreemos.xtreemfs.client.jobs.segment import Followed
+from xtreemos.xtreemfs.notes import snapshot_prefix
+
+LINES: Final = "moments"
+ASIDE: Final = "replaced"
+_FOLDER: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+class Moment(msgspec.Struct, frozen=True, array_like=True):
+    """The beginning of a segment."""
+
+    line: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{12}\Z")]
+    number: int
+
+
+class Moments:
+    """See the module. All methods may raise Unreachable, and what `volume.folder_of` raises."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._paths = paths
+
+    async def take(self, whose: Whose, job: str, attempt: int, pids: Sequence[int]) -> bytes:
+        """Return the record of this moment, at which a job is frozen or (no `pids`) has not started. All that it has written is on the disks then.
+
+        Raises:
+            FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
+        """
+        written = [one for one in await asyncio.to_thread(opened_by, pids) if one.access != os.O_RDONLY]
+        for one in written:
+            if one.vo != whose.vo:
+                raise FilesNotKept(f"the job writes {one.shown}, a file of another VO, which cannot go back with it")
+        opened: dict[int, bool] = {}
+        for one in await asyncio.to_thread(_regular, whose, written):
+            opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
+        mapped = list({one.ino for one in written if one.fd == MAPPED} & opened.keys())
+        before = self._followed(whose, job, attempt)
+        followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), is_moment=True)
+        record = msgspec.msgpack.encode(Moment(followed.line, followed.number))
+        try:
+            await self._tell(whose, job, attempt, followed, moment=True, open=list(opened.items()), mapped=mapped)
+        except RemoteError:
+            await self.drop(whose, record)
+            raise
+        return record
+
+    async def follow(self, whose: Whose, moment: bytes, job: str, attempt: int) -> None:
+        """Note the changes of a job that goes on here, for this moment and all others of its line. To be called before it runs."""
+        line, followed = _moment(moment).line, self._followed(whose, job, attempt)
+        if followed is None or followed.line != line:
+            await self._tell(whose, job, attempt, await self._begin(whose, line, is_moment=False))
+
+    async def go_back(self, whose: Whose, moment: bytes, job: str, attempt: int) -> list[str]:
+        """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
+
+        Raises:
+            FilesCannotGoBack: the job must not be restored.
+        """
+        at, folder = _moment(moment), await folder_of(self._paths, whose, make=False)
+        moments = await asyncio.to_thread(_moments_of, whose, folder, at.line) if folder is not None else []
+        if folder is None or at.number not in moments:
+            raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
+        await self._tell(whose, job, attempt, await self._begin(whose, at.line, is_moment=False))
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{job}.{attempt}")
+        # Later moments need what is replaced now: the job may be restarted from one of those next.
+        async with _program() as program, self._as_job(whose, f"{job}.{attempt}", program.pid, whole=moments[-1] > at.number):
+            done = await _do(program, task)
+        if done.refusal is not None:
+            raise FilesCannotGoBack(*done.refusal)
+        return done.lines
+
+    async def drop(self, whose: Whose, moment: bytes) -> None:
+        """No checkpoint needs a moment any more: free what was kept for it alone. FilesNotKept: that has not worked."""
+        at, folder = _moment(moment), await folder_of(self._paths, whose, make=False)
+        if folder is None:
+            return
+        async with _program() as program:
+            done = await _do(program, _task("drop", whose, folder, at))
+        if done.refusal is not None:
+            raise FilesNotKept(*done.refusal)
+        prefix = snapshot_prefix(at.line)
+        for volume in done.volumes:
+            with contextlib.suppress(RemoteError):  # the volume is gone or another's, or a second drop was faster
+                for name in {
+                    row["name"] for row in (await ask(self._paths, whose, "snapshots", name=volume))["snapshots"]
+                } - done.snapshots:
+                    number = name.removeprefix(prefix).partition("-")[0]
+                    if name.startswith(prefix) and number.isdigit() and int(number) < done.open_from:
+                        await ask(self._paths, whose, "rmsnapshot", name=volume, snapshot=name)
+
+    def forget(self, job: str, attempt: int) -> None:
+        """A job does not run here any more."""
+        for control in (self._paths.run / "fs").glob("*/mount.sock"):
+            for suffix in (".followed", ".heir"):
+                (folder_beside(control) / f"{job}.{attempt}{suffix}").unlink(missing_ok=True)
+
+    def _followed(self, whose: Whose, job: str, attempt: int) -> Followed | None:
+        try:
+            return msgspec.json.decode(
+                (folder_beside(control_of(self._paths, whose.vo)) / f"{job}.{attempt}.followed").read_bytes(), type=Followed
+            )
+        except FileNotFoundError:
+            return None
+
+    async def _begin(self, whose: Whose, line: str, *, is_moment: bool) -> Followed:
+        folder = await folder_of(self._paths, whose, make=True)
+        assert folder is not None, "it is made"
+        try:
+            return await asyncio.to_thread(_make_segment, whose, folder, line, is_moment=is_moment)
+        except OSError as error:
+            raise FilesNotKept(f"nothing can be noted in {folder / LINES}: {error.strerror}") from error
+
+    async def _tell(self, whose: Whose, job: str, attempt: int, followed: Followed, **more: object) -> None:
+        """Large files may have to be copied: each step of that has its limit of time in the mount process."""
+        await ask_mount(self._paths, whose.vo, "fs.follow", timeout_s=None, job=f"{job}.{attempt}", followed=followed, **more)
+
+    @contextlib.asynccontextmanager
+    async def _as_job(self, whose: Whose, job: str, pid: int, *, whole: bool) -> AsyncIterator[None]:
+        """Have the changes of a process noted as a job's. Unreachable: the mount process has ended meanwhile, so some may not have been."""
+        with contextlib.closing(await rpc.connect_unix(control_of(self._paths, whose.vo))) as peer:
+            await anext(aiter(peer.open("fs.undoing", {"job": job, "pid": pid, "bytes": whole}).events()))
+            yield
+            if peer.is_lost:
+                raise Unreachable("the mount process has ended while the job's files went back", "try again")
+
+
+def _moment(record: bytes) -> Moment:
+    return msgspec.msgpack.decode(record, type=Moment)
+
+
+def _regular(whose: Whose, opened: list[Opened]) -> list[Opened]:
+    """Return those that are files. The look at its name also has the mount process know that, if it was started after the open."""
+    with acting_as(whose):
+        return [one for one in opened if not os.path.lexists(one.path) or os.path.isfile(one.path)]
+
+
+@contextlib.contextmanager
+def _line(folder: Path, line: str, *, make: bool) -> Iterator[int]:
+    """Open the folder of a line, through no link."""
+    fd = os.open(folder, _FOLDER)
+    try:
+        for name in (LINES, line):
+            if make:
+                with contextlib.suppress(FileExistsError):
+                    os.mkdir(name, 0o700, dir_fd=fd)
+            above, fd = fd, os.open(name, _FOLDER, dir_fd=fd)
+            os.close(above)
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _moments_of(whose: Whose, folder: Path, line: str) -> list[int]:
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError), acting_as(whose), _line(folder, line, make=False) as fd:
+        return numbers(os.listdir(fd), ".moment")
+    return []
+
+
+def _make_segment(whose: Whose, folder: Path, line: str, *, is_moment: bool) -> Followed:
+    with acting_as(whose), _line(folder, line, make=True) as fd:
+        # By the clock, so that none comes twice after a line was removed.
+        number, inos = max(time.time_ns() // 1000, max(numbers(os.listdir(fd), ".notes"), default=0) + 1), {}
+        for suffix in (*(("moment",) if is_moment else ()), "bytes", "notes"):  # a drop that sees the notes sees the moment
+            made = os.open(f"{number}.{suffix}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd)
+            inos[suffix] = os.fstat(made).st_ino
+            os.close(made)
+        os.fsync(fd)
+    return Followed(whose.uid, line, number, inos["notes"], inos["bytes"])
+
+
+def _task(what: Literal["undo", "drop"], whose: Whose, folder: Path, at: Moment) -> Task:
+    return Task(what, whose.uid, whose.groups, str(folder.parent), f"{folder.name}/{LINES}/{at.line}", at.number)
+
+
+@contextlib.asynccontextmanager
+async def _program() -> AsyncIterator[asyncio.subprocess.Process]:
+    """Start `segments`, which waits for its task."""
+    pipe = asyncio.subprocess.PIPE
+    program = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-m",
+        segments.__name__,
+        stdin=pipe,
+        stdout=pipe,
+        stderr=pipe,
+        cwd="/",
+        env={**os.environ, "PYTHONPATH": str(modules())},
+    )
+    try:
+        yield program
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            program.kill()
+        await program.wait()
+
+
+async def _do(program: asyncio.subprocess.Process, task: Task) -> Done:
+    said, errors = await program.communicate(msgspec.json.encode(task))
+    if program.returncode:
+        last = errors.decode(errors="replace").strip().rpartition("\n")[2]
+        raise InternalError(f"the notes in {task.top}/{task.line} could not be worked on: {last[:200] or 'the program was killed'}")
+    return msgspec.json.decode(said, type=Done)

@@ -1,0 +1,121 @@
+"""The program that works on a line of notes (`xtreemfs.notes`): it brings files back, or removes the notes that no moment needs.
+
+The user can write these notes. So it runs with the user's rights alone, sees nothing but the VO's volumes, and is a process of its own.
+It reads a `Task` on standard input and writes a `Done`.
+
+A line is a folder of NUMBER.notes and NUMBER.bytes; NUMBER.moment is there as long as a checkpoint needs the moment at which that segment begins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import resource
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from xtreemos.node.moves.undoing import FilesCannotGoBack, Undoing
+from xtreemos.xtreemfs.notes import COPIED_BYTES, Note, Then, notes_in
+
+MEMORY_BYTES: Final = 4 << 30  # some millions of names
+
+
+class Task(msgspec.Struct, frozen=True):
+    """What is to be done about the moment `number`. `line` and `aside` are relative to `top`, the folder of volumes."""
+
+    what: Literal["undo", "drop"]
+    uid: int
+    groups: tuple[int, ...]
+    top: str
+    line: str
+    number: int
+    aside: str = ""
+
+
+class Done(msgspec.Struct, frozen=True):
+    """What came of it."""
+
+    refusal: tuple[str, str] | None = None
+    """Why it was not done, and what to do."""
+    lines: list[str] = []
+    volumes: set[str] = set()
+    """After a drop: those that may have snapshots for this line."""
+    snapshots: set[str] = set()
+    """Those that are needed."""
+    open_from: int = 0
+    """Segments from this one on may be written, and more snapshots made for them."""
+
+
+def numbers(names: Iterable[str], suffix: str) -> list[int]:
+    """Return the numbers of the files of one kind, ascending."""
+    return sorted(int(stem) for name in names if (stem := name.removesuffix(suffix)) != name and stem.isascii() and stem.isdigit())
+
+
+def _notes(line: Path, number: int) -> Iterator[Note]:
+    with (
+        contextlib.suppress(FileNotFoundError),
+        (line / f"{number}.notes").open("rb") as file,
+    ):  # a drop has found that it says nothing new
+        yield from notes_in(file)
+
+
+def _undo(task: Task) -> Done:
+    line, then = Path(task.line), Then()
+    if not all((line / f"{task.number}{suffix}").exists() for suffix in (".moment", ".notes")):
+        raise FilesCannotGoBack(f"the notes of what the job has changed are gone from {task.top}/{line}", "run the job anew")
+    for number in numbers(os.listdir(line), ".notes"):
+        for note in _notes(line, number) if number >= task.number else ():
+            then.add(number, note)
+    return Done(lines=Undoing(then, os.fsencode(line), os.fsencode(task.aside), task.top).run())
+
+
+def _drop(task: Task) -> Done:
+    """Remove segments before the first moment, and those between moments that say nothing new since the moment before them."""
+    line = Path(task.line)
+    (line / f"{task.number}.moment").unlink(missing_ok=True)
+    names = os.listdir(line) if line.exists() else []
+    moments, then = numbers(names, ".moment"), None
+    done = Done(open_from=moments[-1] if moments else max(numbers(names, ".notes"), default=task.number) + 1)
+    for number in numbers(names, ".notes"):
+        then = Then() if number in moments else then
+        notes = list(_notes(line, number))
+        done.volumes.update(note.volume for note in notes if note.old is not None and note.old.size > COPIED_BYTES)
+        if number >= done.open_from:
+            continue
+        needed = [note for note in notes if then is not None and then.add(number, note)]
+        done.snapshots.update(note.old.snapshot for note in needed if note.old is not None)
+        if not any(note.old is not None and note.old.at >= 0 for note in needed):
+            (line / f"{number}.bytes").unlink(missing_ok=True)
+        if not needed and number not in moments:
+            (line / f"{number}.notes").unlink(missing_ok=True)
+    if not moments and names and not os.listdir(line):
+        line.rmdir()
+    return done
+
+
+def main() -> None:
+    """Do one task."""
+    task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+    os.chroot(task.top)
+    os.chdir("/")
+    os.setgroups(task.groups)
+    os.setgid(task.uid)
+    os.setuid(task.uid)
+    os.umask(0o077)
+    try:
+        done = _undo(task) if task.what == "undo" else _drop(task)
+    except FilesCannotGoBack as error:
+        done = Done((error.message, error.hint))
+    except OSError as error:
+        name = f"{task.top}/{os.fsdecode(error.filename)}" if isinstance(error.filename, str | bytes) else "a file"
+        done = Done((f"{name!a}: {error.strerror}", "mend that and try again"))
+    sys.stdout.buffer.write(msgspec.json.encode(done))
+
+
+if __name__ == "__main__":
+    main()

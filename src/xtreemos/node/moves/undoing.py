@@ -1,0 +1,330 @@
+"""Brings back what a job has changed since a moment, by its notes (`xtreemfs.notes`). Runs with the user's rights, in the folder of volumes.
+
+First it looks where the noted inodes are now, and whether all can be had again: else nothing is changed. Then it goes down from the top
+folders and gives each noted name what it had, moving out of the way what is there. Last it takes away, from the bottom up, what was not there then.
+Its own changes are noted as the job's, so it can be killed and begun again at any time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import itertools
+import os
+import secrets
+import shutil
+import stat
+from collections.abc import Iterator
+from typing import BinaryIO, Final
+from zlib import crc32
+
+from xtreemos.errors import XosError
+from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
+from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then
+
+PART_BYTES: Final = 1 << 20
+LINES_MAX: Final = 10
+
+
+class FilesCannotGoBack(XosError):
+    """The files of a job cannot be made as they were at its checkpoint, so it is not restarted from that; the text names the file and why."""
+
+    fault = "environment"
+    code = "files-cannot-go-back"
+
+
+def _stat(path: bytes) -> os.stat_result | None:
+    try:
+        return os.lstat(path)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+
+
+class Undoing:
+    """One going back. Paths are relative to the folder of volumes; `top` is how people call that."""
+
+    def __init__(self, then: Then, line: bytes, aside: bytes, top: str) -> None:
+        """`line`: the folder of the segments. `aside`: where what is replaced goes."""
+        self._then, self._line, self._aside, self._top = then, line, aside, top
+        self._order = {name: turn for turn, name in enumerate(then.names)}
+        self._in: dict[int, set[bytes]] = {}
+        for folder, name in (*then.names, *then.passed):
+            self._in.setdefault(folder, set()).add(name)
+        self._tops = {make_ino(volume_of(note.way[0][0] if note.way else note.old.ino if note.old else 0), 1): note.volume.encode()
+                      for note in (*then.names.values(), *then.inodes.values())}  # fmt: skip
+        self._places: dict[int, Name] = {}
+        """Where inodes are now."""
+        self._stands_for: dict[int, int] = {}
+        """Folder that is there now -> one that is gone, whose place it takes."""
+        self._heirs: dict[int, int] = {}
+        """The other way round, also for files."""
+        self._settled: set[int] = set()
+        self._surplus: list[Name] = []
+        self._was_called: dict[Name, bytes] = {}
+        self._folders: list[int] = []
+        self._changed: set[bytes] = set()
+        self._is_aside = False
+        self._lines: list[str] = []
+
+    def run(self) -> list[str]:
+        """Do it; return what the user is to be told. FilesCannotGoBack; OSError."""
+        tops = [ino for ino, volume in self._tops.items() if (found := _stat(volume)) is not None and found.st_ino == ino]
+        for top in tops:
+            self._look(top)
+        self._check(tops)
+        for top in tops:
+            self._fill(top)
+        for name in reversed(self._surplus):
+            self._take_away(name)
+        for ino in reversed(self._folders):
+            self._set_mode(self._path(self._heirs.get(ino, ino)), ino)
+        return self._told()
+
+    def _told(self) -> list[str]:
+        more = len(self._lines) - LINES_MAX
+        lines = self._lines[:LINES_MAX] + ([f"and {more} more like that"] if more > 0 else [])
+        if self._changed:
+            what = self._said(min(self._changed)) + (
+                " is as it was" if len(self._changed) == 1 else f" and {len(self._changed) - 1} more are as they were"
+            )
+            lines.insert(
+                0,
+                f"{what} at the checkpoint"
+                + (f"; what was written since is in {self._said(self._aside)}" if self._is_aside else ""),
+            )
+        return lines
+
+    def _said(self, path: bytes) -> str:
+        text = f"{self._top}/{path.decode(errors='replace')}"
+        return text if text.isprintable() else ascii(text)
+
+    def _path(self, ino: int, *below: bytes) -> bytes:
+        while ino not in self._tops:
+            ino, name = self._places[ino]
+            below = (name, *below)
+        return b"/".join((self._tops[ino], *below))
+
+    # ----------------------------------------------------------------------------------------------------------- looking
+
+    def _look(self, folder: int) -> None:
+        for name in self._in.get(folder, ()):
+            found = _stat(self._path(folder, name))
+            if found is not None and found.st_ino not in self._places:
+                self._places[found.st_ino] = folder, name
+                if stat.S_ISDIR(found.st_mode):
+                    self._look(found.st_ino)
+
+    def _check(self, tops: list[int]) -> None:
+        for (folder, _name), note in self._then.names.items():
+            is_there = folder in tops or folder in self._places or folder in self._then.lengths  # or it is made again
+            if note.old is not None and not is_there and not self._is_in_new_folder(note):
+                raise self._refusal(note, "its folder was moved or removed by another program")
+        for ino, note in self._then.inodes.items():
+            if not note.way and not (ino in self._tops or ino in self._places or ino in self._then.called):
+                raise FilesCannotGoBack(
+                    f"the job has changed a file in volume {note.volume} whose name is not known", "run it anew"
+                )
+            if note.way and (old := self._then.lengths.get(ino)) is not None and stat.S_ISREG(old.mode):
+                self._check_bytes(note, old)
+
+    def _is_in_new_folder(self, note: Note) -> bool:
+        """Whether it lay in a folder that the job has made since."""
+        steps = itertools.pairwise(note.way)
+        return any(
+            step in self._then.names and self._then.names[step].old is None and not self._is_wanted(below[0])
+            for step, below in steps
+        )
+
+    def _check_bytes(self, note: Note, old: Old) -> None:
+        if old.tail < 0:
+            raise self._refusal(note, "you could not read it, so its bytes were not kept")
+        why = "its old bytes are gone" if old.ino in self._then.contents else "another program has changed or removed it"
+        try:
+            with self._old_bytes(old.ino) as source:
+                length = min(old.size, TAIL_BYTES)
+                source.seek(old.size - length, os.SEEK_CUR)
+                tail = source.read(length)
+        except (FileNotFoundError, KeyError):
+            raise self._refusal(note, why) from None
+        if len(tail) < length or crc32(tail) != old.tail:
+            raise self._refusal(note, why)
+
+    def _refusal(self, note: Note, why: str) -> FilesCannotGoBack:
+        return FilesCannotGoBack(
+            f"{self._said(note.path)} cannot be made as it was at the checkpoint: {why}", "put it back, or run the job anew"
+        )
+
+    @contextlib.contextmanager
+    def _old_bytes(self, ino: int) -> Iterator[BinaryIO]:
+        """Open what has the bytes that a file had, at the first: a copy, a snapshot, or the file itself if it has only grown."""
+        segment, note = self._then.contents.get(ino, (0, None))
+        if note is None or note.old is None:
+            path, at = self._path(ino), 0
+        elif note.old.snapshot:
+            volume, _slash, below = note.path.partition(b"/")
+            path, at = b"/".join((volume, b".snapshots", note.old.snapshot.encode(), below)), 0
+            if (os.lstat(path).st_ino ^ ino) % (1 << NUMBER_BITS):
+                raise FileNotFoundError(path)
+        else:
+            path, at = b"%b/%d.bytes" % (self._line, segment), note.old.at
+        with open(path, "rb") as file:
+            file.seek(at)
+            yield file
+
+    # ------------------------------------------------------------------------------------------------------------- names
+
+    def _fill(self, folder: int) -> None:
+        """Give the names in a folder what they had, and so on downwards."""
+        both = folder, self._stands_for.get(folder, folder)
+        self._folders.append(both[1])
+        for name in sorted({name for one in both for name in self._in.get(one, ())}):
+            noted = min((key for one in both if (key := (one, name)) in self._order), key=self._order.__getitem__, default=None)
+            old = self._then.names[noted].old if noted is not None else None
+            if old is not None:
+                self._bring((folder, name), old)
+            elif noted is not None:
+                self._surplus.append((folder, name))
+            found = _stat(self._path(folder, name))
+            if (
+                found is not None
+                and stat.S_ISDIR(found.st_mode)
+                and (found.st_ino in self._settled or not self._is_wanted(found.st_ino))
+            ):
+                self._places[found.st_ino] = folder, name
+                self._fill(found.st_ino)
+
+    def _is_wanted(self, ino: int) -> bool:
+        return ino in self._then.inodes
+
+    def _bring(self, name: Name, old: Old) -> None:
+        path, ino = self._path(*name), self._heirs.get(old.ino, old.ino)
+        found = _stat(path)
+        if ino not in self._places and ino not in self._then.lengths:
+            self._lines.append(f"{self._said(path)} was moved or removed by another program, and is left so")
+            return
+        if found is not None and found.st_ino != ino and ino not in self._places and self._may_stand_for(found, path, old):
+            ino = found.st_ino
+        elif found is None or found.st_ino != ino:
+            if found is not None:
+                self._move_away(name, found)
+            ino = self._put(path, ino, old)
+            self._changed.add(path)
+        if ino != old.ino:
+            self._heirs[old.ino], self._stands_for[ino] = ino, old.ino
+        self._places[ino] = name
+        if ino not in self._settled and stat.S_ISREG(old.mode):
+            self._restore(path, old.ino)
+        elif not stat.S_ISDIR(old.mode) and not stat.S_ISLNK(old.mode):
+            self._set_mode(path, old.ino)
+        self._settled.add(ino)
+
+    def _may_stand_for(self, found: os.stat_result, path: bytes, old: Old) -> bool:
+        """Whether what has the name of an inode that is gone can be made as that was. A folder stays so with what others have put into it."""
+        if stat.S_IFMT(found.st_mode) != stat.S_IFMT(old.mode) or self._is_wanted(found.st_ino) or found.st_ino in self._settled:
+            return False
+        if stat.S_ISLNK(old.mode):
+            return os.readlink(path) == old.link
+        return stat.S_ISDIR(old.mode) or (found.st_nlink == 1 and found.st_uid == os.getuid())
+
+    def _move_away(self, name: Name, found: os.stat_result) -> None:
+        away = name[0], b".xos-%b" % secrets.token_hex(8).encode()
+        os.rename(self._path(*name), self._path(*away))
+        if self._places.get(found.st_ino, name) == name:
+            self._places[found.st_ino] = away
+        self._surplus.append(away)
+        self._was_called[away] = name[1]
+        if stat.S_ISDIR(found.st_mode) and not self._is_wanted(found.st_ino):
+            self._fill(found.st_ino)
+
+    def _put(self, path: bytes, ino: int, old: Old) -> int:
+        """Give a free name to an inode, or to a new one like it; return its number."""
+        if ino in self._settled:
+            os.link(self._path(ino), path, follow_symlinks=False)
+        elif ino in self._places:
+            os.rename(self._path(ino), path)
+        elif stat.S_ISDIR(old.mode):
+            os.mkdir(path, 0o700)
+        elif stat.S_ISLNK(old.mode):
+            os.symlink(old.link, path)
+        else:
+            os.mknod(path, stat.S_IFMT(old.mode) | 0o600)
+        return os.lstat(path).st_ino
+
+    def _take_away(self, name: Name) -> None:
+        path = self._path(*name)
+        found = _stat(path)
+        if found is None:
+            return
+        called = self._path(name[0], self._was_called.get(name, name[1]))
+        if stat.S_ISDIR(found.st_mode):
+            try:
+                os.rmdir(path)
+            except OSError as error:
+                if error.errno != errno.ENOTEMPTY:
+                    raise
+                self._lines.append(
+                    f"{self._said(path)} was made after the checkpoint, and stays: other programs have put files there"
+                )
+                return
+        else:
+            if stat.S_ISREG(found.st_mode) and found.st_ino not in self._settled:
+                self._keep_aside(path, called)
+            os.unlink(path)
+        self._changed.add(called)
+
+    # ------------------------------------------------------------------------------------------------------------- bytes
+
+    def _restore(self, path: bytes, ino: int) -> None:
+        """Make a file's bytes, mode and time as those of an inode were."""
+        old, is_changed = self._then.lengths.get(ino), False
+        if old is not None:
+            differs = ino in self._then.contents and next(self._differences(path, old), None) is not None
+            is_changed = differs or os.lstat(path).st_size != old.size
+            if is_changed:
+                self._keep_aside(path, path, 0 if differs else old.size)
+                self._rewrite(path, old)
+                self._changed.add(path)
+        attributes = self._then.attributes.get(ino)
+        if attributes is not None and (found := os.lstat(path)).st_uid == os.getuid() and found.st_mtime_ns != attributes.mtime_ns:
+            os.utime(path, ns=(found.st_atime_ns, attributes.mtime_ns))
+        self._set_mode(path, ino)
+
+    def _differences(self, path: bytes, old: Old) -> Iterator[tuple[int, bytes]]:
+        """Yield rows of (offset, old bytes) where a file has others, or none."""
+        with self._old_bytes(old.ino) as source, open(path, "rb") as now:
+            for at in range(0, old.size, PART_BYTES):
+                part = source.read(min(PART_BYTES, old.size - at))
+                if os.pread(now.fileno(), len(part), at) != part:
+                    yield at, part
+
+    def _rewrite(self, path: bytes, old: Old) -> None:
+        if not os.access(path, os.W_OK):
+            os.chmod(path, 0o600)
+        with open(os.open(path, os.O_WRONLY), "wb") as file:
+            file.truncate(old.size)
+            for at, part in self._differences(path, old) if old.ino in self._then.contents else ():
+                file.seek(at)
+                file.write(part)
+            file.flush()
+            os.fsync(file.fileno())
+
+    def _set_mode(self, path: bytes, ino: int) -> None:
+        old = self._then.attributes.get(ino)
+        if old is not None and os.lstat(path).st_mode != old.mode:
+            os.chmod(path, stat.S_IMODE(old.mode))
+
+    def _keep_aside(self, path: bytes, called: bytes, start: int = 0) -> None:
+        """Copy a file from byte `start` on to where the user finds it."""
+        if os.lstat(path).st_size <= start:
+            return
+        if not os.access(path, os.R_OK):
+            os.chmod(path, 0o600)
+        wanted = b"%b/%b%b" % (self._aside, called, b".from-byte-%d" % start if start else b"")
+        os.makedirs(os.path.dirname(wanted), exist_ok=True)
+        free = next(one for number in itertools.count() if _stat(one := wanted + (b".%d" % number if number else b"")) is None)
+        with open(path, "rb") as source, open(free, "xb") as copy:
+            source.seek(start)
+            shutil.copyfileobj(source, copy, PART_BYTES)
+            copy.flush()
+            os.fsync(copy.fileno())
+        self._is_aside = True

@@ -1,0 +1,264 @@
+"""Before a job that has a checkpoint changes a name or a file, what was there is noted on other machines (see `xtreemfs.notes`).
+
+A change waits for its note, and fails if that cannot be written. Each name and file costs one note from a checkpoint to the next, and other
+programs none. A file that is opened for reading and writing is noted whole, for stores into a mapping of it are told to nobody in time.
+
+Methods of the control socket: `fs.follow {job, followed, moment, open, mapped}`; `fs.undoing {job, pid, bytes}`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import inspect
+import logging
+import os
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.xtreemfs.client.cache.attributes import Changed
+from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
+from xtreemos.xtreemfs.client.jobs.segment import Followed, Segment
+from xtreemos.xtreemfs.client.jobs.within import Within
+from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
+from xtreemos.xtreemfs.client.operations.names import EXCHANGE
+from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.fuse import constants as c
+from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, volume_of
+from xtreemos.xtreemfs.notes import Depth, Name
+
+log = logging.getLogger(__name__)
+
+MAKING: Final = ("create", "mkdir", "mknod", "symlink")
+OTHERS: Final = ("link", "unlink", "rmdir", "rename", "open", "setattr", "write", "fallocate", "copy_file_range")
+THREADS_MAX: Final = 4096
+
+
+class FilesNotKept(XosError):
+    """The files of a job cannot be kept as they are, so no checkpoint of it is made; the text says why. The job goes on."""
+
+    fault = "environment"
+    code = "files-not-kept"
+
+
+class Following:
+    """Stands before the operations that change something."""
+
+    def __init__(self, operations: Operations, folder: Path) -> None:
+        self._operations, self._client, self._handles = operations, operations.client, operations.handles
+        self._roll = Roll(folder, ".followed", Followed)
+        self._segments: dict[str, Segment] = {}
+        self._uids: set[int] = set()
+        self._undoing: dict[int, tuple[str, Depth]] = {}
+        """Process that brings a job's files back -> the job, and how much is noted at most of what it changes."""
+        self._writers: dict[tuple[int, int], str] = {}
+        """(Thread, handle) -> its job: writes are many."""
+        self.sweep()
+        for name in (*MAKING, *OTHERS):
+            setattr(operations, name, self._followed(name, getattr(operations, name)))
+
+    def methods(self) -> dict[str, Handler]:
+        """Return those of the control socket."""
+        return {"fs.follow": self._follow, "fs.undoing": self._undo}
+
+    def sweep(self) -> None:
+        """Follow those that are on the roll, and no others."""
+        self._roll.sweep()
+        kept = {job: one for job, one in self._segments.items() if one.followed is self._roll.entries.get(job)}
+        self._segments = {
+            job: kept.get(job) or Segment(one, Within(self._operations, one.uid)) for job, one in self._roll.entries.items()
+        }
+        self._uids.clear()
+        self._uids.update(one.uid for one in self._roll.entries.values())
+        self._writers.clear()
+
+    # ---------------------------------------------------------------------------------------------------------- requests
+
+    def _followed(self, name: str, handler: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        uids, makes = self._uids, name in MAKING
+
+        def followed(q: Any) -> Any:
+            if q.uid not in uids or (name == "open" and not q.flags & (os.O_ACCMODE | os.O_TRUNC)):
+                return handler(q)
+            job, deepest = self._undoing.get(q.pid) or (self._job_of(q), Depth.BYTES)
+            segment = self._segments.get(job)
+            if segment is None or segment.followed.uid != q.uid or self._is_plain(segment, q):
+                return handler(q)
+            return self._noted(job, segment, q, deepest, handler, makes=makes)
+
+        return followed
+
+    def _job_of(self, q: m.Request) -> str:
+        if not isinstance(q, m.Write):
+            return job_of(q.pid)
+        job = self._writers.get((q.pid, q.fh))
+        if job is None:
+            if len(self._writers) >= THREADS_MAX:
+                self._writers.clear()
+            job = self._writers[q.pid, q.fh] = job_of(q.pid)
+        return job
+
+    def _is_plain(self, segment: Segment, q: m.Request) -> bool:
+        """Whether a request certainly needs no note."""
+        if isinstance(q, m.Write):
+            inode = self._handles.file(q.fh).inode
+            if q.write_flags & c.WRITE_CACHE or segment.covers(inode.ino, place_of(inode, q)):
+                return True
+        elif isinstance(q, m.Open | m.SetAttr) and segment.has(q.nodeid, Depth.BYTES):
+            return True
+        node = q.nodeid_out if isinstance(q, m.CopyFileRange) else q.nodeid
+        record = self._client.directory.state.volume_by_id(volume_of(node))
+        own = f"{CHECKPOINTS_PREFIX}{self._client.identities.name_of('u', q.uid)}"
+        return record is None or record.name == own or self._client.is_past(node)
+
+    async def _noted(
+        self, job: str, segment: Segment, q: Any, deepest: Depth, handler: Callable[[Any], Any], *, makes: bool
+    ) -> Any:
+        try:
+            with self._waiting(q):
+                await self._note(segment, q, deepest)
+        except FuseError as error:
+            if not await self._is_dropped(job, segment):
+                log.warning("a change of job %s is refused, for what was there cannot be noted: %r", job, error)
+                raise
+        answer = handler(q)
+        answer = await answer if inspect.isawaitable(answer) else answer
+        if makes:
+            made = answer.entry if isinstance(answer, m.Created) else answer
+            if not made.attr.size or not isinstance(q, m.Create):  # else another node has made it in this moment
+                segment.made(made.nodeid)
+        return answer
+
+    @contextlib.contextmanager
+    def _waiting(self, q: m.Request) -> Iterator[None]:
+        """A write keeps a page locked, for which no recall may wait."""
+        if isinstance(q, m.Write):
+            handle = self._handles.file(q.fh)
+            with self._client.pages.pending(handle.inode, locked_by(handle, q), write=True):
+                yield
+        else:
+            yield
+
+    async def _note(self, segment: Segment, q: Any, deepest: Depth) -> None:
+        async def name(name: Name, depth: Depth) -> int:
+            ino = await segment.within.named(*name)
+            await segment.note_name(name, ino, min(depth, deepest))
+            return ino
+
+        async def inode(ino: int, depth: Depth) -> None:
+            await segment.note_inode(ino, min(depth, deepest))
+
+        match q:
+            case m.Rename():
+                moved = await name((q.nodeid, q.name), Depth.NAME)
+                await name((q.newdir, q.newname), Depth.NAME if q.flags & EXCHANGE else Depth.BYTES)
+                if q.flags & EXCHANGE or (moved and (await segment.within.inode(moved)).attr.is_dir):
+                    segment.folder_moves()
+            case m.Unlink() | m.RmDir():
+                await name((q.nodeid, q.name), Depth.BYTES)
+            case m.Link():  # it may be changed by its new name
+                await inode(q.oldnodeid, Depth.NAME)
+                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME)
+            case m.Open():
+                await inode(q.nodeid, Depth.LENGTH if q.flags & (os.O_ACCMODE | os.O_TRUNC) == os.O_WRONLY else Depth.BYTES)
+            case m.SetAttr():
+                await inode(q.nodeid, Depth.ATTRIBUTES if q.size is None else Depth.BYTES)
+            case m.Write() | m.Fallocate() | m.CopyFileRange():
+                written = self._handles.file(q.fh_out if isinstance(q, m.CopyFileRange) else q.fh).inode
+                await inode(written.ino, Depth.LENGTH)
+                offset = (
+                    place_of(written, q) if isinstance(q, m.Write) else q.offset if isinstance(q, m.Fallocate) else q.offset_out
+                )
+                if not segment.covers(written.ino, offset):
+                    await inode(written.ino, Depth.BYTES)
+            case _:  # a name is made: the kernel has seen that there is none
+                await segment.note_name((q.nodeid, q.name), 0, Depth.NAME)
+
+    async def _is_dropped(self, job: str, segment: Segment) -> bool:
+        """Whether the notes have been removed with the job's last checkpoint: then it is followed no more."""
+        try:
+            await segment.within.to_write(segment.followed.notes)
+        except FuseError as error:
+            if error.errno == errno.ESTALE and self._segments.get(job) is segment:
+                self._roll.remove(job)
+                self.sweep()
+            return error.errno == errno.ESTALE
+        return False
+
+    # -------------------------------------------------------------------------------------------------------------- xosd
+
+    async def _follow(self, call: ServerCall) -> None:
+        """Note a job's changes in a new segment from now on.
+
+        With `moment` the job stands still, and has these files `open`, rows of (inode, whether for reading too), some of them `mapped`.
+        They are noted, and all that it has written so far is brought to the disks. If that fails it writes its former segment on.
+        """
+        job, followed = call.params["job"], msgspec.convert(call.params["followed"], Followed)
+        segment = Segment(followed, Within(self._operations, followed.uid))
+        if call.params.get("moment"):
+            try:
+                await self._begin(segment, dict(call.params["open"]), call.params["mapped"])
+            except FuseError as error:
+                raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error
+        self._roll.put(job, followed)
+        self._segments[job] = segment
+        self.sweep()
+
+    async def _begin(self, segment: Segment, opened: dict[int, bool], mapped: list[int]) -> None:
+        for ino in mapped:
+            await segment.within.fetch_stored(await segment.within.inode(ino))
+        await _all(session.outbox.settled() for session in self._client.sessions.values())
+        user = self._client.identities.name_of("u", segment.followed.uid) or ""
+        await _all(self._sync(inode) for inode in self._client.inodes if self._may_be_its(inode, user))
+        for ino, whole in opened.items():
+            inode = await segment.within.inode(ino)
+            if inode.data is not None and inode.data.errors > inode.data.told:
+                raise FuseError(inode.data.error)
+            await segment.note_inode(ino, Depth.BYTES if whole else Depth.LENGTH)
+
+    def _may_be_its(self, inode: Inode, user: str) -> bool:
+        """Whether a file is not on the disks as it is, and a job of a user may have written it. Which one did is not known."""
+        if inode.data is None or not inode.attr.nlink or not (inode.data.is_unsynced or inode.changed & ~Changed.ATIME):
+            return False
+        record = self._client.directory.state.volume_by_id(volume_of(inode.ino))
+        return (
+            record is not None
+            and not record.name.startswith(CHECKPOINTS_PREFIX)
+            and (record.kind != "home" or record.owner == user)
+        )
+
+    async def _sync(self, inode: Inode) -> None:
+        data = self._client.data_of(inode)
+        try:
+            await data.write_back()
+            await data.sync()
+            await self._client.updates.surely(inode)
+        except FuseError as error:
+            if error.errno != errno.ESTALE:  # else another node has removed it
+                raise
+
+    async def _undo(self, call: ServerCall) -> None:
+        """Take a process for one of a job as long as this call is open; one EVENT says that it is. `bytes` false: only its names are noted."""
+        pid = int(call.params["pid"])
+        self._undoing[pid] = call.params["job"], Depth.BYTES if call.params["bytes"] else Depth.NAME
+        try:
+            call.send_event({})
+            await asyncio.Event().wait()
+        finally:
+            del self._undoing[pid]
+
+
+async def _all(work: Iterator[Awaitable[None]]) -> None:
+    """Do all at once, to their ends; then raise what the first has raised."""
+    for result in await asyncio.gather(*work, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result

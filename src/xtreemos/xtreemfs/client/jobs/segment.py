@@ -1,0 +1,179 @@
+"""The segment of notes that one job writes now (see `xtreemfs.notes`): what is noted in it already, and how more is."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from typing import Final
+from zlib import crc32
+
+import msgspec
+
+from xtreemos.xtreemfs import protocol_snapshots as ps
+from xtreemos.xtreemfs.client.cache.inodes import Inode
+from xtreemos.xtreemfs.client.jobs.within import Within
+from xtreemos.xtreemfs.client.session.connection import NONE
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.model import volume_of
+from xtreemos.xtreemfs.notes import COPIED_BYTES, TAIL_BYTES, Depth, Name, Note, Old, line_of, snapshot_prefix
+
+log = logging.getLogger(__name__)
+
+SMALL_BYTES: Final = 1 << 20
+"""A file of up to so many bytes is copied even if the job only adds to it: its user may remove it before a restart."""
+PART_BYTES: Final = 1 << 20
+SNAPSHOTS_MAX: Final = 48
+"""With so many of a volume none is made for a job: the rest of 64 are for nights and people."""
+SEGMENT_SNAPSHOTS_MAX: Final = 4
+REMEMBERED_MAX: Final = 200_000  # names and inodes; then they are noted anew, which does no harm
+
+
+class Followed(msgspec.Struct, frozen=True):
+    """Whose a job is, and where its notes go: the segment, and the inodes of its two files."""
+
+    uid: int
+    line: str
+    number: int
+    notes: int
+    bytes: int
+
+
+class Segment:
+    """What is remembered here saves work, no more: a name or an inode may be noted twice."""
+
+    def __init__(self, followed: Followed, within: Within) -> None:
+        self.followed, self.within = followed, within
+        self._names: set[Name] = set()
+        self._depths: dict[int, Depth] = {}
+        self._lengths: dict[int, int] = {}
+        self._snapshots: dict[int, ps.SnapshotRow] = {}
+        """The newest of each volume, while the job's names are as in it."""
+        self._snapshots_left = SEGMENT_SNAPSHOTS_MAX
+        self._turn = asyncio.Lock()
+
+    def has_name(self, name: Name) -> bool:
+        """Whether a name is noted."""
+        return name in self._names
+
+    def has(self, ino: int, depth: Depth) -> bool:
+        """Whether so much of an inode is noted."""
+        return self._depths.get(ino, -1) >= depth
+
+    def covers(self, ino: int, offset: int) -> bool:
+        """Whether a file may be written from an offset on without a further note."""
+        return self.has(ino, Depth.BYTES) or self._lengths.get(ino, offset + 1) <= offset
+
+    def made(self, ino: int) -> None:
+        """The job has made an inode: nobody will want it back."""
+        self._depths[ino] = Depth.BYTES
+
+    def folder_moves(self) -> None:
+        """Files may have other paths than in the snapshots so far."""
+        self._snapshots.clear()
+
+    async def note_name(self, name: Name, ino: int, depth: Depth) -> None:
+        """Note what a name stands for (0: nothing), and so much of that."""
+        async with self._turn:
+            if not self.has_name(name) or (ino and not self.has(ino, depth)):
+                await self._note(volume_of(name[0]), await self.within.way_to(*name), ino, depth)
+
+    async def note_inode(self, ino: int, depth: Depth) -> None:
+        """Note so much of an inode, and the name by which it was found."""
+        async with self._turn:
+            if not self.has(ino, depth):
+                name = await self.within.name_of(ino)
+                if name is None and (await self.within.inode(ino)).attr.is_dir:
+                    way = (await self.within.way_to(ino, b""))[:-1]
+                else:
+                    way = await self.within.way_to(*name) if name is not None else ()
+                await self._note(volume_of(ino), way, ino, depth)
+
+    async def _note(self, volume: int, way: tuple[Name, ...], ino: int, depth: Depth) -> None:
+        record = self.within.client.directory.state.volume_by_id(volume)
+        if record is None:
+            return
+        inode = await self.within.inode(ino) if ino else None
+        if inode is not None and not inode.attr.nlink:  # open, and removed: CRIU saves it
+            self.made(ino)
+            return
+        old = (
+            await self._old(record.name, inode, Depth.NAME if self.has(ino, depth) else depth, bool(way))
+            if inode is not None
+            else None
+        )
+        file = await self.within.to_write(self.followed.notes)
+        errors = self.within.client.data_of(file).errors
+        await self.within.append(file, line_of(Note(record.name, way, old)))
+        await self.within.keep(file, errors)
+        self._remember(way, old)
+
+    def _remember(self, way: tuple[Name, ...], old: Old | None) -> None:
+        if len(self._names) + len(self._depths) > REMEMBERED_MAX:
+            self._names, self._depths, self._lengths = set(), {}, {}
+        self._names.update(way[-1:])
+        if old is not None:
+            self._depths[old.ino] = max(old.depth, self._depths.get(old.ino, Depth.NAME))
+            if old.depth == Depth.LENGTH:
+                self._lengths.setdefault(old.ino, old.size)
+
+    async def _old(self, volume: str, inode: Inode, depth: Depth, is_named: bool) -> Old:
+        """Return what is to be noted of an inode, when its bytes are safe."""
+        old = Old(inode.ino, depth, inode.mode, inode.mtime_ns, link=await self.within.link_of(inode))
+        if depth < Depth.LENGTH or not inode.attr.is_file:
+            return old
+        if inode.size and not await self.within.may_read(inode):
+            return msgspec.structs.replace(old, size=inode.size)
+        size = inode.size
+        tail = crc32(await self.within.read(inode, max(0, size - TAIL_BYTES), min(size, TAIL_BYTES))) if size else 0
+        old = msgspec.structs.replace(old, size=size, tail=tail)
+        if depth == Depth.LENGTH and size > SMALL_BYTES:
+            return old
+        is_passed = (
+            inode.kernel.backing is not None or inode.ino in self.within.client.passthrough.lent
+        )  # stores by that reach the OSD unseen
+        snapshot = await self._snapshot(volume, inode) if size > COPIED_BYTES and is_named and not is_passed else ""
+        return msgspec.structs.replace(
+            old, depth=Depth.BYTES, snapshot=snapshot, at=-1 if snapshot else await self._copy(inode, size)
+        )
+
+    async def _copy(self, inode: Inode, size: int) -> int:
+        """Add a file's bytes to the old ones; return where they begin."""
+        if not size:
+            return 0
+        file = await self.within.to_write(self.followed.bytes)
+        errors, begin = self.within.client.data_of(file).errors, file.size
+        for at in range(0, size, PART_BYTES):
+            length = min(PART_BYTES, size - at)
+            await self.within.append(file, (await self.within.read(inode, at, length)).ljust(length, b"\0"))
+        await self.within.keep(file, errors)
+        return begin
+
+    async def _snapshot(self, volume: str, inode: Inode) -> str:
+        """Return the name of a snapshot that has a file as it is now; "" if none can be had."""
+        newest = self._snapshots.get(volume_of(inode.ino))
+        if newest is not None and inode.ctime_ns < newest.made_ns:
+            return newest.name
+        client, asker = self.within.client, self.within.asker
+        record, session = client.directory.state.volumes[volume], client.session_of(inode.ino)
+        if (
+            not self._snapshots_left
+            or len(record.snapshots) >= SNAPSHOTS_MAX
+            or record.owner != client.identities.name_of("u", asker.uid)
+        ):
+            return ""
+        self._snapshots_left -= 1
+        name = f"{snapshot_prefix(self.followed.line)}{self.followed.number}-{secrets.token_hex(2)}"
+        try:
+            await session.outbox.settled()
+            made = await session.call(
+                asker, inode.ino, "mrc.snapshot", lambda who: ps.MakeSnapshot(who, volume, name), ps.SnapshotRow
+            )
+            if made.unheard:  # this file may be among those that are written on
+                await session.call(asker, inode.ino, "mrc.rmsnapshot", lambda who: ps.RemoveSnapshot(who, volume, name), NONE)
+                return ""
+        except FuseError as error:
+            log.info("volume %s gets no snapshot for a job, its file is copied: %r", volume, error)
+            return ""
+        self._snapshots[record.id] = made
+        return name

@@ -1,0 +1,156 @@
+"""How the mount process itself uses files, with a user's rights. Not through the kernel: that holds locks for the very request that waits for this."""
+
+from __future__ import annotations
+
+import errno
+import stat
+from typing import Final
+
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs.client.cache.inodes import DEPTH_MAX, Inode
+from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease import holder_model as h
+from xtreemos.xtreemfs.model import Level, make_ino, volume_of
+from xtreemos.xtreemfs.notes import Name
+
+PAGE_NAMES: Final = 512
+
+
+class Within:
+    """For one local user. All methods raise FuseError as the operations do."""
+
+    def __init__(self, operations: Operations, uid: int) -> None:
+        self.client, self._handles = operations.client, operations.handles
+        self._leases, self._files = operations.opening.leases, operations.files
+        self._readlink = operations.readlink
+        self.asker = m.Request(0, 0, uid, uid, 0)
+
+    # ------------------------------------------------------------------------------------------------------------- names
+
+    async def inode(self, ino: int) -> Inode:
+        """Return an inode as it is now."""
+        return await self._handles.fresh_inode(self.client.session_of(ino), ino, self.asker)
+
+    async def named(self, folder: int, name: bytes) -> int:
+        """Return the inode that a name stands for, 0 if none."""
+        session, known = self.client.session_of(folder), self.client.inodes.get(folder)
+        if known is not None and session.can(folder, Level.READ) and (found := known.names.find(name)) is not None:
+            return found
+        asked_at = self.client.grants.count
+        looked = await session.call(self.asker, folder, "mrc.lookup", lambda who: p.Lookup(who, folder, name), p.Looked, again=True)
+        if looked.dir_level:
+            session.feed(h.Granted(folder, Level(looked.dir_level)))
+        return self.client.grants.take(session, looked.entry, asked_at).ino if looked.entry is not None else 0
+
+    async def link_of(self, inode: Inode) -> bytes:
+        """Return the target of a symbolic link; b"" for all else."""
+        if not stat.S_ISLNK(inode.mode):
+            return b""
+        target = self._readlink(m.ReadLink(0, inode.ino, self.asker.uid, self.asker.gid, 0))
+        return target if isinstance(target, bytes) else await target
+
+    async def way_to(self, folder: int, name: bytes) -> tuple[Name, ...]:
+        """Return the way from its volume's top to a name."""
+        way = [(folder, name)]
+        while way[-1][0] != make_ino(volume_of(folder), 1):
+            if len(way) > DEPTH_MAX:
+                raise FuseError(errno.ENAMETOOLONG)
+            way.append(await self.name_of(way[-1][0]) or await self._search(way[-1][0]))
+        return tuple(reversed(way))
+
+    async def name_of(self, ino: int) -> Name | None:
+        """Return the name by which the kernel has found an inode, if it is still its name. After a restart of this process there is none."""
+        inode = self.client.inodes.get(ino)
+        name = inode.kernel.known_as if inode is not None else None
+        try:
+            return name if name is not None and await self.named(*name) == ino else None
+        except FuseError as error:
+            if error.errno not in {errno.ESTALE, errno.EACCES}:
+                raise
+            return None
+
+    async def _search(self, folder: int) -> Name:
+        """Find a folder's name in the one above."""
+        above, after = await self.named(folder, b".."), 0
+        while True:
+            page = await self._handles.fetch_names(self.client.session_of(above), above, self.asker, after, PAGE_NAMES, attrs=False)
+            for row in page.entries:
+                if row.ino == folder:
+                    (await self.inode(folder)).kernel.name((above, row.name))
+                    return above, row.name
+            if page.end:
+                raise FuseError(errno.ENOENT)
+            after = page.entries[-1].cookie
+
+    # ------------------------------------------------------------------------------------------------------------- bytes
+
+    async def may_read(self, inode: Inode) -> bool:
+        """Ask the MRC, whatever is known here: a capability may be another user's."""
+        try:
+            await self.client.grants.acquire(self.client.session_of(inode.ino), inode.ino, self.asker, Level.READ, "r")
+        except FuseError as error:
+            if error.errno != errno.EACCES:
+                raise
+            return False
+        return True
+
+    async def read(self, inode: Inode, at: int, length: int) -> bytes:
+        """Return bytes of a file that the user `may_read`; fewer at its end."""
+
+        async def work(_go: h.Go) -> bytes:
+            there = min(length, inode.size - at)
+            return bytes(await self.client.data_of(inode).read(None, at, there)) if there > 0 else b""
+
+        return await self._leases.relying(self.client.session_of(inode.ino), inode, inode.read_level, self.asker, work)
+
+    async def fetch_stored(self, inode: Inode) -> None:
+        """Get what programs have stored into a file by mappings."""
+        session = self.client.session_of(inode.ino)
+
+        async def work(_go: h.Go) -> None:
+            await self.client.pages.renew(inode, 0, inode.size)
+            if inode.kernel.backing is not None:
+                self.client.data_of(inode).forget_blocks(0, 1 << 62)
+
+        if self.client.passthrough.has_news(inode):
+            await self.client.passthrough.tell_stored(session, inode)
+        await self._leases.relying(session, inode, inode.read_level, self.asker, work)
+
+    async def to_write(self, ino: int) -> Inode:
+        """Return a file that is to be written. ESTALE: it was removed."""
+        session, inode = self.client.session_of(ino), self.client.inodes.get(ino)
+        if inode is None or not session.can(ino, Level.WRITE):
+            inode = await self.client.grants.acquire(session, ino, self.asker, Level.WRITE, "w")
+        if not inode.attr.nlink:
+            raise FuseError(errno.ESTALE)
+        return inode
+
+    async def append(self, inode: Inode, data: bytes) -> int:
+        """Add bytes to a file that nobody else writes; return where they are."""
+        session = self.client.session_of(inode.ino)
+
+        async def work(_go: h.Go) -> int:
+            at = inode.size
+            if await self.client.data_of(inode).room_for(at, len(data)) < len(data):
+                raise FuseError(errno.ENOSPC)
+            self._files.take(inode, at, data, lost_bits=0)
+            return at
+
+        at = await self._leases.with_quota(
+            session, inode, self.asker, lambda: self._leases.relying(session, inode, Level.WRITE, self.asker, work)
+        )
+        if self.client.limits.is_full:
+            await self.client.limits.wait_room()
+        return at
+
+    async def keep(self, inode: Inode, errors: int) -> None:
+        """Bring what was appended to the disks. EIO: bytes were lost since `FileData.errors` was `errors`."""
+        data = self.client.data_of(inode)
+        await data.sync()
+        self.client.updates.later(inode)  # if we die before, the OSDs tell its length
+        if inode.kernel.lookups:
+            await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
+        if data.errors != errors:
+            raise FuseError(errno.EIO)

@@ -1,0 +1,120 @@
+"""Notes of what a job was about to change in the grid's files, and what they say together of an earlier moment. No I/O.
+
+All attempts of a job, and jobs restarted from it, write one *line* of *segments*, each of two files: NUMBER.notes and NUMBER.bytes, the old
+bytes. A segment begins at each moment, and wherever the job goes on. Before the job first changes a name or a file in a segment, a note says
+what was there. So of all notes since a moment the first about a name, and the first about an inode, tell what was then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator
+from enum import IntEnum
+from typing import Final
+
+import msgspec
+
+TAIL_BYTES: Final = 4096
+COPIED_BYTES: Final = 8 << 20
+"""Old bytes of larger files are left to a snapshot, if one can be made."""
+
+Name = tuple[int, bytes]
+"""The inode of a folder, and a name in it."""
+
+
+class Depth(IntEnum):
+    """How much is noted of an inode: each has all of those before it."""
+
+    NAME = 0
+    """It is only moved."""
+    ATTRIBUTES = 1
+    LENGTH = 2
+    """The job only adds to its end."""
+    BYTES = 3
+
+
+class Old(msgspec.Struct, frozen=True, omit_defaults=True):
+    """An inode as it was."""
+
+    ino: int
+    depth: Depth
+    mode: int
+    mtime_ns: int
+    size: int = 0
+    link: bytes = b""
+    tail: int = -1
+    """CRC-32 of its last TAIL_BYTES; -1: the user may not read it."""
+    at: int = -1
+    """Where its bytes are in the segment's file of them."""
+    snapshot: str = ""
+    """Or in which snapshot of its volume, under the name of the note."""
+
+
+class Note(msgspec.Struct, frozen=True):
+    """What a name stood for; `old` None: for nothing."""
+
+    volume: str
+    way: tuple[Name, ...]
+    """From the volume's top folder down to the name. Empty: it is not known how the file is called."""
+    old: Old | None
+
+    @property
+    def path(self) -> bytes:
+        """The name as it was then, below the folder of volumes."""
+        return b"/".join((self.volume.encode(), *(name for _folder, name in self.way)))
+
+
+def line_of(note: Note) -> bytes:
+    """Return what is added to a file of notes. It begins a line: the one before may have been torn."""
+    return b"\n" + msgspec.json.encode(note)
+
+
+def notes_in(lines: Iterable[bytes]) -> Iterator[Note]:
+    """Yield the notes of a file. A torn one is none: the change that it was for has not been made."""
+    for line in lines:
+        with contextlib.suppress(msgspec.DecodeError):
+            yield msgspec.json.decode(line, type=Note)
+
+
+def snapshot_prefix(line: str) -> str:
+    """Return how the names of snapshots for a line begin; the segment's number and "-" come next."""
+    return f"checkpoint-{line}-"
+
+
+class Then:
+    """What the notes since a moment say of it. They are added in their order."""
+
+    def __init__(self) -> None:
+        self.names: dict[Name, Note] = {}
+        """The first note about each name."""
+        self.passed: set[Name] = set()
+        """Names that ways lead through."""
+        self.inodes: dict[int, Note] = {}
+        """The first note about each inode that was there then."""
+        self.called: set[int] = set()
+        """Inodes of which a name was noted, then or since."""
+        self.attributes: dict[int, Old] = {}
+        self.lengths: dict[int, Old] = {}
+        self.contents: dict[int, tuple[int, Note]] = {}
+        """Segment and note that have the bytes: they may be more than its length was."""
+
+    def add(self, segment: int, note: Note) -> bool:
+        """Take the next note; return whether it says anything new."""
+        before, old = self._count(), note.old
+        is_first = bool(note.way) and self.names.setdefault(note.way[-1], note) is note
+        if old is not None and note.way:
+            self.called.add(old.ino)
+        if old is not None and (is_first or not note.way):
+            self.inodes.setdefault(old.ino, note)
+        if old is not None and old.ino in self.inodes:  # else it was made since
+            if old.depth >= Depth.ATTRIBUTES:
+                self.attributes.setdefault(old.ino, old)
+            if old.depth >= Depth.LENGTH:
+                self.lengths.setdefault(old.ino, old)
+            if old.depth == Depth.BYTES:
+                self.contents.setdefault(old.ino, (segment, note))
+        self.passed.update(note.way[:-1])
+        return self._count() != before
+
+    def _count(self) -> int:
+        return sum(map(len, (self.names, self.passed, self.inodes, self.attributes, self.lengths, self.contents)))

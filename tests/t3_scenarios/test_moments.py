@@ -1,0 +1,288 @@
+"""A job's files go back to a moment, on real mounts: what it has changed, and nothing else."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import random
+import signal
+
+import pytest
+
+from kits.fsgrid import on_mounts
+from kits.membermounts import ALICE, BOB, Groups, two_nodes
+from xtreemos.errors import PermissionRefused
+from xtreemos.node.moves.moments import Moments
+from xtreemos.node.moves.undoing import FilesCannotGoBack
+from xtreemos.node.moves.volume import acting_as, folder_of
+from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
+from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES
+from xtreemos.xtreemfs.notes import COPIED_BYTES
+
+pytestmark = on_mounts(timeout_s=120)
+
+LISTING = r"find . -mindepth 1 -printf '%p %y %m %l' \( -type f -printf ' %s %T@ ' -exec sh -c 'md5sum < \"$0\"' {} \; -o -printf '\n' \) | sort"
+SEEDS = int(os.environ.get("XOS_MOMENT_SEEDS", "1"))
+_numbers = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def nodes():
+    with two_nodes() as both:
+        yield both
+
+
+class Job:
+    """A job of alice that works in a folder of its own. Each restart is on the other node."""
+
+    def __init__(self, nodes, groups, volume="home-alice"):
+        self.nodes, self.groups, self.attempt = nodes, groups, 1
+        self.id = f"j{next(_numbers)}"
+        self.below = f"{volume}/{self.id}"
+        groups.sh(self.node.top, f"mkdir {self.below}", job=self.name)
+
+    @property
+    def node(self):
+        return self.nodes[(self.attempt - 1) % 2]
+
+    @property
+    def name(self):
+        return f"{self.id}.{self.attempt}"
+
+    def does(self, script):
+        return self.groups.sh(self.node.top / self.below, script, job=self.name)
+
+    def other(self, script):
+        """Another program of alice."""
+        return self.groups.sh(self.node.top / self.below, script)
+
+    def start(self, *argv):
+        """Start a program that says when it is ready, and when it has done what a line asks for."""
+        process = self.groups.start(self.node.top / self.below, *argv, job=self.name)
+        process.stdout.readline()
+
+        def step():
+            print(file=process.stdin, flush=True)
+            assert process.stdout.readline()
+
+        return step
+
+    def files(self):
+        return self.other(LISTING.replace(r"\"", '"'))
+
+    def take(self):
+        return asyncio.run(Moments(self.node.paths).take(ALICE, self.id, self.attempt, self.groups.pids(self.name)))
+
+    def go_back(self, moment):
+        self.groups.kill(self.name)
+        Moments(self.node.paths).forget(self.id, self.attempt)
+        self.attempt += 1
+        self.does("true")
+        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.id, self.attempt))
+
+    def drop(self, moment):
+        asyncio.run(Moments(self.node.paths).drop(ALICE, moment))
+
+    def kept(self, script):
+        """Run a script in alice's volume of checkpoints."""
+        return self.groups.sh(self.node.top / "checkpoints-alice", script)
+
+    def snapshots(self):
+        return [row["name"] for row in self.node.ask("snapshots", name="home-alice")["snapshots"]]
+
+
+@pytest.fixture
+def job(nodes):
+    with contextlib.closing(Groups()) as groups:
+        one = Job(nodes, groups)
+        yield one
+        groups.sh(one.node.top, "rm -rf checkpoints-alice/moments")
+    assert [node.mount.ask("fs.status")["bugs"] for node in nodes] == [0, 0]
+
+
+def test_the_volume_of_checkpoints_is_made_once_and_is_nobody_elses(nodes):
+    paths = nodes[0].paths
+    assert asyncio.run(folder_of(paths, BOB, make=False)) is None
+    nodes[0].ask("mkvol", name="checkpoints-bob")
+    with pytest.raises(PermissionRefused, match="belongs to alice"):
+        asyncio.run(folder_of(paths, BOB, make=True))
+    folder = asyncio.run(folder_of(paths, ALICE, make=True))
+    assert folder == asyncio.run(folder_of(paths, ALICE, make=True)) == nodes[0].top / "checkpoints-alice"
+    with acting_as(ALICE):
+        (folder / "mine").write_text("secret")
+    with acting_as(BOB), pytest.raises(PermissionError):
+        (folder / "mine").read_text()
+
+
+def test_what_the_job_has_changed_goes_back_and_is_kept_aside_and_what_others_have_changed_stays(job):
+    job.does(
+        "echo 1 > log; echo a > gone; echo b > moved; echo c > saved; mkdir -p d/e; echo f > d/e/f; ln -s log link; echo one > thesis"
+    )
+    job.does("echo h > hard; mkdir old; echo o > old/o; mkfifo pipe")
+    moment = job.take()
+    job.other("echo two >> thesis; echo new > chapter")
+    then = job.files()
+    job.does("""for i in 2 3; do echo $i >> log; done; rm gone pipe; mv moved there; echo d > saved.new; mv saved.new saved; mv d e; echo g > e/e/f
+                ln -sf gone link; chmod 600 there; mkdir -p obj/sub; echo o > obj/sub/a.o; ln hard soft; echo i > soft; rm -r old; mkdir old""")
+    said = job.go_back(moment)
+    assert job.files() == then
+    assert len(said) == 1
+    assert said[0].endswith(
+        f"as they were at the checkpoint; what was written since is in {job.node.top}/checkpoints-alice/replaced/{job.name}"
+    )
+    assert job.kept(f"cd replaced/{job.name}/{job.below}; cat log.from-byte-2 saved obj/sub/a.o") == "2\n3\nd\no\n"
+    assert job.go_back(moment) == []
+    assert job.files() == then
+
+
+def test_a_folder_that_the_job_has_made_stays_for_the_files_of_others(job):
+    moment = job.take()
+    job.does("mkdir results; echo 1 > results/mine")
+    job.other("echo 2 > results/theirs")
+    assert "other programs have put files there" in job.go_back(moment)[1]
+    assert job.other("ls results") == "theirs\n"
+
+
+WRITER = """
+import mmap, os, sys
+os.ftruncate(fd := os.open("mapped", os.O_RDWR | os.O_CREAT), int(sys.argv[1]))
+mapped, plain = mmap.mmap(fd, 0), os.open("plain", os.O_WRONLY | os.O_CREAT)
+os.ftruncate(plain, int(sys.argv[1]))
+for turn in range(1, 9):
+    mapped[5000] = turn
+    os.pwrite(plain, bytes([turn]), 5000)
+    print(flush=True)
+    input()
+"""
+
+
+@pytest.mark.parametrize("size", [10_000, SMALL_BYTES + 1, COPIED_BYTES + 1], ids=["small", "copied", "in a snapshot"])
+def test_files_that_are_open_or_mapped_go_back_with_what_only_the_kernel_had(job, size):
+    step = job.start("python3", "-c", WRITER, str(size))
+    moment = job.take()
+    step()
+    step()
+    assert len(job.snapshots()) == (size > COPIED_BYTES)
+    job.go_back(moment)
+    assert job.other("for f in mapped plain; do od -An -tu1 -j5000 -N1 $f; done").split() == ["1", "1"]
+    job.drop(moment)
+    assert job.snapshots() == []
+    assert job.kept("ls moments") == ""
+
+
+def test_a_large_file_that_only_grows_is_not_copied_and_if_somebody_has_replaced_it_nothing_goes_back(job):
+    job.does(f"head -c {2 * SMALL_BYTES} /dev/urandom > log")
+    moment, then = job.take(), job.files()
+    job.does("echo more >> log")
+    assert job.kept("cat moments/*/*.bytes") == ""
+    job.go_back(moment)
+    assert job.files() == then
+    job.does("echo more >> log; echo new > new")
+    job.other(f"head -c {3 * SMALL_BYTES} /dev/urandom > log")
+    spoiled = job.files()
+    with pytest.raises(FilesCannotGoBack, match="/log cannot be made as it was at the checkpoint: another program has changed"):
+        job.go_back(moment)
+    assert job.files() == spoiled
+
+
+def test_in_the_volume_of_somebody_else_a_large_file_is_copied_and_one_that_the_user_may_not_read_is_not(job):
+    job.node.ask("mkvol", BOB, name="bobs", mode=0o777)
+    job = Job(job.nodes, job.groups, "bobs")
+    job.does(f"chmod 777 .; head -c {COPIED_BYTES + 1} /dev/urandom > large")
+    moment, then = job.take(), job.files()
+    job.does("rm large")
+    job.go_back(moment)
+    assert job.files() == then
+    job.groups.sh(job.node.top / job.below, "umask 077; echo secret > his; cat his", whose=BOB)
+    job.does("rm -f his")
+    assert job.kept("cat moments/*/* | grep -c secret || true") == "0\n"
+    with pytest.raises(FilesCannotGoBack, match="you could not read it"):
+        job.go_back(moment)
+
+
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGHUP], ids=["killed", "upgraded"])
+def test_the_next_mount_process_goes_on_noting_for_a_job_that_is_in_its_folder_with_a_file_open(job, number):
+    job.does("mkdir -p a/b; echo 0 > a/b/other")
+    step = job.start(
+        "sh", "-c", "cd a/b; exec 3> out; echo 0 >&3; while echo; read _; do echo 1 >&3; echo 1 >> other; echo 1 > new; done"
+    )
+    moment, then = job.take(), job.files()
+    job.node.mount.kill_and_restart(number)
+    step()
+    assert job.files() != then
+    job.go_back(moment)
+    assert job.files() == then
+
+
+def test_notes_do_not_pile_up_beside_an_old_checkpoint_and_a_job_goes_on_when_its_last_is_dropped(job):
+    job.does("echo 0 > log")
+    named, then, last = job.take(), job.files(), None
+    for _turn in range(5):
+        job.does("echo 1 >> log; echo j > journal; rm journal")
+        before, last = last, job.take()
+        if before is not None:
+            job.drop(before)
+    assert job.kept("ls moments/*/*.notes | wc -l") == "2\n"
+    job.go_back(named)
+    assert job.files() == then
+    job.drop(last)
+    job.drop(named)
+    job.does("echo 2 >> log; touch more")
+    assert job.kept("ls moments") == ""
+    with pytest.raises(FilesCannotGoBack, match="are gone"):
+        job.go_back(named)
+
+
+def test_a_change_that_cannot_be_noted_is_refused(job):
+    job.does("head -c 300000 /dev/urandom > data; : > empty")
+    moment, then = job.take(), job.files()
+    job.kept("rm -rf replaced")
+    job.node.ask("setquota", name="checkpoints-alice", bytes_max=100_000, files_max=0)
+    try:
+        assert "quota" in job.does("rm data 2>&1 || true")
+    finally:
+        job.node.ask("setquota", name="checkpoints-alice", bytes_max=0, files_max=0)
+    assert job.files() == then
+    job.does("rm data")
+    job.go_back(moment)
+    assert job.files() == then
+
+
+def test_no_link_in_the_volume_of_checkpoints_is_followed(job):
+    asyncio.run(folder_of(job.node.paths, ALICE, make=True))
+    job.kept(f"rm -rf moments; ln -s ../{job.below} moments")
+    with pytest.raises(FilesNotKept, match="nothing can be noted"):
+        job.take()
+    assert job.files() == ""
+
+
+def some_changes(chance, count):
+    """Return a script of random changes; those that make no sense fail."""
+
+    def path():
+        return "/".join(chance.choices("abc", k=chance.choice((1, 1, 2, 2, 3))))
+
+    forms = ["echo {2} >> {0}", "echo {2} > {0}", "mkdir -p {0}", "mkdir -p {0}", "rm -f {0}", "rm -rf {0}", "mv -T {0} {1}", "mv -T {0} {1}", "mv {0} {1}",
+             "chmod 7{3}0 {0}", "ln -sT none/{2} {0}", "truncate -c -s {3} {0}", "echo {2} 1<> {0}"]  # fmt: skip
+    return "; ".join(
+        f"{{ {chance.choice(forms).format(path(), path(), chance.random(), chance.randrange(8))}; }} 2>&- || :"
+        for _ in range(count)
+    )
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_after_random_changes_a_job_goes_back_and_forth_between_all_its_moments(job, seed):
+    chance, moments = random.Random(seed), {}
+    job.does(some_changes(chance, 40))
+    for _turn in range(4 if SEEDS == 1 else 8):
+        moments[job.take()] = job.files()
+        job.does(some_changes(chance, 25))
+        if len(moments) > 2:
+            job.drop(dropped := chance.choice(list(moments)))
+            del moments[dropped]
+        if chance.random() < 0.6:
+            job.go_back(moment := chance.choice(list(moments)))
+            assert job.files() == moments[moment]
+            job.does(some_changes(chance, 5))
