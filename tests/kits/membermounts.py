@@ -125,5 +125,5 @@ class Members(NodeIdentities):
 
 
 if __name__ == "__main__":
-    mount_program.NodeIdentities = Members
+    vars(mount_program)["NodeIdentities"] = Members
     sys.exit(mount_program.main())

@@ -72,8 +72,8 @@ class Job:
     def files(self):
         return self.other(LISTING.replace(r"\"", '"'))
 
-    def take(self):
-        return asyncio.run(Moments(self.node.paths).take(ALICE, self.id, self.attempt, self.groups.pids(self.name)))
+    def take(self, name=""):
+        return asyncio.run(Moments(self.node.paths).take(ALICE, self.id, self.attempt, self.groups.pids(self.name), name=name))
 
     def go_back(self, moment):
         self.groups.kill(self.name)
@@ -233,6 +233,15 @@ def test_notes_do_not_pile_up_beside_an_old_checkpoint_and_a_job_goes_on_when_it
     assert job.kept("ls moments") == ""
     with pytest.raises(FilesCannotGoBack, match="are gone"):
         job.go_back(named)
+
+
+def test_a_moment_whose_image_was_never_stored_ends_with_the_restart(job):
+    stored = job.take("kept")
+    job.does("echo 1 > log")
+    job.take("kept")
+    job.go_back(stored)
+    job.drop(stored)
+    assert job.kept("ls moments") == ""
 
 
 def test_a_change_that_cannot_be_noted_is_refused(job):

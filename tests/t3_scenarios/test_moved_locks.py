@@ -139,5 +139,5 @@ def test_a_lock_that_only_a_mapping_holds_is_refused_with_its_path(nodes, groups
     job = program(groups, nodes[0], "mapped.1")
     fd = job("opened('mapped')")
     job(f"[os.ftruncate({fd}, 4096), {TAKES['bsd'].format(fd)}, ctypes.CDLL(None).mmap(None, 4096, 3, 1, {fd}, 0), os.close({fd})]")
-    with pytest.raises(LocksStay, match="holds a lock on .*/home-alice/mapped"):
+    with pytest.raises(LocksStay, match=r"holds a lock on .*/home-alice/mapped"):
         lend(nodes[0], groups, "mapped.1", tmp_path)

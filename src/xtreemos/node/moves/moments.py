@@ -42,6 +42,8 @@ class Moment(msgspec.Struct, frozen=True, array_like=True):
 
     line: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{12}\Z")]
     number: int
+    name: str = ""
+    """Of its checkpoint."""
 
 
 class Moments:
@@ -50,8 +52,10 @@ class Moments:
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
 
-    async def take(self, whose: Whose, job: str, attempt: int, pids: Sequence[int]) -> bytes:
+    async def take(self, whose: Whose, job: str, attempt: int, pids: Sequence[int], *, name: str = "") -> bytes:
         """Return the record of this moment, at which a job is frozen or (no `pids`) has not started. All that it has written is on the disks then.
+
+        `name`: of the checkpoint that it is for. Going back to a moment ends the others of that name: a node has died before it could `drop` them.
 
         Raises:
             FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
@@ -65,8 +69,8 @@ class Moments:
             opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
         mapped = list({one.ino for one in written if one.fd == MAPPED} & opened.keys())
         before = self._followed(whose, job, attempt)
-        followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), is_moment=True)
-        record = msgspec.msgpack.encode(Moment(followed.line, followed.number))
+        followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), mark=f"{name}.moment")
+        record = msgspec.msgpack.encode(Moment(followed.line, followed.number, name))
         try:
             await self._tell(whose, job, attempt, followed, moment=True, open=list(opened.items()), mapped=mapped)
         except RemoteError:
@@ -78,7 +82,7 @@ class Moments:
         """Note the changes of a job that goes on here, for this moment and all others of its line. To be called before it runs."""
         line, followed = _moment(moment).line, self._followed(whose, job, attempt)
         if followed is None or followed.line != line:
-            await self._tell(whose, job, attempt, await self._begin(whose, line, is_moment=False))
+            await self._tell(whose, job, attempt, await self._begin(whose, line))
 
     async def go_back(self, whose: Whose, moment: bytes, job: str, attempt: int) -> list[str]:
         """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
@@ -87,10 +91,10 @@ class Moments:
             FilesCannotGoBack: the job must not be restored.
         """
         at, folder = _moment(moment), await folder_of(self._paths, whose, make=False)
-        moments = await asyncio.to_thread(_moments_of, whose, folder, at.line) if folder is not None else []
+        moments = await asyncio.to_thread(_moments_beside, whose, folder, at) if folder is not None else []
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
-        await self._tell(whose, job, attempt, await self._begin(whose, at.line, is_moment=False))
+        await self._tell(whose, job, attempt, await self._begin(whose, at.line))
         task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{job}.{attempt}")
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, f"{job}.{attempt}", program.pid, whole=moments[-1] > at.number):
@@ -132,11 +136,11 @@ class Moments:
         except FileNotFoundError:
             return None
 
-    async def _begin(self, whose: Whose, line: str, *, is_moment: bool) -> Followed:
+    async def _begin(self, whose: Whose, line: str, *, mark: str = "") -> Followed:
         folder = await folder_of(self._paths, whose, make=True)
         assert folder is not None, "it is made"
         try:
-            return await asyncio.to_thread(_make_segment, whose, folder, line, is_moment=is_moment)
+            return await asyncio.to_thread(_make_segment, whose, folder, line, mark)
         except OSError as error:
             raise FilesNotKept(f"nothing can be noted in {folder / LINES}: {error.strerror}") from error
 
@@ -180,17 +184,21 @@ def _line(folder: Path, line: str, *, make: bool) -> Iterator[int]:
         os.close(fd)
 
 
-def _moments_of(whose: Whose, folder: Path, line: str) -> list[int]:
-    with contextlib.suppress(FileNotFoundError, NotADirectoryError), acting_as(whose), _line(folder, line, make=False) as fd:
+def _moments_beside(whose: Whose, folder: Path, at: Moment) -> list[int]:
+    """End the other moments of a checkpoint; return all of its line that are left."""
+    with contextlib.suppress(FileNotFoundError, NotADirectoryError), acting_as(whose), _line(folder, at.line, make=False) as fd:
+        same = numbers(os.listdir(fd), f".{at.name}.moment")
+        for number in set(same) - {at.number} if at.name and at.number in same else ():
+            os.unlink(f"{number}.{at.name}.moment", dir_fd=fd)
         return numbers(os.listdir(fd), ".moment")
     return []
 
 
-def _make_segment(whose: Whose, folder: Path, line: str, *, is_moment: bool) -> Followed:
+def _make_segment(whose: Whose, folder: Path, line: str, mark: str) -> Followed:
     with acting_as(whose), _line(folder, line, make=True) as fd:
         # By the clock, so that none comes twice after a line was removed.
         number, inos = max(time.time_ns() // 1000, max(numbers(os.listdir(fd), ".notes"), default=0) + 1), {}
-        for suffix in (*(("moment",) if is_moment else ()), "bytes", "notes"):  # a drop that sees the notes sees the moment
+        for suffix in filter(None, (mark, "bytes", "notes")):  # a drop that sees the notes sees the moment
             made = os.open(f"{number}.{suffix}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd)
             inos[suffix] = os.fstat(made).st_ino
             os.close(made)

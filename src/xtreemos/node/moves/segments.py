@@ -3,7 +3,8 @@
 The user can write these notes. So it runs with the user's rights alone, sees nothing but the VO's volumes, and is a process of its own.
 It reads a `Task` on standard input and writes a `Done`.
 
-A line is a folder of NUMBER.notes and NUMBER.bytes; NUMBER.moment is there as long as a checkpoint needs the moment at which that segment begins.
+A line is a folder of NUMBER.notes and NUMBER.bytes; NUMBER.NAME.moment is there as long as the checkpoint NAME needs the moment at which
+that segment begins.
 """
 
 from __future__ import annotations
@@ -52,7 +53,8 @@ class Done(msgspec.Struct, frozen=True):
 
 def numbers(names: Iterable[str], suffix: str) -> list[int]:
     """Return the numbers of the files of one kind, ascending."""
-    return sorted(int(stem) for name in names if (stem := name.removesuffix(suffix)) != name and stem.isascii() and stem.isdigit())
+    stems = (name.partition(".")[0] for name in names if name.endswith(suffix))
+    return sorted(int(stem) for stem in stems if stem.isascii() and stem.isdigit())
 
 
 def _notes(line: Path, number: int) -> Iterator[Note]:
@@ -65,7 +67,7 @@ def _notes(line: Path, number: int) -> Iterator[Note]:
 
 def _undo(task: Task) -> Done:
     line, then = Path(task.line), Then()
-    if not all((line / f"{task.number}{suffix}").exists() for suffix in (".moment", ".notes")):
+    if not (line / f"{task.number}.notes").exists():
         raise FilesCannotGoBack(f"the notes of what the job has changed are gone from {task.top}/{line}", "run the job anew")
     for number in numbers(os.listdir(line), ".notes"):
         for note in _notes(line, number) if number >= task.number else ():
@@ -76,7 +78,8 @@ def _undo(task: Task) -> Done:
 def _drop(task: Task) -> Done:
     """Remove segments before the first moment, and those between moments that say nothing new since the moment before them."""
     line = Path(task.line)
-    (line / f"{task.number}.moment").unlink(missing_ok=True)
+    for mark in line.glob(f"{task.number}.*.moment"):
+        mark.unlink(missing_ok=True)
     names = os.listdir(line) if line.exists() else []
     moments, then = numbers(names, ".moment"), None
     done = Done(open_from=moments[-1] if moments else max(numbers(names, ".notes"), default=task.number) + 1)
