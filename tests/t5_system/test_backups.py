@@ -12,6 +12,7 @@ import pytest
 from kits.grid import Grid, until
 from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, TryLater
+from xtreemos.fabric.kv import ensure_bucket
 from xtreemos.node.vo import backups
 
 
@@ -25,7 +26,7 @@ def test_what_comes_back_is_the_last_whole_backup_and_later_tokens_are_above_all
     async def claim():
         async with NatsGrid(tmp_path / "nats", servers=servers) as grid:
             fabric = await grid.connect()
-            bucket = await fabric.ensure_bucket("vo")
+            bucket = await ensure_bucket(fabric, "vo")
             await bucket.put("member", b"alice")
             await backups.back_up(fabric, folder, "2026-02-01")
             await bucket.put("member", b"nobody")
@@ -53,7 +54,7 @@ def test_every_day_gets_its_backup(tmp_path, monkeypatch):
     async def claim():
         async with NatsGrid(tmp_path / "nats") as grid:
             fabric = await grid.connect()
-            await fabric.ensure_bucket("vo")
+            await ensure_bucket(fabric, "vo")
             running = asyncio.create_task(backups.back_up_for_ever(fabric, today.parent))
             async with asyncio.timeout(30):
                 while not today.exists():

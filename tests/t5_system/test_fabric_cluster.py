@@ -12,9 +12,9 @@ from kits.nats import grid_of, running
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import KeyExists, LeaseTaken, RevisionMismatch, Unreachable
 from xtreemos.fabric.grow import scale_streams
-from xtreemos.fabric.kv import Deleted, Entry
+from xtreemos.fabric.kv import Deleted, Entry, ensure_bucket, open_bucket
 from xtreemos.fabric.lease import Lease
-from xtreemos.fabric.stream import Synced, stream_info
+from xtreemos.fabric.stream import Synced, append, consume, ensure_stream, stream_info
 from xtreemos.node.core.replacing import copied, shorten_logs
 
 WRITERS = 4
@@ -29,8 +29,8 @@ def world(tmp_path_factory):
 
 async def _prepare(grid):
     grid.fabrics = [await grid.connect("service", f"n{number + 1}", server=number) for number in range(3)]
-    await grid.fabrics[0].ensure_bucket("vo")
-    await grid.fabrics[0].ensure_stream({"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER]})
+    await ensure_bucket(grid.fabrics[0], "vo")
+    await ensure_stream(grid.fabrics[0], {"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER]})
 
 
 @pytest.fixture
@@ -71,7 +71,7 @@ class Load:
         return self
 
     async def _write(self, number):
-        bucket, key = await self.grid.fabrics[number % 3].bucket("vo"), f"{self.name}.{number}"
+        bucket, key = await open_bucket(self.grid.fabrics[number % 3], "vo"), f"{self.name}.{number}"
         count, revision = 0, await bucket.put(key, b"0")
         while not self._stop.is_set():
             since_s = time.monotonic()
@@ -89,7 +89,7 @@ class Load:
             await asyncio.sleep(0.005)
 
     async def _watch(self, number):
-        bucket = await self.grid.fabrics[number % 3].bucket("vo", follow=number == 2)
+        bucket = await open_bucket(self.grid.fabrics[number % 3], "vo", follow=number == 2)
         picture = self.pictures[number]
         async with contextlib.aclosing(bucket.watch(f"{self.name}.*")) as events:
             async for event in events:
@@ -115,7 +115,7 @@ class Load:
         """Stop writing; nothing acknowledged may be missing, and every watcher must come to the same picture."""
         self._stop.set()
         await asyncio.gather(*self._tasks[:WRITERS])
-        bucket = await self.grid.fabrics[0].bucket("vo")
+        bucket = await open_bucket(self.grid.fabrics[0], "vo")
         truth = {entry.key: entry.value for entry in await bucket.entries(f"{self.name}.*")}
         assert {key: int(value) for key, value in truth.items()} == self.acknowledged
         while any(picture != truth for picture in self.pictures):
@@ -184,7 +184,7 @@ def test_a_lease_has_one_holder_at_a_time_while_its_leader_is_paused(run):
         stop = asyncio.Event()
 
         async def candidate(number):
-            bucket = await grid.fabrics[number].bucket("vo")
+            bucket = await open_bucket(grid.fabrics[number], "vo")
             while not stop.is_set():
                 lease = Lease(bucket, "lease.x", f"n{number + 1}", 2)
                 try:
@@ -225,7 +225,7 @@ def test_readers_of_a_stream_see_each_message_once_over_a_restart_of_everything(
         synced = asyncio.Event()
 
         async def read():
-            async with contextlib.aclosing(grid.fabrics[1].consume(subjects.SUBMIT_STREAM)) as events:
+            async with contextlib.aclosing(consume(grid.fabrics[1], subjects.SUBMIT_STREAM)) as events:
                 async for event in events:
                     if isinstance(event, Synced):
                         synced.set()
@@ -234,16 +234,16 @@ def test_readers_of_a_stream_see_each_message_once_over_a_restart_of_everything(
 
         reader = asyncio.create_task(read())
         for number in range(20):
-            await fabric.append(subjects.submit("alice", f"j{number}"), str(number).encode(), msg_id=f"a{number}")
+            await append(fabric, subjects.submit("alice", f"j{number}"), str(number).encode(), msg_id=f"a{number}")
         await synced.wait()
         for number in range(3):
             grid.kill(number)
         await asyncio.gather(*(server.wait() for server in grid.servers))
-        writing = asyncio.create_task(fabric.append(subjects.submit("alice", "j20"), b"20", msg_id="a20", timeout_s=30))
+        writing = asyncio.create_task(append(fabric, subjects.submit("alice", "j20"), b"20", msg_id="a20", timeout_s=30))
         await asyncio.gather(*(server.start() for server in grid.servers))
         await writing
         for number in range(21, 30):
-            await fabric.append(subjects.submit("alice", f"j{number}"), str(number).encode(), msg_id=f"a{number}", timeout_s=20)
+            await append(fabric, subjects.submit("alice", f"j{number}"), str(number).encode(), msg_id=f"a{number}", timeout_s=20)
         while len(seen) < 30:
             if reader.done():
                 reader.result()
@@ -259,7 +259,7 @@ def test_readers_of_a_stream_see_each_message_once_over_a_restart_of_everything(
 def test_a_server_counts_when_it_has_copied_everything(run):
     async def claim(grid):
         fabric, system = grid.fabrics[0], await grid.system_account()
-        bucket = await fabric.ensure_bucket("vo")
+        bucket = await ensure_bucket(fabric, "vo")
         await grid.servers[2].stop()
         await asyncio.gather(*(bucket.put(f"copied{number}", bytes(500)) for number in range(100)))
         assert (await copied(fabric, system, grid.account.public))[0] == 0
@@ -277,7 +277,7 @@ def test_a_server_counts_when_it_has_copied_everything(run):
 def test_a_new_server_begins_from_a_snapshot_that_has_all_writes(run):
     async def claim(grid):
         fabric = grid.fabrics[0]
-        bucket = await fabric.ensure_bucket("vo")
+        bucket = await ensure_bucket(fabric, "vo")
         for number in range(50):
             await bucket.put("logged", b"%d" % number)
         await shorten_logs(fabric)

@@ -14,9 +14,10 @@ from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.fabric import diskroom, jwt, subjects
 from xtreemos.fabric.connection import Credentials, Fabric
 from xtreemos.fabric.errors import Unreachable
+from xtreemos.fabric.kv import ensure_bucket
 from xtreemos.fabric.natsserver import written_bytes_max
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.stream import stream_info
+from xtreemos.fabric.stream import append, stream_info
 
 DISK_BYTES = 24 << 20
 FREE = jwt.AccountLimits()
@@ -53,7 +54,7 @@ def test_a_lone_server_on_a_small_disk_takes_many_vos_and_promises_no_more_than_
             system = await grid.system_account()
             for number in range(5):
                 async with await found_vo(grid, system, f"vo{number}") as fabric:
-                    await fabric.ensure_bucket("vo")
+                    await ensure_bucket(fabric, "vo")
                     await ensure_job_streams(fabric, copies=1)
                     await ensure_job_streams(fabric, copies=1)  # as at the next start
             grid.servers[0].reload()  # it takes other settings while it runs
@@ -70,7 +71,7 @@ def test_a_vo_of_a_version_that_set_storage_aside_has_it_after_a_new_start(tmp_p
             async with await found_vo(grid, system, "old", old) as fabric:
                 await server.restart()
                 assert written_bytes_max(server.config) == old.disk_bytes
-                await (await fabric.ensure_bucket("vo")).put("a", b"1")
+                await (await ensure_bucket(fabric, "vo")).put("a", b"1")
 
     asyncio.run(claim())
 
@@ -83,13 +84,13 @@ def test_a_lone_server_is_stuck_after_its_disk_was_full_until_it_starts_anew(tmp
             await ensure_job_streams(fabric, copies=1)
             fill(disk)
             with pytest.raises(Unreachable):
-                await fabric.append("jobs.submit.a.j1", bytes(9000), timeout_s=0.5)
+                await append(fabric, "jobs.submit.a.j1", bytes(9000), timeout_s=0.5)
             (disk / "others").unlink()
             health = await system.health(1)
             assert diskroom.is_stuck(health["n1"])
             assert not diskroom.can_store(health, 1)
             await grid.servers[0].restart()
-            assert await fabric.append("jobs.submit.a.j2", b"job") == 2, "there is no first one: who reads all begins with what there is"
+            assert await append(fabric, "jobs.submit.a.j2", b"job") == 2, "there is no first one: who reads all begins with what there is"
             assert await port.bounds(subjects.SUBMIT_STREAM) == (2, 2)
             assert (await stream_info(fabric, subjects.SUBMIT_STREAM))["state"]["messages"] == 1
             assert await system.health(1) == {"n1": ""}
@@ -101,7 +102,7 @@ def test_of_three_servers_the_one_with_the_full_disk_stores_no_more_until_it_sta
     async def claim():
         async with NatsGrid(tmp_path, servers=3) as grid:
             fabric, system = await grid.connect(), await grid.system_account()
-            bucket = await fabric.ensure_bucket("vo", copies=3)
+            bucket = await ensure_bucket(fabric, "vo", copies=3)
             fill(disk)
             while not diskroom.is_stuck((health := await system.health(3)).get("n1", "")):
                 await bucket.put("a", bytes(5000))

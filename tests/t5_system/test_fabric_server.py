@@ -16,8 +16,9 @@ from xtreemos.errors import InternalError, PermissionRefused, RemoteError, TryLa
 from xtreemos.fabric import grow, jwt, kv, natsserver, subjects
 from xtreemos.fabric.connection import Credentials, Fabric, Settings
 from xtreemos.fabric.errors import ApiError, BadToken, NoResponders, RevisionMismatch, ServerFailed, TooLarge, Unreachable
+from xtreemos.fabric.kv import ensure_bucket, open_bucket
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.stream import Synced, api, stream_info
+from xtreemos.fabric.stream import Synced, api, append, consume, ensure_stream, stream_info
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit
@@ -38,9 +39,9 @@ async def _prepare(grid):
     grid.node = await grid.connect("node", "n7")
     grid.orders, grid.vos = await grid.system_account(), {}
     await audit_refused(grid.orders, "n1", grid.vos)
-    await grid.service.ensure_bucket("pub")
-    await grid.service.ensure_bucket("vo")
-    await grid.service.ensure_stream({"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER], "deny_delete": True})
+    await ensure_bucket(grid.service, "pub")
+    await ensure_bucket(grid.service, "vo")
+    await ensure_stream(grid.service, {"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER], "deny_delete": True})
 
 
 @pytest.fixture
@@ -231,11 +232,11 @@ def test_a_member_submits_and_the_service_reads_it_in_order(run):
     async def claim(grid):
         before = (await stream_info(grid.service, subjects.SUBMIT_STREAM))["state"]["last_seq"]
         seqs = [
-            await grid.member.append(subjects.submit("alice", f"j{number}"), b"job", msg_id=f"j{number}") for number in range(5)
+            await append(grid.member, subjects.submit("alice", f"j{number}"), b"job", msg_id=f"j{number}") for number in range(5)
         ]
         assert seqs == list(range(before + 1, before + 6))
-        assert await grid.member.append(subjects.submit("alice", "j0"), b"job", msg_id="j0") == seqs[0]  # repeated, stored once
-        async with contextlib.aclosing(grid.service.consume(subjects.SUBMIT_STREAM, before + 1)) as events:
+        assert await append(grid.member, subjects.submit("alice", "j0"), b"job", msg_id="j0") == seqs[0]  # repeated, stored once
+        async with contextlib.aclosing(consume(grid.service, subjects.SUBMIT_STREAM, before + 1)) as events:
             seen = []
             async for event in events:
                 if isinstance(event, Synced):
@@ -249,10 +250,10 @@ def test_a_member_submits_and_the_service_reads_it_in_order(run):
 
 def test_an_expectation_fails_definitely(run):
     async def claim(grid):
-        last = await grid.service.append(subjects.submit("x", "j1"), b"1")
-        assert await grid.service.append(subjects.submit("x", "j1"), b"2", expected_last=last) == last + 1
+        last = await append(grid.service, subjects.submit("x", "j1"), b"1")
+        assert await append(grid.service, subjects.submit("x", "j1"), b"2", expected_last=last) == last + 1
         with pytest.raises(RevisionMismatch):
-            await grid.service.append(subjects.submit("x", "j1"), b"3", expected_last=last)
+            await append(grid.service, subjects.submit("x", "j1"), b"3", expected_last=last)
 
     run(claim)
 
@@ -261,7 +262,7 @@ def test_a_write_whose_answer_was_lost_is_recognised_as_ours(run):
     """The server checks expectations before duplicates, so a repeated CAS is refused although it was stored."""
 
     async def claim(grid):
-        bucket = await grid.service.bucket("vo")
+        bucket = await open_bucket(grid.service, "vo")
         lost = []
         real = grid.service.request_message
 
@@ -286,7 +287,7 @@ def test_a_write_whose_answer_was_lost_is_recognised_as_ours(run):
 
 def test_a_node_follows_the_public_bucket(run):
     async def claim(grid):
-        writer, reader = await grid.service.bucket("pub"), await grid.node.bucket("pub", follow=True)
+        writer, reader = await open_bucket(grid.service, "pub"), await open_bucket(grid.node, "pub", follow=True)
         await writer.put("user.alice", b"1")
         async with contextlib.aclosing(reader.watch("user.>")) as events:
             assert isinstance(await anext(events), kv.Entry)
@@ -304,10 +305,10 @@ def test_a_bucket_with_stale_reads_is_not_opened(run):
         made = kv.bucket_config("stale") | {"allow_direct": True}
         await api(grid.service, "STREAM.CREATE.KV_stale", made)
         with pytest.raises(kv.streams.UnsafeBucket):
-            await grid.service.bucket("stale")
-        await grid.service.ensure_bucket("stale")  # by ourselves it is brought to our settings
+            await open_bucket(grid.service, "stale")
+        await ensure_bucket(grid.service, "stale")  # by ourselves it is brought to our settings
         with pytest.raises(ApiError):
-            await grid.service.bucket("not-there")
+            await open_bucket(grid.service, "not-there")
 
     run(claim)
 
@@ -319,7 +320,7 @@ def test_nothing_is_left_of_a_deleted_key_in_the_end(run, monkeypatch):
     monkeypatch.setattr(kv, "DELETED_S", 1)
 
     async def claim(grid):
-        bucket = await grid.service.ensure_bucket("brief")
+        bucket = await ensure_bucket(grid.service, "brief")
         await bucket.put("a", b"1")
         await bucket.delete("a")
         while (state := (await stream_info(grid.service, "KV_brief"))["state"])["messages"] and state["last_seq"] == 2:
@@ -340,7 +341,7 @@ def test_a_write_is_repeated_while_the_server_is_busy(run, monkeypatch, busy):
             return SimpleNamespace(data=answers.pop()) if answers else await ask(*words, **more)
 
         monkeypatch.setattr(grid.service, "request_message", request_message)
-        assert await grid.service.append(f"jobs.submit.busy.j{busy}", b"job") > 0
+        assert await append(grid.service, f"jobs.submit.busy.j{busy}", b"job") > 0
 
     run(claim)
 
@@ -624,7 +625,7 @@ def test_everything_goes_on_after_the_only_server_was_killed(tmp_path):
     async def claim():
         async with NatsGrid(tmp_path) as grid:
             fabric = await grid.connect()
-            bucket = await fabric.ensure_bucket("vo")
+            bucket = await ensure_bucket(fabric, "vo")
             await bucket.put("gone", b"1")
             revision = await bucket.put("stays", b"1")
             async with contextlib.aclosing(bucket.watch()) as events:
@@ -656,11 +657,11 @@ def test_the_fabric_grows_from_one_server_to_three_and_keeps_every_revision(tmp_
             grid.replace_config(0, peers=())
             await grid.servers[0].start()
             fabric = await grid.connect(server=0)
-            bucket = await fabric.ensure_bucket("vo")
+            bucket = await ensure_bucket(fabric, "vo")
             revisions = {f"k{number}": await bucket.put(f"k{number}", bytes(5000)) for number in range(100)}
             await bucket.delete("k0")
-            await fabric.ensure_stream({"name": "JOBSUB", "subjects": ["jobs.submit.>"]})
-            await fabric.append("jobs.submit.a.j1", b"job")
+            await ensure_stream(fabric, {"name": "JOBSUB", "subjects": ["jobs.submit.>"]})
+            await append(fabric, "jobs.submit.a.j1", b"job")
             names = await grow.backup(fabric, tmp_path / "backup")
             assert names == ["JOBSUB", "KV_vo"]
             grid.replace_config(0, peers=peers)

@@ -24,7 +24,7 @@ from xtreemos.errors import NotFound, RemoteError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.kv import ensure_bucket, open_bucket
 from xtreemos.fabric.lease import Lease
-from xtreemos.fabric.stream import api
+from xtreemos.fabric.stream import api, append
 from xtreemos.vo.x509 import der, make_ca
 
 KEY = ec.generate_private_key(ec.SECP256R1())
@@ -160,7 +160,7 @@ def test_jobs_end_once_while_daemons_and_the_leader_die(tmp_path, record_propert
 
 def test_jobs_run_though_the_first_submission_ever_was_refused_by_a_full_disk(tmp_path):
     async def prepare(service):
-        await service.append("jobs.submit.alice.j0", b"refused")
+        await append(service, "jobs.submit.alice.j0", b"refused")
         await api(service, "STREAM.PURGE.JOBSUB")  # that leaves the stream as such a disk does: empty, and the next message is the second
 
     async def work(_grid, client, _nodes, _managers):

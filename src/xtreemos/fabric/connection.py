@@ -1,6 +1,6 @@
 """The one connection of a process to the fabric of one VO: it never gives up, and says clearly what is not known.
 
-Knows nothing of streams and buckets beyond handing them out (`stream`, `kv`). A dead link is replaced within seconds by one
+Knows nothing of streams and buckets: `stream` and `kv` build on it. A dead link is replaced within seconds by one
 to another server; subscriptions move along. What a request did when its link broke is not known, so `Unreachable.definite`
 is true only if the message was never sent.
 """
@@ -15,19 +15,15 @@ import random
 import ssl
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import Self
 
 from xtreemos.errors import InternalError, RemoteError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadKey, FabricClosed, NoResponders, Unreachable
 from xtreemos.fabric.link import Credentials, Link, Message
 from xtreemos.foundation.cancelling import Tasks
-
-if TYPE_CHECKING:  # they build on this module
-    from xtreemos.fabric.kv import Bucket
-    from xtreemos.fabric.stream import StreamMessage, Synced
 
 logger = logging.getLogger(__name__)
 ERROR_HEADER = "Xos-Error"
@@ -317,6 +313,10 @@ class Fabric:
         """Replace the servers that are tried from now on."""
         self._servers = list(servers)
 
+    def set_credentials(self, credentials: CredentialSource) -> None:
+        """Ask this source for the credentials of each further link."""
+        self._credentials = credentials
+
     def renew(self) -> None:
         """Change to a new link with fresh credentials; requests under way are answered over the old one."""
         self._renew.set()
@@ -449,59 +449,6 @@ class Fabric:
             return
         with contextlib.suppress(Unreachable):  # the requester will time out and ask again
             await self.publish(message.reply, answer, headers=headers)
-
-    # ---- storage, in short; the modules `stream` and `kv` have more
-
-    async def append(
-        self,
-        subject: str,
-        data: bytes,
-        *,
-        msg_id: str | None = None,
-        expected_last: int | None = None,
-        expected_subject_last: int | None = None,
-        stream: str | None = None,
-        timeout_s: float = 10,
-    ) -> int:
-        """Store a message in the stream behind `subject`, once; see stream.append."""
-        from xtreemos.fabric import stream as streams
-
-        return await streams.append(
-            self,
-            subject,
-            data,
-            msg_id=msg_id,
-            expected_last=expected_last,
-            expected_subject_last=expected_subject_last,
-            stream=stream,
-            timeout_s=timeout_s,
-        )
-
-    def consume(
-        self, stream: str, from_seq: int = 1, *, subject: str = ">", whole: bool = True
-    ) -> AsyncGenerator[StreamMessage | Synced, None]:
-        """Read a stream in order, for ever; see stream.consume."""
-        from xtreemos.fabric import stream as streams
-
-        return streams.consume(self, stream, from_seq, subject=subject, whole=whole)
-
-    async def ensure_stream(self, config: Mapping[str, Any], *, copies: int | None = None, timeout_s: float = 20) -> dict[str, Any]:
-        """Make a stream or bring it to `config`; see stream.ensure_stream."""
-        from xtreemos.fabric import stream as streams
-
-        return await streams.ensure_stream(self, config, copies=copies, timeout_s=timeout_s)
-
-    async def ensure_bucket(self, name: str, *, copies: int | None = None, bytes_max: int = -1, timeout_s: float = 20) -> Bucket:
-        """Make a bucket if it is not there; see kv.ensure_bucket."""
-        from xtreemos.fabric import kv
-
-        return await kv.ensure_bucket(self, name, copies=copies, bytes_max=bytes_max, timeout_s=timeout_s)
-
-    async def bucket(self, name: str, *, follow: bool = False) -> Bucket:
-        """Open a bucket; see kv.open_bucket. Roles other than service need `follow`."""
-        from xtreemos.fabric import kv
-
-        return await kv.open_bucket(self, name, follow=follow)
 
     async def _forget(self, subscription: Subscription) -> None:
         if subscription in self._subscriptions:

@@ -12,14 +12,11 @@ import socket
 import struct
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, cast
+from typing import Generic, Protocol, TypeVar, cast
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpclink import Buffer, Link
 from xtreemos.foundation import frames
-
-if TYPE_CHECKING:
-    from xtreemos.fabric.rpc import Peer
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +27,19 @@ TLS_WRITE_BYTES = 64 * 1024
 SO_SNDBUFFORCE = 32  # asm-generic/socket.h; Python has no name for it
 SOCKET_BYTES = 1024 * 1024
 """Room of a Unix socket: with the kernel's 208 KiB both ends wake each other five times for one MiB."""
+
+
+class Receiver(Protocol):
+    """What a transport needs of its `rpc.Peer`."""
+
+    def _attached(self, link: Link) -> None: ...
+    def _space(self) -> memoryview: ...
+    def _received(self, count: int, fds: list[int]) -> None: ...
+    def _begins_to_wait(self) -> None: ...
+    def _ended(self) -> None: ...
+
+
+P = TypeVar("P", bound=Receiver)
 
 
 async def reached(host: str, port: int, within_s: float) -> socket.socket:
@@ -53,17 +63,17 @@ async def reached(host: str, port: int, within_s: float) -> socket.socket:
     raise failure
 
 
-class StreamLink(asyncio.BufferedProtocol, Link):
+class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
     """TLS (or plain TCP inside tests) through an asyncio transport."""
 
-    def __init__(self, make_peer: Callable[[asyncio.Transport], Peer | None]) -> None:
+    def __init__(self, make_peer: Callable[[asyncio.Transport], P | None]) -> None:
         self._make_peer = make_peer
         self._soon = bytearray()
-        self._peer: Peer | None = None
+        self._peer: P | None = None
         self._transport: asyncio.Transport | None = None
         self._writable = asyncio.Event()
         self._writable.set()
-        self.ready: asyncio.Future[Peer] = asyncio.get_running_loop().create_future()
+        self.ready: asyncio.Future[P] = asyncio.get_running_loop().create_future()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         transport = cast("asyncio.Transport", transport)  # uvloop's is one in all but its ancestry
@@ -152,7 +162,7 @@ class StreamLink(asyncio.BufferedProtocol, Link):
 class UnixLink(Link):
     """A Unix stream socket with descriptor passing, which asyncio's transports do not offer."""
 
-    def __init__(self, sock: socket.socket, peer: Peer) -> None:
+    def __init__(self, sock: socket.socket, peer: Receiver) -> None:
         sock.setblocking(False)
         with contextlib.suppress(PermissionError):  # root only; others go on with the system's limit
             sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, SOCKET_BYTES)

@@ -7,40 +7,71 @@ import contextlib
 import os
 import signal
 import time
-from typing import TYPE_CHECKING, Any
+from pathlib import Path
+from typing import Any, Protocol
 
-from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.aem.nodejobs import NodeJobs
+from xtreemos.aem.nodestore import NodeStore
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
-from xtreemos.node.address import reaching
+from xtreemos.node.address import moving, reaching
+from xtreemos.node.address.moving import Moving
 from xtreemos.node.config import load_node
 from xtreemos.node.core import growing, replacing
+from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.files import servers
-from xtreemos.node.files.directory import names_of
+from xtreemos.node.files.directory import DirService, names_of
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.account import mint_vo_account
 from xtreemos.node.vo.audit import noted_head
 from xtreemos.node.vo.runtime import VoRuntime, save_credential
-from xtreemos.vo.founding import found_vo, save
+from xtreemos.vo.founding import GridSecrets, found_vo, save
 from xtreemos.vo.grid import VoEntry, load_grid
-
-if TYPE_CHECKING:
-    from xtreemos.node.xosd import Xosd
 
 FOUNDED_S = 60.0  # the services of a VO that was just founded or joined answer by then
 OPENED_S = 15.0  # a daemon that starts serves its VOs by then
 TERM_S = 10.0  # programs of a VO that this node leaves have so long to end by themselves
 
 
+class Daemon(moving.Daemon, Protocol):
+    """What `Admin` needs of xosd."""
+
+    grid: GridSecrets | None
+    system: SystemAccount | None
+    fabric_disk: FabricDisk | None
+    opened: asyncio.Event
+    grows: bool
+    unserved: dict[str, XosError]
+    leaving: set[str]
+    store: NodeStore
+    jobs: LocalJobs
+    detached: dict[str, NodeJobs]
+    scratch: Scratch
+    policy: NodePolicy
+    files: servers.Files
+    dir: DirService
+    moving: Moving
+
+    def vo_folder(self, vo: str) -> Path: ...
+    async def open_vo(self, entry: VoEntry) -> VoRuntime: ...
+    def remember(self, entry: VoEntry) -> None: ...
+    def forget(self, vo: str) -> None: ...
+
+
 class Admin:
     """Handlers over the daemon `node`."""
 
-    def __init__(self, node: Xosd) -> None:
+    def __init__(self, node: Daemon) -> None:
         self.node = node
 
     def methods(self) -> dict[str, Handler]:
@@ -143,7 +174,7 @@ class Admin:
         """
         node = self.node
         vo = check_vo(str(call.params.get("vo")))
-        node.config = load_node(node.paths)
+        node.take_config(load_node(node.paths))
         if vo not in node.vos:
             await node.open_vo(load_grid(node.paths.dir).entry(vo))
         if call.params.get("placed") and not node.config.routes:

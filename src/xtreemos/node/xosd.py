@@ -72,7 +72,7 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
-from xtreemos.node.vo import backups, joining
+from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.vo.founding import GridSecrets, load_grid
 from xtreemos.vo.grid import VoEntry, save_grid, with_entry
@@ -298,11 +298,12 @@ class Xosd:
         """Look for the VO's core nodes there from now on."""
         if (endpoints, fabric) == (runtime.entry.endpoints, runtime.entry.fabric):
             return
-        runtime.entry = msgspec.structs.replace(runtime.entry, endpoints=endpoints, fabric=fabric)
-        runtime.fabric.set_servers(tuple(fabric))
-        if runtime.cda is not None:
-            runtime.cda.desk.endpoints = tuple(endpoints)
+        runtime.go_by(endpoints, fabric)
         self.remember(runtime.entry)
+
+    def take_config(self, config: NodeConfig) -> None:
+        """Go by these settings, which are on disk already."""
+        self.config = config
 
     def start_anew(self) -> None:
         """End this daemon: its supervisor starts the next one, with the settings of now. Programs run on."""
@@ -364,6 +365,7 @@ class Xosd:
         self.spawn(reaching.look_for_ever(runtime), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
         if core:
+            self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
             await runtime.fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
             self.spawn(self._serve_core(runtime), f"core {entry.vo}")
         await runtime.fabric.subscribe(subjects.nodes("query"), lambda message: self._answer_query(runtime, message), concurrency=4)

@@ -8,7 +8,7 @@ import pytest
 from kits.kv import MemoryBucket
 from kits.nats import NatsGrid
 from xtreemos.fabric.errors import BadSubject, KeyExists, RevisionMismatch, Unreachable
-from xtreemos.fabric.kv import Bucket, Deleted, Entry, Store, Synced
+from xtreemos.fabric.kv import Bucket, Deleted, Entry, Store, Synced, ensure_bucket, open_bucket
 
 WAIT_S = 60
 
@@ -38,8 +38,8 @@ def make(request, world):
     async def fresh():
         if request.param == "memory":
             return MemoryBucket(name)
-        await grid.fabric.ensure_bucket(name)
-        return await grid.fabric.bucket(name, follow=request.param == "fabric-followed")
+        await ensure_bucket(grid.fabric, name)
+        return await open_bucket(grid.fabric, name, follow=request.param == "fabric-followed")
 
     def run(claim):
         async def main():

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 
@@ -25,15 +25,12 @@ from xtreemos.node.config import NodeConfig, load_node, save_node
 from xtreemos.node.core import growing
 from xtreemos.node.core.certificate import reload_server, renew_server_certificate
 from xtreemos.node.renewing import renew
+from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.founding import load_grid
 from xtreemos.vo.grid import VoEntry, save_grid, split_endpoint
 from xtreemos.vo.grid import load_grid as load_grid_file
 from xtreemos.vo.machines import CORES
-
-if TYPE_CHECKING:
-    from xtreemos.node.vo.runtime import VoRuntime
-    from xtreemos.node.xosd import Xosd
 
 log = logging.getLogger(__name__)
 
@@ -164,10 +161,22 @@ def follow(paths: NodePaths) -> tuple[str, str]:
 # -- in xosd -------------------------------------------------------------------------------------------------------------------------
 
 
+class Daemon(Protocol):
+    """What `Moving` needs of xosd."""
+
+    paths: NodePaths
+    config: NodeConfig
+    vos: dict[str, VoRuntime]
+
+    def take_config(self, config: NodeConfig) -> None: ...
+    def go_by(self, runtime: VoRuntime, endpoints: list[str], fabric: list[str]) -> None: ...
+    def start_anew(self) -> None: ...
+
+
 class Moving:
     """Keeps the node's address true, here and in its VOs. `doubt` is what the owner must decide."""
 
-    def __init__(self, node: Xosd) -> None:
+    def __init__(self, node: Daemon) -> None:
         self.node = node
         self.doubt = ""
         self._gone = 0  # looks in a row at which the address was not there
@@ -191,7 +200,7 @@ class Moving:
         current = msgspec.structs.replace(load_node(self.node.paths), address=after.address, interface=after.interface)
         if after.address == before.address:
             save_node(self.node.paths, current)
-            self.node.config = current
+            self.node.take_config(current)
             return
         log.warning("this machine has lost its address %s and has %s: others are told", before.address, after.address)
         await asyncio.to_thread(move, self.node.paths, current)
@@ -275,7 +284,7 @@ class Moving:
             raise PermissionRefused(f"{call.caller} is no core node")
         runtime = self.node.vos[call.caller.vo]
         config, entry = hear_move(self.node.config, runtime.entry, call.params, carries=runtime.secrets is not None)
-        self.node.config = keep(self.node.paths, self.node.config, config)
+        self.node.take_config(keep(self.node.paths, self.node.config, config))
         self.node.go_by(runtime, entry.endpoints, entry.fabric)
         return {}
 

@@ -13,20 +13,17 @@ import asyncio
 import logging
 import random
 import time
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, ServerCall, connect_tls
 from xtreemos.foundation.paths import RPC_PORT
+from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.grid import split_endpoint
 from xtreemos.vo.tls import client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
-
-if TYPE_CHECKING:
-    from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
 
@@ -34,34 +31,8 @@ REACH_S: Final = 3.0
 """For the first answer, which comes from a kernel however busy its machine is."""
 GREET_S: Final = 10.0
 """For the node to prove who it is: another machine may have its address."""
-TRIES: Final = 3
-"""So many in a row must fail before a node counts as shut: one is an accident."""
-AGAIN_S: Final = 2.0
-"""Between the tries of a node that was not reached: it is taken again so soon after its port was opened."""
-LOOK_S: Final = 60.0
-TRIES_PER_S_MAX: Final = 10.0
-"""Of all nodes of a VO together."""
 JOINED_TRIES: Final = 2
 CUT_S: Final = 10.0
-
-
-@dataclass(slots=True)
-class Reach:
-    """What is known of one node in one VO. Pure."""
-
-    failures: int = 0
-    is_shut: bool = False
-
-    def tried(self, was_reached: bool | None) -> None:
-        """Take the outcome of a try; None: nobody could make one."""
-        if was_reached is None:
-            return
-        self.failures = 0 if was_reached else self.failures + 1
-        self.is_shut = self.failures >= TRIES
-
-    def pause_s(self, members: int) -> float:
-        """Return how long to wait before the next try, in a VO of so many nodes."""
-        return AGAIN_S if self.failures else max(LOOK_S, members / TRIES_PER_S_MAX)
 
 
 async def look_for_ever(runtime: VoRuntime) -> None:

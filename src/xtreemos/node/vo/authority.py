@@ -12,11 +12,12 @@ import contextlib
 import hashlib
 import logging
 import time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.document import Trust, open_document
 from xtreemos.vo.founding import (
     IssuingKeys,
@@ -30,9 +31,6 @@ from xtreemos.vo.founding import (
     rotate_issuing,
 )
 from xtreemos.vo.model import SignedDocument
-
-if TYPE_CHECKING:
-    from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
 

@@ -40,9 +40,8 @@ from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NATS_PORT, NodePaths
 from xtreemos.infra.log.service import LogService
-from xtreemos.node.address.reaching import Reach
+from xtreemos.node.address.reach import Reach
 from xtreemos.node.config import NodeConfig
-from xtreemos.node.vo import authority
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.owner_key import owner_key
@@ -143,12 +142,19 @@ class VoRuntime:
             issued = with_newest(issued, IssuingKeys(secrets).trust)
         fabric = await connect_fabric(node, entry, issued, secrets, wait_s=None)
         runtime = cls(node=node, entry=entry, folder=folder, issued=issued, fabric=fabric, secrets=secrets)
-        fabric._credentials = runtime.fabric_credentials  # noqa: SLF001  # credentials are renewed in place
+        fabric.set_credentials(runtime.fabric_credentials)
         if secrets is not None:  # the CA of the document may have ended, and nobody could sign another one without the fabric
             runtime._trust_fabric(load_grid(NodePaths(folder.parents[2]).private).fabric_ca_pem)
             if secrets.document != issued.trust.signed:
                 runtime.take_secrets(msgspec.structs.replace(secrets, document=issued.trust.signed))
         return runtime
+
+    def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
+        """Look for the VO's core nodes at these places."""
+        self.entry = msgspec.structs.replace(self.entry, endpoints=endpoints, fabric=fabric)
+        self.fabric.set_servers(tuple(fabric))
+        if self.cda is not None:
+            self.cda.desk.endpoints = tuple(endpoints)
 
     def _trust_fabric(self, ca_pem: str) -> None:
         """Accept the fabric's servers by this certificate of its CA, too."""
@@ -259,8 +265,6 @@ class VoRuntime:
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
         spawn(self._renew_for_ever(), f"renew {self.vo}")
-        if self.secrets is not None:
-            spawn(authority.renew_for_ever(self), f"authority {self.vo}")
         spawn(note_for_ever(self.vo, self.audit, self.ask_cda), f"audit {self.vo}")
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
         while True:

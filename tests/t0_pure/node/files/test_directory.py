@@ -12,7 +12,7 @@ from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.node.address.reaching import Reach
+from xtreemos.node.address.reach import Reach
 from xtreemos.node.files import directory
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError

@@ -13,7 +13,7 @@ from xtreemos.aem.agent.nodes import NodePool, NodeShut
 from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job, Need, NodeView, choose
 from xtreemos.fabric.rpc import NoConnection
-from xtreemos.node.address.reaching import AGAIN_S, LOOK_S, TRIES, TRIES_PER_S_MAX, Reach
+from xtreemos.node.address.reach import AGAIN_S, LOOK_S, TRIES, TRIES_PER_S_MAX, Reach
 from xtreemos.node.files.directory import without_new_files
 from xtreemos.node.vo.joining import trust_of
 from xtreemos.xtreemfs.model import OsdRecord
