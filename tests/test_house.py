@@ -250,10 +250,26 @@ def test_no_registry_host_in_any_file():
 
 
 def test_what_may_only_shrink_does():
-    """Long functions, circles of imports, pages that tell dates and commits."""
+    """Long functions, circles of imports, chains of classes, fields that others assign, pages that tell dates and commits."""
     accepted = ratchet.recorded()
     grown = {name: size for name, size in ratchet.measure().items() if size > accepted.get(name, 0)}
     assert not grown, "mend it, or run `python tools/ratchet.py --accept` and say why in the commit"
+
+
+def test_chains_of_classes_and_foreign_fields_are_found_across_modules():
+    modules = {
+        "a.py": "class XosError(Exception): ...\nclass Top:\n    size: int\ndef grow(top): top.size += 1",
+        "b/c.py": "from xtreemos.a import Top, XosError\nclass Middle(Top): ...\nclass Bad(XosError): ...\nclass Worse(Bad): ...",
+        "d.py": "from xtreemos.b import c\nclass Low(c.Middle[int]): ...\ndef cut(top, thread): top.size, thread.daemon = 0, True",
+    }
+    parsed = {path: ast.parse(text) for path, text in modules.items()}
+    assert ratchet.chains(parsed) == {"classes above: d.py::Low": 2}
+    assert ratchet.foreign_fields(parsed) == {"assigns fields of other modules: d.py": 1}
+
+
+def test_no_source_cites_what_a_clone_lacks():
+    absent = re.compile(r"\b(?:DESIGN|HOUSE-[A-Z]+)\.md|\bnotes/[\w-]+\.md|\.\./shared\b")
+    assert not [str(path.relative_to(ROOT)) for path in tracked() if absent.search(path.read_text(errors="replace"))]
 
 
 def test_every_test_has_a_tier():
@@ -285,14 +301,9 @@ def test_the_package_comes_from_this_checkout():
     assert Path(str(spec.origin)).is_relative_to(SRC)
 
 
-def test_a_mount_has_no_chains_of_classes_and_records_are_assigned_by_their_owners_only():
+def test_the_records_of_a_mount_are_assigned_by_their_owners_only():
     mount = {path.removeprefix("xtreemfs/client/"): tree for path, tree in trees().items() if path.startswith("xtreemfs/client/")}
     classes = {node.name: (path, node) for path, tree in mount.items() for node in ast.walk(tree) if isinstance(node, ast.ClassDef)}
-
-    def above(name: str) -> int:
-        return max((1 + above(dotted(base)) for base in classes[name][1].bases if dotted(base) in classes), default=0)
-
-    assert not [name for name in classes if above(name) > 2]
     owners: dict[str, set[str]] = {}
     for name in ("Attributes", "FolderNames", "KernelView", "KnownLength", "Opened"):
         path, node = classes[name]

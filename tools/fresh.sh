@@ -22,7 +22,7 @@ root=$PWD/build/fresh-$suite
 [ $# -gt 0 ] || set -- sh -c 'make demo && make test'
 
 tools/tree.sh "$root" "$suite" "$mirror" git,make,ca-certificates
-mkdir -p "$root/old" "$root/src/main" "$root/src/shared"
+mkdir -p "$root/old" "$root/src/main"
 
 # shellcheck disable=SC2016
 exec unshare --mount --pid --uts --ipc --fork --kill-child bash -ec '
@@ -30,7 +30,6 @@ exec unshare --mount --pid --uts --ipc --fork --kill-child bash -ec '
 	mount --bind "$root" "$root"
 	mount --rbind /dev "$root/dev" && mount --rbind /sys "$root/sys" && mount -t proc proc "$root/proc" && mount -t tmpfs run "$root/run"
 	mount --bind "$main" "$root/src/main"
-	[ ! -d "$main/../shared" ] || mount --bind "$main/../shared" "$root/src/shared"
 	cd "$root" && pivot_root . old && umount -l /old && hostname fresh
 	unset CDPATH OLDPWD && export HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
 	git config --global --replace-all safe.directory "*"

@@ -1,5 +1,5 @@
-"""What may only shrink: tests/ratchet.json lists every function that is longer than we like, every circle of imports, and every page that
-tells dates or commits, each with its size.
+"""What may only shrink: tests/ratchet.json lists every function that is longer than we like, every circle of imports, every class with too
+many of ours above it, every module that assigns fields of another one's records, and every page that tells dates or commits, each with its size.
 
 `python tools/ratchet.py` lowers what shrank and drops what is gone; it never raises. `--accept` also takes over what grew: the commit
 then says why. tests/test_house.py compares.
@@ -24,6 +24,16 @@ import grimp
 ROOT = Path(__file__).resolve().parent.parent
 RECORD = ROOT / "tests" / "ratchet.json"
 FUNCTION_LINES = 70
+CLASSES_ABOVE_MAX = 1  # two of ours above one another
+# By beginning of the path below src/xtreemos, each with its reason.
+CHAINS_ALLOWED = {"saga/": "the classes and their ancestors are those of the standard, GFD.90"}
+ASSIGNING_ALLOWED = {
+    "aem/manager/machine.py": "the manager's state is in placement.py, which only reads it",
+    "xtreemfs/client/cache/pages.py": "it drives what cache/kernel.py keeps of pages",
+    "xtreemfs/lease/": "each of the two machines has its state in a module beside it",
+    "xtreemfs/mrc/machine/": "a command reads rows of the store, changes its copies, and writes them back",
+    "xtreemfs/mrc/fsck/rules.py": "a repair does the same",
+}
 PACKAGES = {"xtreemos": "src", "instruments": ".", "kits": "tests"}  # each with the folder that it lies in
 
 MONTHS = "January|February|March|April|June|July|August|September|October|November|December"  # `may` is a verb
@@ -75,6 +85,44 @@ def circles() -> dict[str, int]:
     return found
 
 
+def chains(trees: dict[str, ast.Module]) -> dict[str, int]:
+    """Return how many classes of ours stand above a class, where that is too many. Errors are a tree, and protocols hold no code."""
+    classes = {(path, node.name): node for path, tree in trees.items() for node in tree.body if isinstance(node, ast.ClassDef)}
+
+    def origin(path: str, base: ast.expr) -> tuple[str, str]:
+        first, *rest = ast.unparse(base).partition("[")[0].split(".")
+        sources = (node for node in trees[path].body if isinstance(node, ast.ImportFrom))
+        for module, name in ((node.module, one.name) for node in sources for one in node.names if (one.asname or one.name) == first):
+            *folders, last = [*str(module).split(".")[1:], name, *rest]
+            return "/".join(folders) + ".py", last
+        return path, first
+
+    def above(key: tuple[str, str]) -> list[str]:
+        bases = [base for base in (origin(key[0], one) for one in classes[key].bases) if base in classes and base != key]
+        return max(([base[1], *above(base)] for base in bases), key=len, default=[])
+
+    def is_exempt(key: tuple[str, str]) -> bool:
+        return key[0].startswith(tuple(CHAINS_ALLOWED)) or "XosError" in above(key) or "Protocol" in map(ast.unparse, classes[key].bases)
+
+    counts = {key: len(above(key)) for key in classes if not is_exempt(key)}
+    return {f"classes above: {path}::{name}": count for (path, name), count in counts.items() if count > CLASSES_ABOVE_MAX}
+
+
+def foreign_fields(trees: dict[str, ast.Module]) -> dict[str, int]:
+    """Return how many fields each module assigns that only classes of other modules have. Fields are known by their names, not by types."""
+    own: dict[str, set[str]] = {path: set() for path in trees}
+    assigned: dict[str, set[str]] = {path: set() for path in trees}
+    for path, tree in trees.items():
+        for node in ast.walk(tree):
+            if isinstance(node, ast.ClassDef):
+                own[path] |= {ast.unparse(line.target) for line in node.body if isinstance(line, ast.AnnAssign)}
+            elif isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+                (own if isinstance(node.value, ast.Name) and node.value.id == "self" else assigned)[path].add(node.attr)
+    ours = set().union(*own.values())
+    foreign = {path: (assigned[path] & ours) - own[path] for path in trees if not path.startswith(tuple(ASSIGNING_ALLOWED))}
+    return {f"assigns fields of other modules: {path}": len(fields) for path, fields in foreign.items() if fields}
+
+
 def prose(path: Path, text: str) -> str:
     """Return what a file says to people: a page without its examples, the comments and docstrings of a module."""
     if path.suffix != ".py":
@@ -104,7 +152,8 @@ def diary() -> dict[str, int]:
 def measure() -> dict[str, int]:
     """Return all that may only shrink, each with its size."""
     long = {name: lines for folder in ("src/xtreemos", "instruments") for name, lines in long_functions(parse(ROOT / folder), folder).items()}
-    return {**long, **circles(), **diary()}
+    product = parse(ROOT / "src" / "xtreemos")
+    return {**long, **circles(), **chains(product), **foreign_fields(product), **diary()}
 
 
 def recorded() -> dict[str, int]:
