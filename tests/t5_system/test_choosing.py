@@ -35,5 +35,10 @@ def test_what_no_node_is_is_said_with_what_they_are(grid):
     assert second == "xos: no node n9 answers; there are n1, n2"
 
 
+def test_a_named_node_that_does_not_match_is_not_said_to_be_away(grid):
+    done = grid.sh("r -- true && r --on 'cpus>9999' -- true")
+    assert (done.returncode, done.stderr.decode().partition("; it has cpus ")[0]) == (75, "xos: node n2 does not match 'cpus>9999'")
+
+
 def test_other_words_for_the_same_machine_are_understood(grid):
     assert grid.out("xos run --on 'node==N2 and (arch==amd64 or arch==arm64)' -- hostname") == "n2\n"

@@ -190,6 +190,8 @@ class AgentCore:
         if isinstance(error, Unreachable):
             return [(spec.node or "the nodes", error)]
         if self.pool.was_seen(spec.node):
+            if spec.where and not patience.some_were_there:
+                await self.pool.check_fits(str(spec.node), spec.where)
             return [(str(spec.node), Unreachable(f"node {spec.node} does not answer", "see `xos nodes`"))]
         if not patience.some_were_there:
             raise await self.pool.none_matches(spec.where, spec.node) or error

@@ -154,6 +154,16 @@ class NodePool:
             return NoNode(f"no node {node} answers", f"there are {', '.join(sorted(one.node for one in there))}")
         return NoNode(f"no node matches {where!r}", f"they have {attributes.what_there_is(parse(where), [one.facts for one in there])}")
 
+    async def check_fits(self, node: str, where: str) -> None:
+        """Raise NoNode if a node answers and does not match: it is not away, so there is nothing to wait for."""
+        try:
+            there = await self.ask(f"node=='{node}'", 1, GATHER_S)
+        except Unreachable:
+            return
+        asked = parse(where)
+        if there and not asked.matches(there[0].facts):
+            raise NoNode(f"node {node} does not match {where!r}", f"it has {attributes.what_there_is(asked, [there[0].facts])}")
+
     async def candidates(self, where: str | None, node: str | None) -> list[Candidate]:
         """Return nodes that say they match, at once if a recent answer is known.
 
