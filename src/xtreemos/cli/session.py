@@ -22,7 +22,7 @@ def login(
         bool, typer.Option("--password-stdin", help="Read the password from standard input, for scripts.")
     ] = False,
 ) -> None:
-    """Log in to a VO, once: from then on programs run in it without asking again. Who is logged in prolongs the session."""
+    """Log in to a VO, once: from then on programs run in it without asking again. Logging in again prolongs the session."""
 
     def work() -> None:
         from xtreemos.aem.agent import launcher

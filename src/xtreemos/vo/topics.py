@@ -30,7 +30,7 @@ RENEW_AT: Final = 0.5
 
 
 class NoTopics(Unreachable):
-    """The VO has no topics as yet: its core nodes are too old. Nothing was sent."""
+    """The VO has no topics yet: its core nodes are too old. Nothing was sent."""
 
     code = "no-topics"
     definite = True

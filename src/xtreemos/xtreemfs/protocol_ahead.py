@@ -41,7 +41,7 @@ class GoAhead(Message, frozen=True, array_like=True):
     done: int = 0
     """With a grant: changes of this session up to this number were done (`Step.number`)."""
     limited: bool = False
-    """There are quotas in this volume: numbers are for files of who asked, and a file gets a new owner only by `mrc.setattr`. Those given before do not count if they
+    """There are quotas in this volume: numbers are for files of the user who asked, and a file gets a new owner only by `mrc.setattr`. Those given before do not count if they
     were given without limits."""
     default_acl: bytes = b""
     """With a grant: the directory's, with the VO's numbers."""

@@ -10,7 +10,7 @@ class MakeSnapshot(Message, frozen=True, array_like=True):
 
     The moment lies between call and answer. All that programs had written by then is in it, also what they had not synced, except of clients that do not
     answer for 3 s: of these there is what the object servers have (`unheard`). Programs that want to write wait meanwhile, mostly for some tenths of a second.
-    So who stops a program, calls, and lets it go on when he has the answer, has its files of the moment in which it stood still.
+    So a caller that stops a program until the answer comes gets its files of the moment in which it stood still.
     After `untold` the snapshot is there, and mounts see it when the VO's directory can be told.
     """
 
