@@ -107,6 +107,18 @@ def pytest_runtest_makereport():
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_exception_interact(node):
+    """Keep the clock of pytest-timeout, which it stops for good at a failure: the clean-up after one is what is most likely to hang."""
+    strike, (left_s, _) = signal.getsignal(signal.SIGALRM), signal.getitimer(signal.ITIMER_REAL)
+    try:
+        return (yield)
+    finally:
+        if left_s and not node.config.getoption("usepdb"):
+            signal.signal(signal.SIGALRM, strike)
+            signal.setitimer(signal.ITIMER_REAL, max(left_s, AGAIN_S), AGAIN_S)
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item):
     """What a failed test left open is closed without a word: its frames keep it, and it would be the failure of whichever test comes next."""
     failed = item.session.testsfailed
