@@ -350,7 +350,7 @@ def test_a_killed_server_leaves_enotconn_and_umount_works(folder):
         server.process.kill()
         server.process.wait(30)
         with pytest.raises(OSError) as caught:
-            (folder / "f").stat()
+            (folder / "other").stat()  # what the kernel has kept of `f` it may answer by itself
         assert caught.value.errno == errno.ENOTCONN
         assert is_mounted(folder)
         syscalls.unmount(str(folder))

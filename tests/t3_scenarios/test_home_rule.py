@@ -25,7 +25,8 @@ from xtreemos.xtreemfs.ticket import Ticket, sign_ticket
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 NOW = int(time.time())
-CA = make_ca("users", key=KEY, parent=None, now=NOW, life_s=3600)
+LIFE_S = 6 * 3600  # from when tests are collected; they run much later
+CA = make_ca("users", key=KEY, parent=None, now=NOW, life_s=2 * LIFE_S)
 SID = "ab" * 16
 CALLER = SimpleNamespace(name="bob", vo="demo", sid=SID)
 
@@ -40,9 +41,9 @@ def record(job=""):
         server=False,
         serial=7,
         not_before=NOW,
-        not_after=NOW + 900,
+        not_after=NOW + LIFE_S,
     )
-    return sign_ticket(Ticket("demo", "bob", "*" if job else "n1", NOW, NOW + 900, job), [der(leaf)], KEY)
+    return sign_ticket(Ticket("demo", "bob", "*" if job else "n1", NOW, NOW + LIFE_S, job), [der(leaf)], KEY)
 
 
 class Node:
