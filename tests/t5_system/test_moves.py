@@ -8,22 +8,13 @@ import re
 import pytest
 
 from kits.grid import until
-
-PRELUDE = r"""
-set -e
-mkdir -p moves/$$ && cd moves/$$
-job_of() { until [ -s job ]; do sleep 0.05; done; cat job; }  # the program writes its name when it is ready
-"""
+from kits.moves import run
 
 
 @pytest.fixture(autouse=True)
 def _nothing_left(grid):
     yield
     grid.kill_all()
-
-
-def run(grid, script, **how):
-    return grid.out(PRELUDE + script, timeout_s=100, **how)
 
 
 def test_a_shell_moves_there_and_back_with_its_jobs_its_terminal_and_what_was_typed_ahead(grid, own_shell):
@@ -87,7 +78,7 @@ print(os.waitstatus_to_exitcode(os.wait()[1]))
         grid,
         r"""
         cat >program.py; job=$(xos sub --node n2 --memory 64M -- python3 program.py </dev/null); job_of >/dev/null
-        xos logs -f $job >followed &
+        xos logs -f $job >followed 2>&1 &
         for node in n1 n2 n1; do xos migrate $job $node >&2; done
         touch go; wait $!; xos wait $job
         xos logs $job | cmp - followed; cat followed log

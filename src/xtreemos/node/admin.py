@@ -29,6 +29,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.moves import wishes
+from xtreemos.node.moves.service import MoveService
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
@@ -62,6 +63,7 @@ class Daemon(moving.Daemon, Protocol):
     files: servers.Files
     dir: DirService
     moving: Moving
+    moves: MoveService
 
     def vo_folder(self, vo: str) -> Path: ...
     async def open_vo(self, entry: VoEntry) -> VoRuntime: ...

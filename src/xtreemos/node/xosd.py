@@ -133,7 +133,7 @@ class Xosd:
         self.arrays = Arrays(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
-        self.jobs.origin_of, self.jobs.on_ended = self.moves.checkpoints.origin_of, self.moves.ended
+        self.jobs.save_with(self.moves.checkpoints.origin_of, self.moves.ended)
         self.service = JobService(self.jobs, self.deposits, self.moves)
         self.moving = Moving(self)
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)

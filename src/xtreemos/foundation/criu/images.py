@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import tarfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
@@ -85,11 +84,17 @@ def _own_archive(path: Path, new: Mapping[int, int]) -> None:
     try:
         with tarfile.open(path) as source, tarfile.open(fresh, "w:gz", compresslevel=1, format=tarfile.GNU_FORMAT) as target:
             for member in source:
-                owned = copy.copy(member)
-                owned.uid, owned.gid = new.get(member.uid, member.uid), new.get(member.gid, member.gid)
-                if member.issparse():
-                    owned.type = tarfile.REGTYPE
+                owners = {"uid": new.get(member.uid, member.uid), "gid": new.get(member.gid, member.gid)}
+                owned = _changed(member, **owners, type=tarfile.REGTYPE if member.isreg() else member.type)  # holes are written out
                 target.addfile(owned, source.extractfile(member) if member.isreg() else None)
     except tarfile.TarError as error:
         raise BadImage(f"{path.name} cannot be read") from error
     fresh.replace(path)
+
+
+def _changed(member: tarfile.TarInfo, **new: int | bytes) -> tarfile.TarInfo:
+    """As `TarInfo.replace` of later Pythons."""
+    changed = tarfile.TarInfo()
+    for name, value in (member.get_info() | new).items():
+        setattr(changed, name, value)
+    return changed

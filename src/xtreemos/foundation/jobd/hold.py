@@ -86,7 +86,8 @@ class Hold:
             saved = self._job.saved()
             Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
             argv = self._runtime.save_argv(request, images, self._wanted.uid)
-            child = self._runtime.spawn(argv, [said, says, says], self._runtime.criu_env(request, []))
+            env = self._runtime.criu_env(request, []) | {"CRIU_JOB_ROOT": f"/proc/{self._job.pid}/root"}
+            child = self._runtime.spawn(argv, [said, says, says], env)
         except (OSError, XosError) as error:
             os.close(said)
             self._fail(str(error))

@@ -309,7 +309,6 @@ class Job:
             self._writer.end()
             self._writer = None
         for reader in self._readers.values():
-            reader.stream.eof_sent = True
             reader.abandon()
         self._cgroups.kill(self.group)
 

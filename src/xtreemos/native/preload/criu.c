@@ -1,10 +1,13 @@
-/* Preloaded into CRIU (x86-64), for three things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
+/* Preloaded into CRIU (x86-64), for four things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
  *
  * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
  * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it.
  *
  * A restore that does not run yet. CRIU_FREEZE_FILE names the job's cgroup.freeze; it is set before CRIU lets go of the first process. So a node
  * can have a job complete before anybody decides that it runs there.
+ *
+ * Files of the grid. When another machine changes a folder, the kernel forgets its names, and /proc calls what is open in it "(deleted)". With
+ * CRIU_JOB_ROOT set to the job's root, CRIU is told the plain name if that still leads to the same file.
  *
  * Machines that withhold CAP_SYS_RESOURCE, even from root (some virtual machines and containers). There the kernel does not tell the limits of another
  * user's process by prlimit64; the same numbers stand in /proc/PID/limits. And CRIU cannot raise its own limit of open files to fs.nr_open, so it is told
@@ -14,6 +17,7 @@
 #include <dlfcn.h>
 #include <errno.h>
 #include <fcntl.h>
+#include <limits.h>
 #include <linux/capability.h>
 #include <stdarg.h>
 #include <stdio.h>
@@ -23,6 +27,7 @@
 #include <sys/mman.h>
 #include <sys/ptrace.h>
 #include <sys/resource.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -138,6 +143,26 @@ int open64(const char *path, int flags, ...)
     int fd = opened(AT_FDCWD, path, flags, rest);
     va_end(rest);
     return fd;
+}
+
+/* ---- files of the grid ---- */
+
+ssize_t readlinkat(int folder, const char *link, char *name, size_t room)
+{
+    static const char mark[] = " (deleted)";
+    char path[2 * PATH_MAX];
+    struct stat open_one, named;
+    const char *root = getenv("CRIU_JOB_ROOT");
+    ssize_t length = syscall(SYS_readlinkat, folder, link, name, room), plain = length - (ssize_t)strlen(mark);
+    if (!root || plain <= 0 || memcmp(name + plain, mark, strlen(mark))) return length;
+    snprintf(path, sizeof path, "%s%.*s", root, (int)plain, name);
+    if (fstatat(folder, link, &open_one, 0) || !open_one.st_nlink || lstat(path, &named)) return length;
+    return open_one.st_dev == named.st_dev && open_one.st_ino == named.st_ino ? plain : length;
+}
+
+ssize_t readlink(const char *link, char *name, size_t room)
+{
+    return readlinkat(AT_FDCWD, link, name, room);
 }
 
 /* ---- a restore that does not run yet ---- */

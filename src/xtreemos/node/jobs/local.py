@@ -39,7 +39,7 @@ from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import history
 from xtreemos.node.jobs import line as jobs_line
 from xtreemos.node.jobs.origin import Origin
-from xtreemos.node.jobs.refusals import JobdRestarted, NodeFull, NoSuchJob, NotMatching, OwnerRefuses, StartUnknown
+from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, NotMatching, OwnerRefuses, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
 
@@ -101,8 +101,8 @@ class LocalJobs:
         self.adopt_net: Callable[[str | None], str | None] = lambda _path: None
         self.decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
         """Told of each program in the foreground that is taken, or refused with an error."""
-        self.origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
-        self.on_ended: Callable[[Running], None] = lambda _running: None
+        self._origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
+        self._on_ended: Callable[[Running], None] = lambda _running: None
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
         self._jobd: rpc.Peer | None = None
@@ -113,6 +113,10 @@ class LocalJobs:
         self._forgotten: list[str] = []
         self._forgetting: asyncio.Task[None] | None = None
         self._void: deque[tuple[str, str, str, int, int]] = deque(maxlen=VOID_MAX)
+
+    def save_with(self, origin_of: Callable[[JobSpec], Origin | None], on_ended: Callable[[Running], None]) -> None:
+        """Ask where each job comes from that is to start, and tell of each attempt's end."""
+        self._origin_of, self._on_ended = origin_of, on_ended
 
     async def wait_life(self) -> None:
         """Wait until jobd was asked what it has, so that store and jobd agree."""
@@ -235,7 +239,7 @@ class LocalJobs:
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record)
             await self.commit.do(self.store.ended, [end], time.time())
         self._free_net(running)
-        self.on_ended(running)
+        self._on_ended(running)
         await self._tell()
         if running.detached or running.arrives:
             await self.forget(running)
@@ -397,12 +401,12 @@ class LocalJobs:
             self.store.hand_over([(offer.job, offer.attempt)], self.life)
         return answer
 
-    def enter(self, spec: JobSpec, *, attempt: int, sid: str, array: str = "") -> Running:
+    def enter(self, spec: JobSpec, *, attempt: int, sid: str, array: str = "", own_streams: bool = False, arrives: str = "") -> Running:
         """Count an attempt as live from now on; `let_go` if it does not start. Raises NoSuchJob: its name is in use."""
         self._check_free(spec, attempt)
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
-            state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections,
+            state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -422,9 +426,8 @@ class LocalJobs:
     ) -> Running:
         """Make the sandbox and hand the recorded attempt to jobd. `stdio` "tasks" makes the sandbox of an array (see `arrays`)."""
         await self._make_way(spec, attempt)
-        running = self.enter(spec, attempt=attempt, sid=sid)
-        origin = origin or self.origin_of(spec)
-        running.own_streams, running.arrives = bool(fds), origin.arrives if origin else ""
+        origin = origin or self._origin_of(spec)
+        running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
         uid = self.accounts.uid_for(spec.user, spec.vo)
         home: asyncio.Future[Path] | None = None
         try:
@@ -463,8 +466,11 @@ class LocalJobs:
 
     async def _restore(self, running: Running, params: dict[str, Any], origin: Origin) -> None:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives."""
-        async with origin.prepared(running) as restore:
-            await self._hand_over(running, params, (), follow=False, restore=restore)
+        try:
+            async with origin.prepared(running) as restore:
+                await self._hand_over(running, params, (), follow=False, restore=restore)
+        except OSError as error:
+            raise CannotRestore(f"node {self.node} cannot lay out the saved job: {error}") from error
         if restore is not None and running.exit is None:
             running.state = "held"
             if not running.arrives:
@@ -484,14 +490,12 @@ class LocalJobs:
 
     async def go(self, running: Running) -> None:
         """Let a restored job run, whose attempt is in the store."""
-        running.arrives, running.left_s = "", clocks.boot_clock_s()
-        row = await (await self.jobd()).call("go", {"job": running.key}, timeout_s=10)
-        if running.exit is None:
-            running.state, running.started_at = str(row["state"]), float(row["started_at"])
+        running.take_over()
+        running.goes_on(await (await self.jobd()).call("go", {"job": running.key}, timeout_s=10))
 
     async def discard(self, running: Running) -> None:
         """Remove a restored job that has not run; its name is free then."""
-        running.arrives = running.arrives or "given up"
+        running.give_up()
         await running.started.wait()
         if self.live.get(running.key) is running:
             await self.end(running)
@@ -628,8 +632,7 @@ class LocalJobs:
     async def attach(self, running: Running, call: rpc.ServerCall, params: dict[str, Any]) -> Any:
         """Join a caller's open call to jobd's: frames go both ways until the job has ended and all was acknowledged."""
         wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal"))}
-        running.attached += 1
-        running.follower = call
+        running.attach(call)
         try:
             line = await jobs_line.open_line(self.paths.jobd_socket, running, wanted)
             result = running.told(await jobs_line.join(call, line, running.key))
@@ -637,9 +640,7 @@ class LocalJobs:
             self._finish(running, result)
             return result
         finally:
-            running.attached -= 1
-            running.follower = None if running.follower is call else running.follower
-            running.left_s = call.peer.heard_s if running.leased else clocks.boot_clock_s()
+            running.detach(call)
 
     def _finish(self, running: Running, result: Any) -> None:
         async def finish() -> None:

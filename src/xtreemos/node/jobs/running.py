@@ -68,6 +68,30 @@ class Running:
         """It has ended here, and goes on elsewhere."""
         return self.exit is not None and "moved" in self.exit
 
+    def attach(self, call: ServerCall) -> None:
+        """Somebody has its streams from now on."""
+        self.attached += 1
+        self.follower = call
+
+    def detach(self, call: ServerCall) -> None:
+        """That call has ended."""
+        self.attached -= 1
+        self.follower = None if self.follower is call else self.follower
+        self.left_s = call.peer.heard_s if self.leased else boot_clock_s()
+
+    def take_over(self) -> None:
+        """What was restored is the job's attempt from now on."""
+        self.arrives, self.left_s = "", boot_clock_s()
+
+    def goes_on(self, row: dict[str, Any]) -> None:
+        """Jobd has let it run, and says this of it."""
+        if self.exit is None:
+            self.state, self.started_at = str(row["state"]), float(row["started_at"])
+
+    def give_up(self) -> None:
+        """What was restored will never be the job's attempt."""
+        self.arrives = "given up"
+
     def say(self, text: str) -> None:
         """Tell its user a line, if somebody follows it."""
         if self.follower is not None:

@@ -47,7 +47,7 @@ def new_id() -> str:
 
 def row_of(label: Label) -> dict[str, Any]:
     """Return a checkpoint as listings have it."""
-    return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.bytes}
+    return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.size_bytes}
 
 
 async def _blocking(work: Callable[..., T], *args: Any) -> T:
@@ -93,7 +93,7 @@ class Checkpoints:
         async with self._saver.turn(running):
             place = await self._shelf(whose)
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:
-                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids))
+                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids, name=name))
             return await self._store(place, running, name, image), held.stdin
 
     async def _store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
@@ -101,7 +101,7 @@ class Checkpoints:
         issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo)
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, command=running.name, node=self._jobs.node,
-            made_at=time.time(), bytes=image.size_bytes, moment=image.moment,
+            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
         before = await _blocking(place.record, name)
@@ -131,7 +131,7 @@ class Checkpoints:
         found = found or (await self._need(whose, spec.resume) if spec.resume else None)
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
-                began = await self._saver.moments.take(whose, running.job, running.attempt, ())
+                began = await self._saver.moments.take(whose, running.job, running.attempt, (), name=spec.job)
                 await self._store(await self._shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
                 yield None
                 return
@@ -141,10 +141,8 @@ class Checkpoints:
                 _check_same_streams(image.spec, spec)
                 self._saver.check_fit(running, image)
             notes = await self._saver.moments.go_back(whose, image.moment, running.job, running.attempt)
-            if not image.members:
-                self._saver.note_moment(running, image.moment)
-                await self._saver.moments.follow(whose, image.moment, running.job, running.attempt)
-            running.notes = [_goes_on(label), *notes]
+            self._saver.note_moment(running, image.moment)
+            running.notes.extend([_goes_on(label), *notes])
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 yield restore
 
@@ -159,7 +157,7 @@ class Checkpoints:
         check_signature(statement, shelf.DOMAIN, what="checkpoint", refuse=BadImage)
         if (label.user, label.vo) != (whose.user, whose.vo):
             raise BadImage(f"checkpoint {label.id} is not yours")
-        if label.bytes:  # else nothing of it reaches CRIU
+        if label.size_bytes:  # else nothing of it reaches CRIU
             trust.check(self._jobs.paths, self._jobs.node, signer.name, is_member=signer.name in runtime.nodes)
         return label
 
@@ -185,7 +183,7 @@ class Checkpoints:
 
 
 def _goes_on(label: Label) -> str:
-    if not label.bytes:
+    if not label.size_bytes:
         return "it had not been saved yet, and begins anew"
     age_s = time.time() - label.made_at
     return f"it goes on as it was {span(age_s)} ago" if age_s < 24 * 3600 else f"it goes on as it was on {moment(label.made_at)}"

@@ -48,6 +48,7 @@ def pack(since_at: float, open_files: set[str]) -> None:
 
 def unpack(open_files: set[str]) -> None:
     """Add what comes to what is there. `open_files`: what other programs of the user have open here."""
+    folders: list[tarfile.TarInfo] = []
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|") as archive:
         archive.extraction_filter = lambda member, _path: member  # there is no way out of the disk
         for member in archive:
@@ -57,8 +58,10 @@ def unpack(open_files: set[str]) -> None:
                 if shown(member.name) in open_files:
                     sys.exit(f"another program of yours uses {shown(member.name)} there")
                 os.unlink(member.name)
-            member.mode |= stat.S_IRWXU if member.isdir() else 0  # else nothing could be put into it
-            archive.extract(member)
+            archive.extract(member, set_attrs=not member.isdir())
+            folders += [member] if member.isdir() else []
+        for member in reversed(folders):  # only now: some may not be written
+            archive.chmod(member, member.name)
 
 
 def main() -> None:

@@ -1,0 +1,81 @@
+"""Checkpoints on the shared grid: `xos checkpoint`, `xos restart`, and `--keep` when a node loses its programs. Memory and files go back together."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kits.grid import until
+from kits.moves import run
+
+COUNTER = r"""
+cat >count <<'END'
+i=0
+while [ $i -lt 6 ]; do
+    [ $i = 3 ] && { echo $XOS_JOB >job; until [ -e ../go ]; do sleep 0.05; done; }
+    echo $i | tee -a log; mv last.$((i - 1)) last.$i 2>/dev/null || : >last.$i
+    i=$((i + 1))
+done
+END
+rm -f ../go
+"""
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+    grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
+
+
+def test_a_checkpoint_is_restarted_as_often_as_wanted_with_the_files_of_then(grid):
+    said = run(
+        grid,
+        COUNTER
+        + r"""
+        xos sub --node n2 -- sh count >/dev/null; job=$(job_of)
+        saved=$(xos checkpoint $job)
+        xos restart $saved 2>&1 | grep -c "still runs"
+        touch ../go; xos wait $job; echo mine >notes
+        for node in n1 n2; do again=$(xos restart --node $node $saved); xos wait $again; echo $(xos logs $again) / $(cat log notes) last.*; done
+        xos checkpoint | grep -c "^$saved  *$job .*M sh count"
+        xos checkpoint --remove $saved; xos checkpoint --json
+        """,
+    )
+    assert said == "1\n" + "0 1 2 3 4 5 / 0 1 2 3 4 5 mine last.5\n" * 2 + "1\n[]\n"
+
+
+def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_refused(grid):
+    saved = run(
+        grid,
+        r"""
+        r -n -- sh -c 'secret=$(echo sesame | rev); echo $XOS_JOB >job; sleep 1000' >/dev/null 2>&1 &
+        xos checkpoint $(job_of); kill -9 $!; xos wait $(cat job) >/dev/null 2>&1 || true
+        """,
+    ).strip()
+    image = f"/xos/demo/checkpoints-alice/{saved}.image"
+    assert grid.sh(f"grep -c -e emases -e XOS_JOB {image}").stdout == b"0\n"
+    assert b"Permission denied" in grid.sh(f"cat {image}", user="bob").stderr
+    assert b"you have no checkpoint" in grid.sh(f"xos restart {saved}", user="bob").stderr
+    grid.out(f"printf changed | dd of={image} bs=1 seek=100000 conv=notrunc status=none")
+    refused = grid.sh(f"xos restart {saved}")
+    assert (refused.returncode, b"is damaged" in refused.stderr) == (1, True), refused
+
+
+def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repeats_a_byte(grid):
+    run(
+        grid,
+        r"""
+        ln -sfn $PWD ../kept
+        input() { seq 1 3; until [ -e more ]; do sleep 0.05; done; seq 4 6; until [ -e end ]; do sleep 0.05; done; seq 7 9; }
+        (input | xos run --keep 1s --on node==n2 -- sh -c 'while read n; do echo $n | tee -a log; done' >out 2>err; echo $? >code) >/dev/null 2>&1 &
+        """,
+    )
+    until(lambda: any(row["bytes"] for row in json.loads(grid.out("xos checkpoint --json"))), "a checkpoint")
+    grid.out("cd moves/kept; touch more; until grep -q 6 out; do sleep 0.05; done")
+    grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
+    grid.out("cd moves/kept; touch end; until [ -s code ]; do sleep 0.05; done")
+    assert grid.out("cd moves/kept; echo $(cat code out log)") == "0" + " 1 2 3 4 5 6 7 8 9" * 2 + "\n"
+    assert "it goes on as it was" in grid.out("cat moves/kept/err")
+    until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
