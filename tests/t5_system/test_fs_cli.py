@@ -18,7 +18,7 @@ from kits.grid import LABS, ROOT, until
 def volume(grid):
     """A volume of alice's, which bob may look into."""
     grid.out("xos fs rmvol tools --force --yes || true", user="alice")
-    grid.out("xos fs mkvol tools --mode 0755 --quota 20G", user="alice")
+    grid.out("xos fs mkvol tools --mode 0755 --quota 20G --copies 1", user="alice")
     yield "tools"
     for folder in ("/root/tools-a", "/root/tools-r"):
         grid.sh(f"cd /; ! mountpoint -q {folder} || xos fs umount {folder} --lazy; rmdir {folder}", user=None)
@@ -117,7 +117,7 @@ def test_files_have_as_many_copies_as_their_volume_says(grid, volume):
     def copies(name):
         return json.loads(grid.out(f"echo text > /xos/demo/tools-copied/{name}; xos fs stat --json /xos/demo/tools-copied/{name}"))["layout"]["replicas"]
 
-    grid.out("xos fs mkvol tools-copied --copies 2")
+    grid.out("xos fs mkvol tools-copied")
     try:
         assert len(copies("two")) == 2
         assert grid.out("cat /xos/demo/tools-copied/two", node="n2") == "text\n"

@@ -29,7 +29,10 @@ def test_a_mistyped_vo_is_named(grid):
 
 def test_a_volume_that_is_wider_than_there_are_servers_says_so(grid):
     done = grid.sh("xos fs mkvol t5-wide --width 9; xos fs rmvol t5-wide --yes --force")
-    assert done.stderr.decode() == "xos: there are 2 object servers, not 9: new files are striped over fewer until there are more\n"
+    assert done.stderr.decode().splitlines() == [
+        "xos: there are 2 object servers, not 9: new files are striped over fewer until there are more",
+        "xos: its files have 1 copy: 2 of that width take 18 object servers",
+    ]
 
 
 def test_an_owner_reads_that_his_policy_refuses_everybody(grid):

@@ -185,7 +185,7 @@ def busy_n1(grid):
 
 @pytest.mark.timeout(300)
 def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid, busy_n1):
-    """Power cut of n2 under six programs at once: with and without terminal, input and retries."""
+    """Power cut of n2 under seven programs at once: with and without terminal, input and retries."""
     terminal, retried = Shell(grid), Shell(grid)
     try:
         before = terminal.settings()
@@ -201,6 +201,7 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
         detached = grid.out(f"xos sub --retry 2 -- sh -c '{HERE}; echo $XOS_NODE'").strip()
         until(lambda: grid.row(detached).get("node") == "n2", "the detached job runs on n2")
         bound = _begin(grid, "xos run --node n2 --retry 1 -- sh -c 'echo READY; sleep 300'")
+        resumed = _begin(grid, f"cd; xos run --retry -- sh -c 'cat step 2>/dev/null && exec rm step; echo $XOS_NODE >step; sync step; echo; {HERE}'")
         grid.lab("kill", "n2")
         try:
             _check_after_death(grid, terminal, before, piped, plenty)
@@ -210,6 +211,8 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
             assert retried.code() == 9
             out, said = little.communicate(timeout=LOST_WAIT_S)
             assert (little.returncode, out) == (6, b"n1 input\nmore\n"), said
+            out, said = resumed.communicate(timeout=LOST_WAIT_S)
+            assert (resumed.returncode, out) == (0, b"n2\n"), f"what the lost attempt had synced in its home: {said}"
             out, said = bound.communicate(timeout=LOST_WAIT_S)
             assert (bound.returncode, out, b"no other node can take it" in said) == (75, b"", True), said
             done = grid.sh("xos run --node n2 -- true", timeout_s=LOST_WAIT_S)

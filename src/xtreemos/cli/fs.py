@@ -42,7 +42,7 @@ def mkvol(
     width: Annotated[int, typer.Option(metavar="N", help="Over how many object servers each new file is striped.")] = 1,
     object_size: Annotated[str, typer.Option("--object", metavar="SIZE", help="Bytes of a striped file in one piece.")] = "4M",
     placement: Annotated[str, typer.Option(metavar="near|spread", help="New files: on the writer's node, or evenly.")] = "near",
-    copies: Annotated[int | None, typer.Option(metavar="N", help=fs_copies.HELP)] = None,
+    copies: Annotated[int | None, typer.Option(metavar="N", help=f"{fs_copies.HELP} 2 by default.")] = None,
     spread: Annotated[str | None, typer.Option(metavar="owner|site|node", help=fs_copies.SPREAD)] = None,
     quota: Annotated[str, typer.Option(metavar="SIZE", help="The most it may hold; none by default.")] = "none",
     mode: Annotated[
@@ -85,11 +85,8 @@ def mkvol(
             raise
         text.show(made, as_json, f"volume {made['name']} is at {made['path']} (metadata on {made['mrc']})")
         if width > 1 or (copies or 1) > 1:
-            there = await fs_copies.servers(vo)
-            if there < (copies or 1):
-                text.note(fs_copies.too_few(there, copies or 1))
-            elif there < width * (copies or 1):
-                text.note(f"there are {there} object servers, not {width * (copies or 1)}: new files are striped over fewer until there are more")
+            for line in fs_copies.shortfalls(await fs_copies.servers(vo), width, copies):
+                text.note(line)
 
     _run(work())
 

@@ -43,6 +43,20 @@ def too_few(there: int, copies: int) -> str:
     return f"there are {there} object servers: files have {_copies(there)} until there are {copies}"
 
 
+def shortfalls(there: int, width: int, copies: int | None) -> list[str]:
+    """Return what the maker of a volume is told who asks for more than so many object servers can give."""
+    from xtreemos.xtreemfs.model import COPIES_OF_NEW
+
+    wanted, found = copies or 1, []
+    if there < wanted:
+        found.append(too_few(there, wanted))
+    elif there < width * wanted:
+        found.append(f"there are {there} object servers, not {width * wanted}: new files are striped over fewer until there are more")
+    if copies is None and there < width * COPIES_OF_NEW:
+        found.append(f"its files have 1 copy: {COPIES_OF_NEW} of that width take {width * COPIES_OF_NEW} object servers")
+    return found
+
+
 def _copies(count: int) -> str:
     return f"{count} {'copy' if count == 1 else 'copies'}"
 
@@ -76,7 +90,7 @@ def copies(
 ) -> None:
     """Show or set how many copies are wished for: of the files of a volume, of those made in a folder, or of one file (setting: its owner).
 
-    New files follow at once.
+    New files follow at once; those that are there get more copies by and by, while they are used.
     """
 
     async def work() -> None:

@@ -259,6 +259,7 @@ class Making:
                 cred, m.dir, m.name, m.mode, m.umask, m.now_ns, 0, m.link, layout, client, block.epoch, promise=True, ino=m.ino
             )  # fmt: skip
             inode = core.execute(command, volume_of(m.dir)).inode
+            core.note_made(inode, layout)
         else:  # the answer was lost
             name = core.state.find_name(m.dir, m.name)
             if not done and (name is None or name.ino != m.ino):

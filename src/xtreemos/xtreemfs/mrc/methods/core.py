@@ -32,6 +32,7 @@ from xtreemos.xtreemfs.mrc.machine.state import State
 from xtreemos.xtreemfs.mrc.makers import Makers
 from xtreemos.xtreemfs.mrc.placing import columns_since, keeps_snapshots, then
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
+from xtreemos.xtreemfs.mrc.repair.wanted import wished
 from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.protocol import Grant, Once, Who
 
@@ -292,6 +293,11 @@ class Core:
         self.execute(do.Strike(tuple(osd for replica in layout.replicas[1:] for osd in replica.osds), (ino,)))
         return self.state.cold(ino).layout
 
+    def note_made(self, inode: Inode, layout: Layout | None) -> None:
+        """A file is new. If its place was chosen while an OSD was shunned, or was not there yet, it gets its other copies soon."""
+        if layout is not None and len(layout.replicas) < min(wished(inode, self.volumes[inode.volume].policy), len(self.directory.state.osds)):
+            self.rounds.lost((inode.ino,))
+
     def read_directly(self, ino: int, layout: Layout) -> set[int]:
         """Return which copies of a file kernels read by themselves, on nodes that are heard of: that cannot be called back, so these stay."""
         nodes = {(self.nodes.get(client, ""),) for client in self.leasing.table.direct_users(ino)}
@@ -304,6 +310,7 @@ class Core:
     def is_shunned(self, osd: str) -> bool:
         """Whether new files are better placed elsewhere."""
         return self._shunned.get(osd, 0.0) > time.monotonic()
+
     def _bytes_of(self, ino: int, *, writes: bool) -> tuple[int, int]:
         """Return under which inode number OSDs have the bytes of a file, and `Capability.snapshot`."""
         place = self._shown.place_of(volume_of(ino))

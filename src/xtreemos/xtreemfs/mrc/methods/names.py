@@ -215,6 +215,7 @@ class Files(Changing):
                 volume_of(m.dir),
             )
             ino = made.inode.ino
+            core.note_made(made.inode, layout)
             give = Give(ino, Level.WRITE, epoch) if is_file else Give(ino, Level.READ)
             if is_file:
                 core.allow(client, ino, READ | WRITE)

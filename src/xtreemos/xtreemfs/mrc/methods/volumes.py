@@ -79,7 +79,7 @@ class Admin:
             owner=actor.user,
             kind=m.kind,
             now_s=int(time.time()),
-            policy=_policy({"ahead": True, **m.policy}),
+            policy=_policy({"ahead": True, **m.policy}, len(self._core.directory.state.osds)),
         )
         held = self._core.state.volume_id(name)
         if held is not None:
@@ -349,11 +349,15 @@ def _quota_row(user: str, used: Usage, limit: Usage) -> p.QuotaRow:
     return p.QuotaRow(user, min(used.bytes, USED_MAX), used.files, limit.bytes, limit.files)
 
 
-def _policy(fields: dict[str, bool | int | str]) -> VolumePolicy:
+def _policy(fields: dict[str, bool | int | str], osd_count: int) -> VolumePolicy:
+    """Return the policy of a new volume. Copies that nobody has asked for take nothing from a width that was asked for."""
     unknown = set(fields) - _POLICY_FIELDS
     if unknown:
         raise UsageError(f"a volume's policy has no {min(unknown)}", f"it has {', '.join(sorted(_POLICY_FIELDS))}")
     try:
-        return msgspec.convert({"copies": COPIES_OF_NEW, **fields}, VolumePolicy)
+        policy = msgspec.convert(fields, VolumePolicy)
     except msgspec.ValidationError as error:
         raise UsageError(f"that is no policy: {error}") from error
+    if "copies" in fields or (policy.width > 1 and osd_count < policy.width * COPIES_OF_NEW):
+        return policy
+    return msgspec.structs.replace(policy, copies=COPIES_OF_NEW)

@@ -63,6 +63,6 @@ class Rounds:
         return found
 
     def lost(self, inos: Iterable[int]) -> None:
-        """Copies of these files were struck out. What does not fit here is found by the next look at all files."""
+        """These files may lack a copy. What does not fit here is found by the next look at all files."""
         if len(self.struck) < STRUCK_MAX:
             self.struck.update(inos)

@@ -37,6 +37,10 @@ class Fleet(NamedTuple):
         """Whether a copy there can be read."""
         return osd in self.records and osd not in self.silent and osd not in self.lost
 
+    def copies_max(self, width: int) -> int:
+        """Return how many copies a file of so many columns can have when all machines are on that stay in the VO."""
+        return max(1, sum(not record.leaving for record in self.records.values()) // width)
+
 
 class Lack(NamedTuple):
     """What is wrong with the copies of a file."""
@@ -55,7 +59,8 @@ def wished(inode: Inode, policy: VolumePolicy) -> int:
 
 
 def lack_of(layout: Layout, wish: int, fleet: Fleet) -> Lack | None:
-    """Return what a file lacks; None: nothing, or there is nobody to copy from."""
+    """Return what a file lacks; None: nothing, or there is nobody to copy from. A copy for which the VO has no machine is a wish, not a lack."""
+    wish = min(wish, fleet.copies_max(len(layout.replicas[0].osds)))
     good = [replica for replica in layout.replicas if all(map(fleet.counts, replica.osds))]
     read = [replica for replica in layout.replicas if all(map(fleet.is_heard, replica.osds))]
     instead = tuple(osd for replica in layout.replicas if replica not in good for osd in replica.osds)

@@ -35,6 +35,19 @@ def test_the_only_copy_moves_without_hurry_and_a_lost_one_cannot():
     assert lack_of(layout("a", "b"), 2, fleet(silent="ab", lost="ab")) is None
 
 
+def test_a_copy_for_which_there_is_no_machine_is_lacked_when_one_comes():
+    assert lack_of(layout("a"), 2, fleet(there="a")) is None
+    assert lack_of(layout("a", "b"), 3, fleet(there="ab")) is None
+    assert lack_of(layout("a", "b"), 3, fleet(there="abc")) == Lack(2, 1, ())
+    assert lack_of(layout("ab"), 2, fleet(there="abc")) is None
+    assert lack_of(layout("a", "b"), 2, fleet(there="ab", lost="b")) == Lack(1, 1, ("b",)), "that machine is still in the VO"
+
+
+def test_one_of_two_machines_may_leave_and_the_last_one_may_not():
+    assert lack_of(layout("a", "b"), 2, fleet(there="ab", leaving="b")) == Lack(COPIES_MAX, 0, ("b",))
+    assert lack_of(layout("a"), 2, fleet(there="a", leaving="a")) == Lack(COPIES_MAX, 1, ("a",))
+
+
 def test_no_copy_is_given_up_while_another_cannot_be_read():
     three = layout("a", "b", "c")
     assert lack_of(three, 2, fleet(leaving="c")) == Lack(3, 0, ("c",))
