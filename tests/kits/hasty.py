@@ -13,5 +13,6 @@ LOST_S = 6.0
 
 if __name__ == "__main__":
     driver.LOST_S = LOST_S  # type: ignore[misc]  # a constant to all others
+    driver.SETTLED_S, driver.MOVED_S = 0.0, 3.0  # type: ignore[misc]  # likewise
     server.OSD_BEAT_S = 1  # type: ignore[attr-defined]  # as it is there
     sys.exit({"mrc": mrc, "osd": osd}[sys.argv[1]](sys.argv[2:]))

@@ -245,6 +245,27 @@ def test_a_server_is_emptied_and_may_go(copies):
         assert [name for name, data in contents.items() if (reader.path / name).read_bytes() != data] == []
 
 
+def test_a_new_server_is_filled_from_fuller_ones():
+    with hasty(osds=0, mounts=0) as grid:
+        for node in ("n1", "n2"):
+            add_osd(grid, node, "--limit-bytes", str(128 << 20))
+        wait_for(lambda: len([*grid.directory.glob("osd.*.json")]) == 2, "two servers")
+        folder = grid.add_mount().path
+        contents = {f"f{number}": os.urandom(2 << 20) for number in range(12)}
+        for name, data in contents.items():
+            with (folder / name).open("wb") as file:
+                file.write(data)
+                os.fsync(file.fileno())
+        wait_for(lambda: os.getxattr(folder / name, "xtreemfs.lease") != b"write", "files that nobody writes")
+        add_osd(grid, "n3", "--limit-bytes", str(128 << 20))
+        wait_for(lambda: len(columns(grid, "n3")) >= 4, "copies on the new server", COPIED_S)
+        wait_for(lambda: sum(len(columns(grid, node)) for node in ("n1", "n2", "n3")) == 2 * len(contents), "room given back", COPIED_S)
+        wait_copied(grid, contents)
+        grid.osds[0].kill()
+        reader = grid.add_mount()
+        assert [name for name, data in contents.items() if (reader.path / name).read_bytes() != data] == []
+
+
 def test_damage_is_mended_from_the_good_copy():
     with hasty(osds=2) as grid:
         contents = write(grid.paths[0], 3)

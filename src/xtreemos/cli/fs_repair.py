@@ -20,6 +20,8 @@ def lines(rows: list[dict[str, Any]]) -> list[str]:
         found.append(f"{_files(others)} to be copied{left if not one_left and is_copying else ''}")
     if stuck:
         found.append(f"{_files(stuck)} no object server to go to: there are too few with room")
+    if moving := copying.get("moving"):  # a mount process of an earlier version does not say it
+        found.append(f"{_files(moving)} a copy that moves to an emptier machine")
     return found + [f"{row['node']} is being emptied: {_files(row['to_move'])} data there still" for row in rows if row["to_move"]]
 
 

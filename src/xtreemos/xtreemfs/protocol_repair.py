@@ -127,6 +127,8 @@ class Lacking(Message, frozen=True, array_like=True):
     left_s: int = -1
     leaving: tuple[tuple[str, int], ...] = ()
     """Rows (OSD that is being emptied, how many files still have data there); none of what was not counted yet."""
+    moving: int = 0
+    """Copies that are about to move to emptier object servers."""
 
 
 def together(found: Iterable[Lacking]) -> Lacking:
@@ -141,4 +143,5 @@ def together(found: Iterable[Lacking]) -> Lacking:
         copied=sum(row.copied for row in rows),
         left_s=-1 if any(row.left_s < 0 for row in rows) else max((row.left_s for row in rows), default=0),
         leaving=tuple((osd, sum(table[osd] for table in leaving)) for osd in sorted(known)),
+        moving=sum(row.moving for row in rows),
     )

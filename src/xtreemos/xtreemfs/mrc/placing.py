@@ -132,8 +132,8 @@ def choose(policy: VolumePolicy, good: list[OsdRecord], *, near: str, turn: int)
     for _copy in range(copies):
         columns, first = first, []
         while len(columns) < width:
-            apart = _apart(rest, chosen, policy.spread)
-            columns.append(apart[_weighted(apart, turn)])
+            far = apart(rest, chosen, policy.spread)
+            columns.append(far[_weighted(far, turn)])
             rest.remove(columns[-1])
             turn = turn // 7 + 1
         chosen += columns
@@ -147,14 +147,14 @@ def choose_more(policy: VolumePolicy, layout: Layout, good: list[OsdRecord], oth
     while len(columns) < len(layout.replicas[0].osds):
         if not rest:
             return None
-        apart = _apart(rest, chosen, policy.spread)
-        columns.append(apart[_weighted(apart, turn)])
+        far = apart(rest, chosen, policy.spread)
+        columns.append(far[_weighted(far, turn)])
         rest.remove(columns[-1])
         turn = turn // 7 + 1
     return Replica(tuple(record.node for record in columns))
 
 
-def _apart(records: list[OsdRecord], others: list[OsdRecord], spread: str) -> list[OsdRecord]:
+def apart(records: list[OsdRecord], others: list[OsdRecord], spread: str) -> list[OsdRecord]:
     """Return those of the records that have least in common with where other copies are."""
     if not others or spread == "node":
         return records

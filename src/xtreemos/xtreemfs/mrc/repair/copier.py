@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds
+from xtreemos.xtreemfs.mrc.repair.balance import Move
 from xtreemos.xtreemfs.mrc.repair.rounds import Round
 from xtreemos.xtreemfs.mrc.repair.wanted import Fleet, Lack, lack_of, wished
 from xtreemos.xtreemfs.protocol import Rights
@@ -82,6 +83,17 @@ class Copier:
             if not await self._copy(inode, layout, lack, target):
                 return Done.LATER
         return Done.WELL
+
+    async def move(self, move: Move) -> None:
+        """Move a copy, if the file is still as when that was planned: whole, and used by nobody whom it would disturb."""
+        core = self._core
+        inode, layout = core.state.find_inode(move.ino), core.state.cold(move.ino).layout
+        if inode is None or layout is None or self._look(move.ino) is not None or core.is_shunned(move.target):
+            return
+        held = [osd for replica in layout.replicas for osd in replica.osds]
+        is_used = core.leasing.table.is_written(move.ino) or core.read_directly(move.ino, layout)
+        if move.source in held and move.target not in held and not is_used:
+            await self._copy(inode, layout, Lack(len(held), 0, (move.source,)), Replica((move.target,)))
 
     def _look(self, ino: int) -> tuple[Inode, Layout, Lack] | None:
         """Return a file and what it lacks now, None if nothing, or it is gone."""
@@ -235,6 +247,8 @@ class Copier:
         """Let the new copy be a current one, if the file is what it was. Nothing else happens between the look and the change."""
         core = self._core
         if not found.is_still or core.leasing.table.is_written(ino) or core.state.cold(ino).layout != layout:
+            return False
+        if past and not lack.more:  # it only moves: that is not worth what snapshots have of it
             return False
         instead = self._instead(ino, layout, lack)
         try:

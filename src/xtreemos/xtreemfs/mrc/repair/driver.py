@@ -1,4 +1,7 @@
-"""Looks for files that lack copies, and has them made, a few at a time. One per MRC; whatever it knows it finds again after a start."""
+"""Looks for files that lack copies, and has them made, a few at a time; when none lacks any, copies move to emptier servers.
+
+One per MRC; whatever it knows it finds again after a start.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds, Patience
 from xtreemos.xtreemfs.mrc.placing import Beats
+from xtreemos.xtreemfs.mrc.repair.balance import Balance, Move
 from xtreemos.xtreemfs.mrc.repair.copier import Copier, Done
 from xtreemos.xtreemfs.mrc.repair.missing import Missing
 from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, Fleet, Row, Wanted, lack_of, wished
@@ -44,6 +48,10 @@ REST: Final = 4
 EMPTY_BATCH: Final = 128
 LATER_S: Final = 5.0
 LATER_S_MAX: Final = 600.0
+SETTLED_S: Final = 600.0
+"""A file that was changed within so long is not moved for balance."""
+MOVED_S: Final = 60.0
+"""So long after copies have moved the directory says how full the servers are, and more may move."""
 
 
 class Repairing:
@@ -60,6 +68,11 @@ class Repairing:
         """Files that could not be copied -> when they are looked at again, and how long that was after the last time."""
         self._stuck: dict[int, Row] = {}
         """Files for which no object server has room."""
+        self._moves: list[Move] = []
+        """For balance, one at a time; the next one last."""
+        self._is_moving = False
+        self._moved = 0
+        """The file that moves just now."""
         self._leaving: dict[str, int] = {}
         """OSDs that are being emptied -> how many files are there still."""
         self._damage: dict[str, int] = {}
@@ -129,6 +142,9 @@ class Repairing:
         for ino in [ino for ino, (at_s, _wait_s) in self._later.items() if at_s <= now_s and ino not in self._running]:
             self._judge(ino, fleet)
         self._start()
+        if self._moves and not self._is_moving:
+            self._is_moving = True
+            self._tasks.start(self._move_all(), "moves for balance")
         for osd in fleet.records:
             if fleet.is_heard(osd) and osd not in self._emptying and self._patience.ready(osd, now_s):
                 self._empty(osd)
@@ -162,6 +178,22 @@ class Repairing:
                 self._later[ino] = time.monotonic() + wait_s, wait_s
         self._start()
 
+    async def _move_all(self) -> None:
+        """Move copies as long as nothing lacks one, with a rest after each."""
+        try:
+            while self._moves and not self._running:
+                move, began_s = self._moves.pop(), time.monotonic()
+                self._moved = move.ino
+                try:
+                    await self._copier.move(move)
+                finally:
+                    self._moved = 0
+                if not self._moves:
+                    self._look_at_s = min(self._look_at_s, time.monotonic() + MOVED_S)
+                await asyncio.sleep(REST * (time.monotonic() - began_s))
+        finally:
+            self._is_moving = False
+
     # -- which files -----------------------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
@@ -172,15 +204,19 @@ class Repairing:
         self._wanted.beyond = 0
         step_s = began_s
         leaving = {osd: 0 for osd, record in fleet.records.items() if record.leaving}
+        balance, self._moves = Balance(fleet, len(self._core.directory.state.mrcs)), []
+        settled_ns = time.time_ns() - int(SETTLED_S * 1e9)
         try:
-            for volume in list(self._core.volumes):
-                for ino in self._files(volume):
+            for volume in list(self._core.volumes.values()):
+                for ino in self._files(volume.id):
                     layout, inode = self._core.state.cold(ino).layout, self._core.state.find_inode(ino)
                     if layout is not None and inode is not None:
                         for osd in leaving.keys() & {osd for replica in layout.replicas for osd in replica.osds}:
                             leaving[osd] += 1
                         self._missing.note(inode, layout, fleet)
                         self._judge(ino, fleet)
+                        if inode.ctime_ns < settled_ns:
+                            balance.offer(ino, layout, inode.blocks * 512, volume.policy.spread)
                     count += 1
                     if count % STEP == 0:
                         await asyncio.sleep(REST * (time.monotonic() - step_s))
@@ -189,7 +225,7 @@ class Repairing:
             await self._give_up_missing(fleet, all_told=True)
         finally:
             self._looking = False
-        self._leaving = leaving
+        self._leaving, self._moves = leaving, balance.moves[::-1]
         took_s = time.monotonic() - began_s
         self._look_at_s = time.monotonic() + max(LEAVING_LOOK_S if any(leaving.values()) else LOOK_S, LOOK_PART * took_s)
         self._rest_until_s = time.monotonic() + REST_PART * took_s
@@ -210,6 +246,9 @@ class Repairing:
         state, record = self._core.state, self._core.volumes.get(volume_of(ino))
         layout = state.cold(ino).layout
         if ino in self._running:
+            return
+        if ino == self._moved:
+            self._core.rounds.lost((ino,))  # it is judged when that is over
             return
         inode, lack = state.find_inode(ino), None
         if inode is not None and layout is not None and record is not None:
@@ -248,7 +287,7 @@ class Repairing:
                 after, files = rows[-1][0], []
                 for ino, row in rows:
                     layout = self._core.state.cold(ino).layout
-                    if layout is not None and ino not in self._running and not self._may_return(ino, layout, osd):
+                    if layout is not None and ino not in self._running and ino != self._moved and not self._may_return(ino, layout, osd):
                         files.append((ino, row.width, layout.version))
                 if files:
                     await self._core.leasing.ordered(None)
@@ -282,4 +321,4 @@ class Repairing:
             cost = self._wanted.cost_bytes() + sum(row.size + FILE_COST_BYTES for row in self._running.values())
             left_s = 1 + int(cost * (time.monotonic() - self._began_s) / self._done_bytes)
         one_left = self._wanted.one_left() + sum(row.left <= 1 for row in beside)
-        return Lacking(one_left, waiting + len(self._stuck), len(self._stuck), self._copier.made, left_s, tuple(self._leaving.items()))
+        return Lacking(one_left, waiting + len(self._stuck), len(self._stuck), self._copier.made, left_s, tuple(self._leaving.items()), len(self._moves))
