@@ -17,7 +17,7 @@ from xtreemos.cli.troubles import full_disks, line, troubles
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.paths import NodePaths
 
-STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; none, or auto: half of what is free."
+STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; none, or auto: half of what is free. VO=SIZE: to that VO instead; VO=auto ends that."
 DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that are known; may be given again."
 DROP_DISK_HELP = "A further disk that is gone for good: the files that were on it are lost. The others take new files again."
 TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for example 20G; memory, or auto: 10G, less if the disk is small."
@@ -32,6 +32,7 @@ def storage_bytes(text: str | None) -> int | None:
     """Read --storage: bytes, 0 for none, -1 for auto; None if it was not given."""
     if text is None:
         return None
+    text = text.rpartition("=")[2]
     if text in ("none", "auto"):
         return 0 if text == "none" else -1
     from xtreemos.foundation import query
@@ -40,6 +41,14 @@ def storage_bytes(text: str | None) -> int | None:
     if value is None:
         raise UsageError(f"--storage {text[:40]!r} is no size", "write for example 100G, none or auto")
     return int(value)
+
+
+def storage_vo(text: str | None) -> str:
+    """Read for which VO alone --storage is; "" if for all."""
+    from xtreemos.names import check_vo
+
+    vo, equals, _size = (text or "").rpartition("=")
+    return check_vo(vo) if equals else ""
 
 
 def tmp_bytes(text: str | None) -> int | None:
@@ -106,9 +115,11 @@ def up(
         if core and not has_grid_keys(paths.private):
             raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
-        gives, before = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp)), load_node(paths)
-        if takes_back(before, gives):
-            asyncio.run(_tell_files_here(before.vos, "it gives space again"))
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage))
+        if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
+            print(f"xos: this machine is not in VO {gives.storage_vo}: that holds when it joins", file=sys.stderr)
+        if ended := takes_back(load_node(paths), gives):
+            asyncio.run(_tell_files_here(ended, "it gives space again"))
         start.set_files(paths, gives)
         for full in full_disks(paths):
             print(f"xos: {line(full)}", file=sys.stderr)
@@ -196,7 +207,7 @@ def join(
         chosen = name or host_name()
         if not yes:
             _ask_owner(chosen)
-        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp))
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage))
         given = given_address(address)
         if start.is_node(context.node_paths()):
             _settle_address(context.node_paths(), given)

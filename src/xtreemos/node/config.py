@@ -44,11 +44,17 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """grid: homes and volumes of XtreemFS; local: homes are folders of this node alone."""
     storage_bytes: int = -1
     """What the owner gives to the VOs' files, each VO; 0 nothing, -1 as the OSD sees fit (half of what is free)."""
+    storage_of: dict[str, int] = {}
+    """VOs that get another amount than that."""
     disks: list[str] = []
     """Folders on further disks for the VOs' files; each VO has one of its own in them. Files lie there: one is taken out only when its disk is gone for good."""
     tmp_bytes: int = -1
     """Size of the disk that each user's programs have as /tmp and /var/tmp; 0: they have memory, -1: as `scratch` sees fit."""
     created_at: float = 0.0
+
+    def storage_for(self, vo: str) -> int:
+        """Return what the owner gives to the files of one VO, as `storage_bytes`."""
+        return self.storage_of.get(vo, self.storage_bytes)
 
     @property
     def server_name(self) -> str:

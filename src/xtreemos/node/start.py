@@ -127,8 +127,8 @@ def set_files(paths: NodePaths, gives: Gives) -> None:
     before = load_node(paths)
     after = with_gives(paths, before, gives)
     save_node(paths, after)
-    if takes_back(before, gives):
-        asyncio.run(withdraw_space(paths, before))
+    if ended := takes_back(before, gives):
+        asyncio.run(withdraw_space(paths, ended))
     if after.files != before.files:
         renew(paths, "xosd")
 
@@ -260,7 +260,7 @@ def down(paths: NodePaths) -> bool:
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
     mounts.end_all(paths, say)  # while there are servers to write to
-    asyncio.run(withdraw_space(paths, load_node(paths)))
+    asyncio.run(withdraw_space(paths, load_node(paths).vos))
     pid = supervisor_pid(paths)
     if pid is not None:
         end_process(pid, signal.SIGTERM, DOWN_S)
@@ -303,8 +303,8 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     if core:
         config = one_fabric(paths, config, trust)
     placed, grows = asyncio.run(_join(paths, token, trust, config, gives, core))
-    if takes_back(config, gives):
-        asyncio.run(withdraw_space(paths, config))
+    if ended := takes_back(config, gives):
+        asyncio.run(withdraw_space(paths, ended))
     if placed:
         say("this machine has a place as a core node; step 1 of 2: its services start")
         renew(paths, "nats-server")

@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from xtreemos.cli.node import disk_folders
+from xtreemos.cli.node import disk_folders, storage_bytes, storage_vo
 from xtreemos.errors import UsageError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import renewing, start
@@ -79,6 +79,10 @@ def test_a_disk_that_is_not_there_is_refused(tmp_path):
     [
         ({}, Gives(storage_bytes=0), True),
         ({}, Gives("local"), True),
+        ({}, Gives(storage_bytes=0, storage_vo="demo"), True),
+        ({}, Gives(storage_bytes=0, storage_vo="chem"), False),
+        ({"storage_of": {"demo": 5}}, Gives(storage_bytes=0), False),
+        ({"storage_of": {"demo": 5}, "storage_bytes": 0}, Gives(storage_bytes=-1, storage_vo="demo"), True),
         ({}, Gives("grid", 5), False),
         ({}, Gives(), False),
         ({"storage_bytes": 0}, Gives("local", 0), False),
@@ -88,8 +92,8 @@ def test_a_disk_that_is_not_there_is_refused(tmp_path):
 def test_object_servers_are_told_to_say_that_they_go_only_if_they_do(monkeypatch, paths, before, gives, ends):
     told = []
 
-    async def withdraw(_paths, config):
-        told.append(config.vos)
+    async def withdraw(_paths, vos):
+        told.append(vos)
 
     monkeypatch.setattr(start, "withdraw_space", withdraw)
     save_node(paths, msgspec.structs.replace(load_node(paths), **before))
@@ -97,8 +101,25 @@ def test_object_servers_are_told_to_say_that_they_go_only_if_they_do(monkeypatch
     assert told == [["demo"]] * ends
 
 
+def test_an_owner_says_how_much_each_vo_gets(paths):
+    def limits(*said):
+        for text in said:
+            set_files(paths, Gives(storage_bytes=storage_bytes(text), storage_vo=storage_vo(text)))
+        rows = [row for row in start.services(paths, load_node(paths)) if row["name"].startswith("osd.")]
+        return {row["name"]: int(row["argv"][row["argv"].index("--limit-bytes") + 1]) for row in rows}
+
+    save_node(paths, msgspec.structs.replace(load_node(paths), vos=["demo", "chem"]))
+    assert limits("5000", "chem=7000") == {"osd.demo": 5000, "osd.chem": 7000}
+    assert limits("none") == {"osd.chem": 7000}
+    assert limits("6000", "chem=none") == {"osd.demo": 6000}
+    assert limits("chem=auto") == {"osd.demo": 6000, "osd.chem": 6000}
+    for wrong in ("=5G", "chem=", "Ch em=5G", "a=b=5G"):
+        with pytest.raises(UsageError):
+            limits(wrong)
+
+
 def test_nobody_waits_for_an_object_server_that_is_not_there(paths):
-    asyncio.run(asyncio.wait_for(withdraw_space(paths, load_node(paths)), 10))
+    asyncio.run(asyncio.wait_for(withdraw_space(paths, load_node(paths).vos), 10))
 
 
 @pytest.mark.log_warnings("needs Linux 6.9")

@@ -103,9 +103,9 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
             words = ["--folder", str(folder / "standby"), "--sockets", str(run), "--host", host, "--address", config.address]
             words += ["--ports", f"{own[0]}-{own[-1]}" if own else ""]
             rows.append({**row("standby", "mrc.group", *words), "renews": True})
-        if config.storage_bytes:
+        if config.storage_for(vo):
             words = ["--socket", str(run / "osd.sock"), "--listen", f"{host}:{ports.osd}", *_reached(config, host, ports.osd)]
-            words += ["--limit-bytes", str(max(0, config.storage_bytes)), "--site", config.site, "--owner", owner_word(paths)]
+            words += ["--limit-bytes", str(max(0, config.storage_for(vo))), "--site", config.site, "--owner", owner_word(paths)]
             disks = [
                 word for disk in (folder / "osd", *(Path(disk) / vo for disk in config.disks)) for word in ("--disk", str(disk))
             ]

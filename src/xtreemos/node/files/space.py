@@ -32,6 +32,8 @@ class Gives:
     dropped: tuple[Path, ...] = ()
     """Known ones whose disks are gone for good: what was there is lost."""
     tmp_bytes: int | None = None
+    storage_vo: str = ""
+    """`storage_bytes` is for this VO alone; -1 then means: as for the others."""
 
 
 def with_gives(paths: NodePaths, config: NodeConfig, gives: Gives) -> NodeConfig:
@@ -54,12 +56,19 @@ def with_gives(paths: NodePaths, config: NodeConfig, gives: Gives) -> NodeConfig
     new = [disk for disk in map(str, gives.disks) if disk not in config.disks]
     config = msgspec.structs.replace(config, disks=[*(disk for disk in config.disks if disk not in dropped), *new])
     if gives.storage_bytes is not None:
-        config = msgspec.structs.replace(config, storage_bytes=gives.storage_bytes)
+        config = _with_storage(config, gives.storage_bytes, gives.storage_vo)
     elif config.storage_bytes >= 0:
         config = msgspec.structs.replace(config, storage_bytes=config.storage_bytes + _half_free(new))
     if config.storage_bytes < 0:  # said once: a limit that follows what is free would start the OSD anew each time
         config = msgspec.structs.replace(config, storage_bytes=_half_free([str(paths.private), *config.disks]))
     return config
+
+
+def _with_storage(config: NodeConfig, storage_bytes: int, vo: str) -> NodeConfig:
+    if not vo:
+        return msgspec.structs.replace(config, storage_bytes=storage_bytes)
+    others = {name: size for name, size in config.storage_of.items() if name != vo}
+    return msgspec.structs.replace(config, storage_of=others if storage_bytes < 0 else {**others, vo: storage_bytes})
 
 
 def _half_free(folders: Iterable[str]) -> int:
@@ -68,11 +77,13 @@ def _half_free(folders: Iterable[str]) -> int:
     return sum({os.stat(folder).st_dev: shutil.disk_usage(folder).free for folder in there}.values()) // 2
 
 
-def takes_back(config: NodeConfig, gives: Gives) -> bool:
-    """Whether the owner's decision ends the object servers that run here."""
-    return config.files == "grid" and config.storage_bytes != 0 and (gives.files == "local" or gives.storage_bytes == 0)
+def takes_back(config: NodeConfig, gives: Gives) -> list[str]:
+    """Return the VOs whose object servers here end by the owner's decision."""
+    after = config if gives.storage_bytes is None else _with_storage(config, gives.storage_bytes, gives.storage_vo)
+    running = [vo for vo in config.vos if config.files == "grid" and config.storage_for(vo)]
+    return [vo for vo in running if gives.files == "local" or not after.storage_for(vo)]
 
 
-async def withdraw_space(paths: NodePaths, config: NodeConfig) -> None:
-    """Have the object servers that run here say that they are about to end for a while; what is on them stays known."""
-    await asyncio.gather(*(tell(paths.run / "fs" / vo / "osd.sock", "osd.withdraw", limit_s=WITHDRAW_S) for vo in config.vos))
+async def withdraw_space(paths: NodePaths, vos: Iterable[str]) -> None:
+    """Have the object servers of these VOs here say that they are about to end for a while; what is on them stays known."""
+    await asyncio.gather(*(tell(paths.run / "fs" / vo / "osd.sock", "osd.withdraw", limit_s=WITHDRAW_S) for vo in vos))
