@@ -61,7 +61,7 @@ class Load:
         return found
 
     def small(self) -> dict[str, float]:
-        """Files of 4 KiB a second: written (created, written, closed), copied, read back, removed."""
+        """Files of 4 KiB a second: written (created, written, closed), copied, read back, removed; written and synced."""
         count = max(50, int(1000 * self.scale))
         source, copy = self.root / "small", self.root / "small-copy"
         source.mkdir()
@@ -72,7 +72,8 @@ class Load:
         found["small remove"] = timed(
             lambda: sum(_done(os.unlink(where / str(n))) for where in (source, copy) for n in range(count))
         )
-        source.rmdir()
+        found["small synced"] = timed(lambda: sum(_write(source / str(n), data, synced=True) for n in range(count // 2)))
+        shutil.rmtree(source)
         copy.rmdir()
         return found
 
@@ -178,9 +179,11 @@ def _touch(path: str) -> None:
     os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
 
 
-def _write(path: Path, data: bytes) -> int:
+def _write(path: Path, data: bytes, *, synced: bool = False) -> int:
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
     os.write(fd, data)
+    if synced:
+        os.fsync(fd)
     os.close(fd)
     return 1
 

@@ -200,9 +200,10 @@ class Gluster(Boxed):
     """GlusterFS, one brick."""
 
     name = "GlusterFS"
+    copies = 1
 
     def serve(self) -> None:
-        """One glusterd with its state in `work`, one volume of one brick."""
+        """One glusterd with its state in `work`, one volume with a brick for each copy."""
         for place in ("/var/lib/glusterd", "/var/log/glusterfs"):
             own = self.work / place.replace("/", "_")
             own.mkdir()
@@ -211,11 +212,13 @@ class Gluster(Boxed):
                 box.call(["mount", "--bind", str(own), place])
         self.server.call(["mkdir", "-p", "/run/gluster"])
         self.server.spawn(["glusterd", "-N"], self.work / "glusterd.log")
-        brick = self.work / "brick"
-        brick.mkdir()
+        bricks = [self.work / f"brick{number}" for number in range(self.copies)]
+        for brick in bricks:
+            brick.mkdir()
+        replica = ["replica", str(self.copies)] if self.copies > 1 else []
         gluster = ["gluster", "--mode=script"]
         self._until("glusterd", lambda: self._can(self.server, [*gluster, "pool", "list"]))
-        self.server.call([*gluster, "volume", "create", "bench", f"{SERVER}:{brick}", "force"])
+        self.server.call([*gluster, "volume", "create", "bench", *replica, *(f"{SERVER}:{brick}" for brick in bricks), "force"])
         for option in self.options():
             self.server.call([*gluster, "volume", "set", "bench", *option.split()])
         self.server.call([*gluster, "volume", "start", "bench"])
@@ -235,6 +238,17 @@ class Gluster(Boxed):
         return (
             f"{_run(['gluster', '--version'], 10).splitlines()[0]}: one brick, defaults; creates are not durable when they return"
         )
+
+
+class GlusterReplica(Gluster):
+    """The same with two copies."""
+
+    name = "GlusterFS, replica 2"
+    copies = 2
+
+    def facts(self) -> str:
+        """What differs."""
+        return "GlusterFS, replica 2: the same with two bricks, both at the other end of the cable"
 
 
 class GlusterTls(Gluster):
@@ -316,21 +330,23 @@ class MooseSynced(Moose):
 
 
 class Ours(FileSystem):
-    """XtreemFS in a lab of three nodes, as alice: her home on n1, whose OSD keeps it."""
+    """XtreemFS in a lab of three nodes, as alice on n1, in a volume that she made for it: one copy, as the peers have, which the OSD of n1 keeps."""
 
     name = "XtreemFS"
+    options: tuple[str, ...] = ("--copies", "1")
     node = "n1"
     xos = str(Path(__file__).resolve().parents[2] / ".venv" / "bin" / "xos")
     lab = f"benchfs{os.getpid()}"  # of all contenders that are ours
     users: ClassVar[set[str]] = set()
 
     def open(self, work: Path) -> None:
-        """Bring the lab up, if it is not, and log in."""
+        """Bring the lab up, if it is not, log in, make the volume."""
         first = not Ours.users
         Ours.users.add(self.name)
         if first:
             _run([self.xos, "lab", "up", "--name", self.lab, "--nodes", "3"], 180)
-        self.mounted = Path(_run(self._in(["pwd"]), 60).strip())
+        name = f"bench-{type(self).__name__.lower()}"
+        self.mounted = Path(json.loads(_run(self._in(["xos", "fs", "mkvol", name, *self.options, "--json"]), 60))["path"])
         del work
 
     def _in(self, argv: list[str], node: str | None = None) -> list[str]:
@@ -342,7 +358,7 @@ class Ours(FileSystem):
 
     def facts(self) -> str:
         """What is durable when."""
-        return "XtreemFS: three nodes, TLS, names and data on disk at fsync; permission checked by the VO"
+        return "XtreemFS: three nodes, one copy, TLS, names and data on disk at fsync; permission checked by the VO"
 
     def daemons(self) -> Daemons:
         """MRC, OSD and mount process of the three nodes."""
@@ -359,25 +375,23 @@ class Ours(FileSystem):
             _run([self.xos, "lab", "down", "--name", self.lab], 120)
 
 
-class OursWithVolume(Ours):
-    """The same in a volume that alice made for it."""
+class OursCopied(Ours):
+    """Each file is on two nodes."""
 
-    options: tuple[str, ...] = ()
+    name = "XtreemFS, 2 copies"
+    options = ()
 
-    def open(self, work: Path) -> None:
-        """Bring the lab up, log in, make the volume."""
-        super().open(work)
-        name = f"bench-{type(self).__name__.lower()}"
-        made = json.loads(_run(self._in(["xos", "fs", "mkvol", name, *self.options, "--json"]), 60))
-        self.mounted = Path(made["path"])
+    def facts(self) -> str:
+        """Where the data is."""
+        return "XtreemFS, 2 copies: the same as homes and volumes are by default: one copy on the writer's node, one on another"
 
 
-class OursSync(OursWithVolume):
+class OursSync(Ours):
     """Names are on disk when they are made."""
 
     name = "XtreemFS, sync names"
     groups = ("mdtest", "small", "programs")
-    options = ("--sync-names",)
+    options = (*Ours.options, "--sync-names")
 
     def facts(self) -> str:
         """What is durable when."""
@@ -386,12 +400,12 @@ class OursSync(OursWithVolume):
         )
 
 
-class OursStriped(OursWithVolume):
+class OursStriped(Ours):
     """Each file is striped over the three nodes."""
 
     name = "XtreemFS, striped"
     groups = ("write", "read")
-    options = ("--width", "3")
+    options = (*Ours.options, "--width", "3")
 
     def facts(self) -> str:
         """Where the data is."""
