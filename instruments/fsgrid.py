@@ -9,6 +9,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import itertools
 import os
 import select
 import shutil
@@ -16,6 +17,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -29,9 +31,11 @@ from xtreemos.foundation.reaping import is_ending, stat_fields
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.fuse.keeping import ENV, Keeper
 from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 
 READY_S = 60.0
 END_S = 30.0
+FROZEN_S = 3.0  # longer than writers wait for a server that has one of several copies
 VO = "fsgrid"
 USER = "tester"
 
@@ -347,6 +351,29 @@ def wait_for(condition: Any, what: str, timeout_s: float = READY_S) -> None:
         poll.poll(20)
 
 
+@contextlib.contextmanager
+def repairing(grid: FsGrid) -> Iterator[None]:
+    """Freeze one OSD after the other for some seconds, so that copies are struck out and made anew all the time; how many goes to standard error."""
+    over = threading.Event()
+
+    def freeze() -> None:
+        for osd in itertools.cycle(grid.osds):
+            osd.pause()
+            over.wait(FROZEN_S)
+            osd.resume()
+            if over.wait(2 * FROZEN_S):
+                return
+
+    thread = threading.Thread(target=freeze, name="freezing")
+    thread.start()
+    try:
+        yield
+    finally:
+        over.set()
+        thread.join()
+    sys.stderr.write(f"{calls.answer_of(ask(grid.mrc_socket, 'mrc.repairs', calls.params(Repairs())), Lacking).copied} copies were made anew\n")
+
+
 def carry_out(grid: FsGrid, command: Sequence[str]) -> int:
     """Run a command with `{1}`, `{2}`, ... for the mounts; return its exit code, or 1 if a process of ours broke meanwhile.
 
@@ -400,16 +427,18 @@ def main(argv: Sequence[str]) -> int:
     )
     parser.add_argument("--ahead", action="store_true", help="names are made ahead")
     parser.add_argument("--copies", type=int, default=1, help="of each file, on so many OSDs at least")
+    parser.add_argument("--repairs", action="store_true", help="while the command runs, copies are lost and made anew")
     parser.add_argument("command", nargs="*", help="what to run, with {1} for the first mount and so on; the exit code is its own")
     said = parser.parse_args(argv)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # so that mounts, processes and folders go
     with FsGrid(
         mounts=said.mounts,
-        osds=max(said.osds, said.copies),
+        osds=max(said.osds, said.copies + said.repairs),
         policy=VolumePolicy(width=said.width, object_bytes=said.object_kib << 10, ahead=said.ahead, copies=said.copies),
     ) as grid:
         if said.command:
-            return carry_out(grid, said.command)
+            with repairing(grid) if said.repairs else contextlib.nullcontext():
+                return carry_out(grid, said.command)
         sys.stdout.write(f"{grid.folder}\n{' '.join(map(str, grid.paths))}\n")
         sys.stdout.flush()
         sys.stdin.readline()
