@@ -10,10 +10,10 @@ import pytest
 
 from kits.mrc import DIR, run
 from kits.osd import Osds as RealOsds
-from kits.osd import raw
+from kits.osd import raw, with_osds
 from xtreemos.errors import RemoteError
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import make_ino
+from xtreemos.xtreemfs.model import MrcRecord, make_ino
 from xtreemos.xtreemfs.protocol import Grant
 from xtreemos.xtreemfs.protocol_copies import Judged, SetCopies, Strike, Struck, Wish
 
@@ -112,6 +112,23 @@ def test_files_follow_the_wish_of_their_folder(tmp_path):
         assert caught.value.errno == errno.EPERM
 
     run(tmp_path, work)
+
+
+def test_who_has_taken_over_says_that_losses_are_known_and_who_was_replaced_does_not(tmp_path, monkeypatch):
+    monkeypatch.setattr("xtreemos.xtreemfs.osd.service.SIGNER_WAIT_S", 0.1)
+
+    async def use(osds):
+        osd = osds.servers["n1"].service
+        osd._single = False  # as on a node: callers are compared, and this one counts as n1
+        await osds.directory.put(MrcRecord(node="n1", group="n2", address="", keys=(), term=1))
+        osd._directory.look()
+        await raw(osds, "osd.judged", Judged("n2", "boot"))
+        await osds.directory.put(MrcRecord(node="n3", group="n2", address="", keys=(), term=2))
+        osd._directory.look()
+        with pytest.raises(RemoteError, match="not known here to serve the names of n2"):
+            await raw(osds, "osd.judged", Judged("n2", "boot"))
+
+    with_osds(tmp_path, use)
 
 
 def test_only_an_mrc_says_that_losses_are_known(tmp_path):

@@ -98,12 +98,11 @@ class Losses:
         try:
             await self._core.leasing.ordered(None)  # what was struck out is on the disk first
             await self._osds.judged(osd, self._core.group, boot)
-        except RemoteError as error:  # of an earlier version: it is not asked for copies that others have
-            if error.code != NoSuchMethod.code:
-                log.info("%s does not take what is known of its losses: %s", osd, error)
-            self._judged[osd] = boot
-        except XosError:
-            self._patience.failed(osd, time.monotonic())
+        except XosError as error:
+            if isinstance(error, RemoteError) and error.code == NoSuchMethod.code:  # of an earlier version: it holds no copy back
+                self._judged[osd] = boot
+            elif self._patience.failed(osd, time.monotonic()):
+                log.info("%s does not take what is known of its losses yet: %s", osd, error)
         else:
             self._judged[osd] = boot
             self._patience.answered(osd)

@@ -432,8 +432,9 @@ class Service:
     async def _note_judged(self, call: ServerCall) -> None:
         message = message_of(call.params, OsdJudged)
         self._only_mrc(call.caller)
-        if not self._single and message.mrc != self._node_of(call.caller):
-            raise CapabilityRefused(f"{call.caller} cannot speak for the MRC on {message.mrc[:64]}")
+        record = self._directory.state.mrcs.get(message.mrc)
+        if not self._single and (record is None or record.node != self._node_of(call.caller)):  # it may just have taken over
+            raise SignerUnknown(f"{call.caller} is not known here to serve the names of {message.mrc[:64]}", "try again soon")
         self._judged.note(message.mrc, message.boot, int(self._now()))
 
     def only_mrc(self, caller: Caller) -> None:
