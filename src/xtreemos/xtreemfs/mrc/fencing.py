@@ -37,6 +37,7 @@ NO_ROOM_S: Final = 0.25
 AGAIN_S: Final = 0.5
 AGAIN_S_MAX: Final = 3.0  # programs are refused the file until then
 SILENT_S: Final = 2.0  # an OSD that has answered nothing for so long loses its copies of files that others have, too
+LAPSED_S: Final = 0.5  # the same on a node whose mount has just been silent for a whole lease: most likely the machine is dead
 LOOK_S: Final = 0.25
 UNFENCED_S: Final = 12.0  # who waits for a file that cannot be fenced for so long waits no more; longer than an OSD needs to start again
 
@@ -94,6 +95,8 @@ class Fencing:
         self._losses = losses
         self._tasks = tasks
         self._servers: dict[str, Server] = {}
+        self._lapsed: dict[str, float] = {}
+        """Node -> when a session of it has lapsed last, by the loop's clock."""
         self._begins = False
         self._core: Core
         self._evicted: Turns[int]
@@ -105,6 +108,10 @@ class Fencing:
 
     def _wanted(self) -> Iterable[int]:
         return self._core.leasing.table.wanted()
+
+    def note_lapsed(self, node: str) -> None:
+        """A session of this node has lapsed."""
+        self._lapsed[node] = asyncio.get_running_loop().time()
 
     def fence(self, ino: int) -> None:
         """See `Hooks`."""
@@ -221,7 +228,8 @@ class Fencing:
         loop = asyncio.get_running_loop()
         server = self._servers.get(osd)
         if server is None:
-            server = self._servers[osd] = Server(Turns(self._wanted), loop.time())
+            is_doubted = osd in self._lapsed and loop.time() < self._lapsed[osd] + SILENT_S
+            server = self._servers[osd] = Server(Turns(self._wanted), loop.time() - (SILENT_S - LAPSED_S if is_doubted else 0.0))
             self._tasks.start(self._serve(osd, server), f"fencing on {osd}")
         ask = Ask(row, server, loop.create_future(), is_alone)
         server.turns.add(row.ino, ask)

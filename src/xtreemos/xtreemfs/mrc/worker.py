@@ -91,6 +91,7 @@ class Worker:
         """See `Hooks`."""
         self._close_session(do.CloseSession(client, lapsed=True))  # before others get anything: after a restart it is not believed
         self.locking.feed(locks.ClientGone(client))
+        self._fencing.note_lapsed(self.core.nodes.get(client, ""))
         self.core.executed.forget(client)
 
     def forgotten(self, client: str) -> None:
