@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.lab.model import DEFAULT_NAME, UNKIND
+from xtreemos.lab.model import DEFAULT_NAME, FORGETFUL, UNKIND
 
 app = typer.Typer(help="A real grid on this one machine, for trying out, teaching and testing. Needs root.", no_args_is_help=True)
 
@@ -26,7 +26,7 @@ def up(
     bare: Annotated[bool, typer.Option(help="Machines only: start none of our software on them.")] = False,
     files: Annotated[str, typer.Option(metavar="grid|local", help="Homes: the same on all nodes, or folders of each node.")] = "grid",
     unkind: Annotated[bool, typer.Option("--unkind", help="Machines as unkind as real ones: with all of --with.")] = False,
-    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}.")] = None,
+    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced.")] = None,
 ) -> None:
     """Make a lab; ready when every node is a resource of VO demo."""
     from xtreemos.lab import lab

@@ -20,10 +20,10 @@ from typing import Any
 from xtreemos.errors import UsageError
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import modules
-from xtreemos.lab import groups, linux, netns, product, store
+from xtreemos.lab import disks, groups, linux, netns, product, store
 from xtreemos.lab.enter import require_root
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import VO, Lab, LabError, Node, WrongState, check_unkind, hosts_file, next_node, plan, user_names
+from xtreemos.lab.model import FORGETFUL, VO, Lab, LabError, Node, WrongState, check_unkind, hosts_file, next_node, plan, user_names
 from xtreemos.lab.node import PLACES, Machine, power_on
 
 Say = Callable[[str], None]
@@ -142,6 +142,8 @@ def kill(name: str, node_name: str) -> str:
         groups.kill_and_remove(name, node.name)
         netns.unplug(lab, node)
         store.save(lab.with_node(replace(node, init=None)))
+        if FORGETFUL in lab.unkind:
+            disks.lose_power(store.node_dir(lab, node) / "state")
     return f"{node.name}: power cut, {count} processes killed"
 
 
@@ -234,6 +236,8 @@ def _switch_on(lab: Lab, node: Node) -> Lab:
     folder = store.make_node_dir(lab, node)
     if "small-disk" in lab.unkind:
         _mount_small_disk(folder / "state")
+    elif FORGETFUL in lab.unkind and not (folder / "state").is_mount():
+        disks.make(folder / "state")
     init = power_on(Machine(lab, node, folder))
     netns.plug_in(lab, node, init.pid)
     if "firewall" in lab.unkind:

@@ -20,6 +20,8 @@ SITES_MAX = 50
 CORES_IF_POSSIBLE = 3
 UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk")
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
+FORGETFUL = "forgetful-disk"
+"""A power cut takes what was not synced, and the machine has another boot id then. It goes with all of UNKIND but the small disk."""
 RECORD_VERSION = 1
 _LAB_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
 _USERS_OF_A_LAB = ("alice", "bob")
@@ -150,11 +152,11 @@ def check_lab_name(text: str) -> str:
 
 
 def check_unkind(words: Iterable[str]) -> tuple[str, ...]:
-    """Return `words` if each is one of UNKIND."""
+    """Return `words` if each is one of UNKIND, or FORGETFUL."""
     wanted = tuple(words)
     for word in wanted:
-        if word not in UNKIND:
-            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}")
+        if word not in (*UNKIND, FORGETFUL):
+            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}")
     return wanted
 
 

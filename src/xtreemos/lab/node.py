@@ -15,13 +15,14 @@ import contextlib
 import os
 import socket
 import stat
+import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.lab import groups, linux
 from xtreemos.lab.launch import launch
-from xtreemos.lab.model import Lab, Node, Running, hosts_file
+from xtreemos.lab.model import FORGETFUL, Lab, Node, Running, hosts_file
 from xtreemos.lab.view import search_path, visible_trees
 
 _PERSISTENT = {"state": "/var/lib/xtreemos", "log": "/var/log/xtreemos", "home": "/home", "root": "/root"}
@@ -76,6 +77,15 @@ def build_root(machine: Machine) -> None:
         _show(path, handle)
     _mount_v1(v1)
     _write_identity(machine, machine_id)
+    if FORGETFUL in machine.lab.unkind:
+        _show_new_boot()
+
+
+def _show_new_boot() -> None:
+    """Let the node have a boot id of its own: by another one its servers know that what was not synced may be gone."""
+    file = Path("/run/boot_id")
+    file.write_text(f"{uuid.uuid4()}\n")
+    linux.bind(os.open(file, os.O_PATH | os.O_CLOEXEC), "/proc/sys/kernel/random/boot_id", read_only=True)
 
 
 def _path_handle(path: Path) -> int:
