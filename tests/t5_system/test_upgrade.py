@@ -117,6 +117,22 @@ def test_shared_objects_are_there_when_they_are_first_used(upgraded):
     assert upgraded.out("PYTHONPATH=/run/xos/app xos run --node n2 -- python3 bank.py; rm bank.py") == "95 5\n"
 
 
+def test_a_volume_gets_its_second_copy_by_one_command_while_it_is_used(upgraded):
+    script = """
+    xos fs copies home-bob
+    (for n in $(seq 100000); do echo $n >&3; sync busy; test -e /tmp/copied && break; done; echo $n >/tmp/copied) 3>busy &
+    xos fs copies home-bob 2
+    while find . -type f -exec getfattr -n user.xtreemfs.copies {} + | grep -q '="n."'; do sleep 0.2; done
+    touch /tmp/copied; wait
+    xos run --node n2 -- sh -c "seq $(cat /tmp/copied) | cmp - busy && rm busy && cat notes/text"
+    """
+    assert upgraded.out(script, user="bob", timeout_s=120).splitlines() == [
+        "files of volume home-bob have 1 copy",
+        "files of volume home-bob have 2 copies",
+        "written by the released version",
+    ]
+
+
 def test_every_file_that_a_node_keeps_has_a_format(upgraded):
     rows = [line for line in FORMATS.read_text().splitlines() if line.startswith("| `")]
     known = [name for row in rows for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
