@@ -145,9 +145,10 @@ def tell_scrub(answer: dict[str, Any]) -> int:
     return 0
 
 
-def bar(unit: str) -> Progress:
-    """Return a progress bar that counts so; of a terminal alone."""
-    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TextColumn(unit), TimeRemainingColumn())
+def bar(unit: str, *, guesses: bool = True) -> Progress:
+    """Return a progress bar that counts so; of a terminal alone. It `guesses` the time left, or shows its task's field `left`."""
+    left = TimeRemainingColumn() if guesses else TextColumn("{task.fields[left]}")
+    columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TextColumn(unit), left)
     return Progress(*columns, console=Console(stderr=True), disable=not sys.stderr.isatty(), transient=True)
 
 

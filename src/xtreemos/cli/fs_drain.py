@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from xtreemos.cli import context
+from xtreemos.cli import context, fs_repair
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, ask
 from xtreemos.errors import TryLater, XosError
@@ -89,12 +89,21 @@ async def tell(servers: Servers, node: str, *, on: bool) -> None:
 
 async def wait_empty(servers: Servers, node: str) -> int:
     """Show how far it is until no file is there any more; return how many have moved. NowhereToGo: the others have no room."""
+    try:
+        return await _follow(servers, node)
+    except asyncio.CancelledError:  # Ctrl-C
+        text.note(f"the files on {node} go on moving: the same command waits for that, `xos fs drain --stop` ends it")
+        raise
+
+
+async def _follow(servers: Servers, node: str) -> int:
+    """The time left is the metadata servers' word: small files move first, so their count says little."""
     from xtreemos.cli import fs_check, fs_top
 
     first, stuck, loop = None, 0, asyncio.get_running_loop()
     until_s = loop.time() + KNOWN_S
-    with fs_check.bar("files") as progress:
-        task = progress.add_task(f"emptying {node}", total=None)
+    with fs_check.bar("files", guesses=False) as progress:
+        task = progress.add_task(f"emptying {node}", total=None, left="")
         while True:
             rows = await fs_top.osds(servers.place)
             row = next((row for row in rows if row["node"] == node), None)
@@ -105,7 +114,7 @@ async def wait_empty(servers: Servers, node: str) -> int:
                 raise TryLater(f"how many files are on {node} is not known yet", "they move all the same: see `xos fs osds`")
             if left is not None and row is not None:
                 first = max(first or 0, left)
-                progress.update(task, total=first, completed=first - left)
+                progress.update(task, total=first, completed=first - left, left=fs_repair.time_left(row["copying"]["left_s"]).lstrip(", "))
                 stuck = stuck + 1 if 0 < row["copying"]["lacking"] == row["copying"]["stuck"] else 0
                 if stuck >= STUCK_LOOKS:
                     raise NowhereToGo(f"{left:,} files cannot move from {node}: no other object server has room")

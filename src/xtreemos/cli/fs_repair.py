@@ -12,7 +12,7 @@ def lines(rows: list[dict[str, Any]]) -> list[str]:
     copying = rows[0]["copying"]
     stuck, one_left = copying["stuck"], copying["one_left"]
     others = copying["lacking"] - one_left
-    is_copying, left = copying["lacking"] > stuck, _left(copying["left_s"])
+    is_copying, left = copying["lacking"] > stuck, time_left(copying["left_s"])
     found = []
     if one_left:
         found.append(f"{_files(one_left)} one copy left" + (f", being copied{left}" if is_copying else ""))
@@ -29,7 +29,7 @@ def _files(count: int) -> str:
     return f"{count:,} {'file has' if count == 1 else 'files have'}"
 
 
-def _left(seconds: int) -> str:
+def time_left(seconds: int) -> str:
     """Return the time left, "" if it is not known."""
     if seconds < 0:
         return ""
