@@ -51,10 +51,13 @@ soak: setup  ## long runs with faults
 	@XOS_CRASH_SEEDS=100 XOS_SIM_FIRST=$$(date +%y%j)000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t3_scenarios/test_fs_ahead_crash.py
 	@$(FSGRID) --copies 2 -- $(PYTHON) -m instruments.posix {1} --strict
 	@$(FSGRID) --copies 2 --mounts 3 -- $(PYTHON) -m instruments.fsx --clients {1} {2} {3} --ops 200000
+	@$(FSGRID) --copies 2 --ahead --repairs -- $(PYTHON) -m instruments.posix {1} --strict
+	@$(FSGRID) --copies 2 --ahead --repairs --mounts 3 -- $(PYTHON) -m instruments.fsx --clients {1} {2} {3} --ops 200000
 	@for ahead in "" --ahead; do $(PYTHON) -m instruments.fsjepsen register append names elect locked files --faults all --seconds 60 --every 2 $$ahead || exit 1; done
-	@$(PYTHON) -m instruments.fsjepsen register append names files --faults all --seconds 60 --every 2 --copies 2
+	@$(PYTHON) -m instruments.fsjepsen register append names elect locked files --faults all --seconds 60 --every 2 --copies 2 --ahead
 	@$(PYTHON) -m instruments.fstakeover --seconds 600
 	@$(PYTHON) bench/fs_programs.py
+	@$(PYTHON) -m instruments.fspower --programs --cuts 1000
 	@$(PYTHON) bench/fs_many.py
 	@$(PYTHON) bench/fs_soak.py
 

@@ -3,7 +3,7 @@
 It stands for any program, so it uses system calls and knows nothing of ours. Each line of its log is one JSON array, written before a call
 or after it, with CLOCK_MONOTONIC: `["i", number, op, time]`, `["r", number, result, time]` or `["e", number, errno, time]`; `["s", what,
 seconds]` is a system call that took long. It begins at a time that it hears on standard input, after it has
-said `ready`, and ends after `seconds`. Calls that fail are part of its life: it opens its files again.
+said `ready`, and ends after `seconds`, or with its input. LOG `-` is standard error. Calls that fail are part of its life: it opens its files again.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import mmap
 import os
 import random
 import sys
+import threading
 import time
 import zlib
 from collections.abc import Callable
@@ -25,6 +26,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 SLOT_BYTES = 8
+QUIET_BYTES = 4 << 20
 SLOW_S = 5.0
 AGAIN_S = 0.05
 RENAME_NOREPLACE, RENAME_EXCHANGE = 1, 2
@@ -42,7 +44,7 @@ class Worker:
         self.options = options
         self.random = random.Random(f"{options['seed']} {self.name}")
         self.fd = -1
-        self._log = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
+        self._log = sys.stderr.fileno() if log == "-" else os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         self._number = 0
 
     def note(self, *row: Any) -> None:
@@ -399,11 +401,16 @@ class Files(Worker):
         path = f"{self.folder}/files/{old}"
         if kind == "move":
             self.timed("rename", os.rename, path, f"{self.folder}/files/{new}")
-            return
-        if kind == "remove":
+        elif kind == "remove":
             self.timed("unlink", os.unlink, path)
+        else:
+            self.write_all(self, path, os.O_EXCL if kind == "make" else os.O_TRUNC, data)
             return
-        self.write_all(self, path, os.O_EXCL if kind == "make" else os.O_TRUNC, data)
+        folder = self.timed("open", os.open, f"{self.folder}/files", os.O_RDONLY)
+        try:
+            self.timed("fsync", os.fsync, folder)
+        finally:
+            os.close(folder)
 
     @staticmethod
     def write_all(worker: Worker, path: str, flag: int, data: bytes) -> None:
@@ -473,6 +480,22 @@ class Soak(Worker):
         return "same" if data == content(int(tag), int(length)) else f"different: {len(data)} bytes"
 
 
+class Quiet(Worker):
+    """Reads a file that nobody writes, past the kernel's cache; the result says whether the bytes were right."""
+
+    def __init__(self, folder: str, log: str, options: dict[str, Any]) -> None:
+        super().__init__(folder, log, options)
+        self.data = content(0, QUIET_BYTES)
+
+    def turn(self) -> None:
+        if self.fd < 0 and not self.open("quiet", os.O_RDONLY):
+            return
+        os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_DONTNEED)
+        at = self.random.randrange(QUIET_BYTES)
+        if not self.attempt(["read", at], lambda: self.timed("pread", os.pread, self.fd, 4096, at) == self.data[at : at + 4096]):
+            self.close()
+
+
 def content(tag: int, length: int) -> bytes:
     """The bytes that belong to a tag; every 16 bytes tell their tag and place."""
     return b"".join(b"%08x%08x" % (tag, at) for at in range(length // 16 + 1))[:length]
@@ -480,7 +503,7 @@ def content(tag: int, length: int) -> bytes:
 
 KINDS: dict[str, type[Worker]] = {
     "register": Register, "mapped": Mapped, "append": Append, "names": Names, "elect": Elect, "locked": Locked, "files": Files,
-    "soak": Soak, "length": Length, "replaced": Replaced, "tail": Tail,
+    "soak": Soak, "length": Length, "replaced": Replaced, "tail": Tail, "quiet": Quiet,
 }  # fmt: skip
 
 
@@ -491,7 +514,14 @@ def main() -> None:
     sys.stdout.write("ready\n")
     sys.stdout.flush()
     begin = float(sys.stdin.readline())
-    KINDS[kind](folder, log, {**options, "begin": begin, "end": begin + options["seconds"]}).run()
+    worker = KINDS[kind](folder, log, {**options, "begin": begin, "end": begin + options["seconds"]})
+
+    def end_with_input() -> None:
+        os.read(sys.stdin.fileno(), 1)
+        worker.end = 0.0
+
+    threading.Thread(target=end_with_input, daemon=True).start()
+    worker.run()
 
 
 if __name__ == "__main__":
