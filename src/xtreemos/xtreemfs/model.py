@@ -27,8 +27,8 @@ OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OS
 WIDTH_MAX = 64
 COPIES_MAX = 4
 CHECKPOINTS_PREFIX = "checkpoints-"  # and a user's name: the volume of their checkpoints
-COPIES_OF_NEW = 1
-"""Copies of files in new homes and volumes whose maker does not say how many."""
+COPIES_OF_NEW = 2
+"""Copies of files in new homes and volumes whose maker does not say how many. It is a wish: files get the second one when a second machine gives space."""
 SUM_BYTES = 16 * 1024  # bytes under one checksum
 
 NOBODY = 65534
