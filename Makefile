@@ -33,6 +33,7 @@ trial: package  ## the package on machines with a real systemd: SUITES="bookworm
 bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py
 	@$(PYTHON) bench/fs.py
+	@$(PYTHON) bench/moves.py
 
 soak: setup  ## long runs with faults
 	@XOS_EXPLORE=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t0_pure tests/t1_wire tests/t2_conformance
@@ -40,6 +41,7 @@ soak: setup  ## long runs with faults
 	@tools/cpython-tests.sh && $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_futures_cpython.py
 	@tools/batch-clients.sh && XOS_CLIENTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_batch_clients.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
+	@XOS_ALL_PROGRAMS=1 XOS_KEEP_ROUNDS=200 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_moved_programs.py tests/t5_system/test_kept_faults.py
 	@$(PYTHON) bench/soak.py
 	@$(FSGRID) -- $(PYTHON) -m instruments.posix {1} --strict
 	@$(FSGRID) --ahead -- $(PYTHON) -m instruments.posix {1} --strict

@@ -13,4 +13,4 @@ job_of() { until [ -s job ]; do sleep 0.05; done; cat job; }  # the program writ
 
 def run(grid: Grid, script: str, **how) -> str:
     """Run a script that must succeed in each of its commands; return what it printed."""
-    return grid.out(PRELUDE + script, timeout_s=int(__import__("os").environ.get("TT",100)), **how)
+    return grid.out(PRELUDE + script, timeout_s=100, **how)

@@ -4,7 +4,6 @@ import contextlib
 import hashlib
 import json
 import os
-import resource
 import signal
 import socket
 import subprocess
@@ -19,7 +18,6 @@ from kits.jobd import JobdClient, JobKit, collect, in_background
 from xtreemos.errors import RemoteError
 from xtreemos.foundation.frames import WINDOW_BYTES, Kind
 from xtreemos.foundation.reaping import stat_fields
-from xtreemos.foundation.tools import crun_path
 
 PY = "/usr/bin/python3"
 
@@ -670,78 +668,3 @@ def test_many_jobs_at_once_all_end_right(kit):
     for thread in prepared:
         thread.join(60)
     assert {n: (o.exit["code"], len(o.out[1])) for n, o in results.items()} == {n: (n, n) for n in range(24)}
-
-
-# --- fit for checkpoints ------------------------------------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize("stdio", ["spool", "pipes"])
-def test_a_job_started_this_way_survives_checkpoint_and_restore(kit, client, stdio):
-    crun = [str(crun_path()), "--root", str(kit.run / "crun"), "--cgroup-manager", "cgroupfs"]
-    if "+CRIU" not in subprocess.run([crun[0], "--version"], capture_output=True, text=True, check=True).stdout:
-        pytest.skip("crun without CRIU")
-    # CRIU raises this limit, which needs a capability that some machines withhold
-    Path("/proc/sys/fs/nr_open").write_text(str(resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    job = kit.start(client, sh("i=0; while :; do echo $i; i=$((i+1)); sleep 0.1; done"), stdio=stdio)
-    channel = client.open("attach", {"job": job})
-    out = bytearray()
-    read_until(client, channel, b"\n5\n", out)
-    images = kit.folder / f"images-{stdio}"
-    images.mkdir()
-    places = ["--image-path", str(images), "--work-path", str(images), "--manage-cgroups-mode=ignore", "--network-lock", "skip"]
-    # a shell that just waits in vfork cannot be seized: CRIU then gives up after a while, the job goes on, and one tries again
-    until(lambda: run_ok(kit, [*readable_limits(kit), *crun, "checkpoint", *places, job]), 40.0)
-    collect(client, channel, {1: out, 2: bytearray()})
-    # the restored cgroup name space is entered through the group of the old name, which jobd removed with the job
-    old = f"/sys/fs/cgroup/xtreemos-{kit.tag}/{job}"
-    until(lambda: not group_exists(kit, job))
-    kit.space.run("mkdir", "-p", old)
-    second = bundle_for_restore(kit, job)
-    read_end, write_end = os.pipe()
-    lines = os.fdopen(read_end)
-    command = kit.space.argv([*crun, "restore", "-d", "--bundle", str(kit.jobs / second / "bundle"), *places, second])
-    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=write_end, stderr=subprocess.PIPE)
-    os.close(write_end)
-    try:
-        # its stderr is the job's as well now: it does not end with crun
-        assert process.wait(30) == 0, os.read(process.stderr.fileno(), 4096)
-        last = int(bytes(out).split(b"\n")[-2])
-        assert [int(lines.readline()) for _ in range(3)] == [last + 1, last + 2, last + 3]
-        # crun moves only the first process into the new group; whoever restores moves the rest
-        new = f"/sys/fs/cgroup/xtreemos-{kit.tag}/{second}/cgroup.procs"
-        kit.space.run(
-            "sh",
-            "-c",
-            f"until rmdir {old} 2>/dev/null; do while read p; do echo $p > {new} || true; done < {old}/cgroup.procs; done",
-        )
-        assert len(procs_of(kit, second)) >= 2
-    finally:
-        kit.space.run(*crun, "delete", "-f", second)
-        lines.close()
-        process.stdin.close()
-        process.stderr.close()
-
-
-def run_ok(kit, command):
-    return subprocess.run(kit.space.argv(command), capture_output=True, check=False).returncode == 0
-
-
-def readable_limits(kit):
-    """Words before a command that lets CRIU read other users' limits where the machine withholds CAP_SYS_RESOURCE."""
-    capabilities = int(Path("/proc/self/status").read_text().partition("CapEff:")[2].split()[0], 16)
-    if capabilities >> 24 & 1:
-        return []
-    source = Path(__file__).parents[2] / "src/xtreemos/native/preload/criu_limits.c"
-    subprocess.run(
-        ["gcc", "-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-o", kit.folder / "limits.so", source], check=True
-    )
-    return ["env", f"LD_PRELOAD={kit.folder}/limits.so"]
-
-
-def bundle_for_restore(kit, job):
-    """A bundle like the one of `job` under a new name, as another node would make it."""
-    second, bundle = kit.prepare(["true"])
-    config = json.loads((kit.jobs / job / "bundle" / "config.json").read_text())
-    config["linux"]["cgroupsPath"] = f"/xtreemos-{kit.tag}/{second}"
-    Path(bundle, "config.json").write_text(json.dumps(config))
-    return second

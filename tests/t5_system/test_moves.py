@@ -162,3 +162,30 @@ def test_a_paused_machine_sends_its_jobs_away_but_for_those_that_asked_for_it(gr
     finally:
         grid.out("xos pause --end", user=None, node="n2")
     assert grid.out("xos run --node n2 -- hostname") == "n2\n"
+
+
+def test_a_connection_that_leaves_the_job_is_dropped_only_for_who_accepts_that(grid):
+    program = r"""
+import os, socket, sys, time
+line = socket.create_connection((sys.argv[1], 47028))
+open("job", "w").write(os.environ["XOS_JOB"])
+while not os.path.exists("go"):
+    time.sleep(0.05)
+try:
+    line.send(b"x")
+except OSError:
+    print("dropped on", socket.gethostname())
+"""
+    said = run(
+        grid,
+        r"""
+        cat >program.py; here=$(hostname -I | cut -d' ' -f1)
+        python3 -c 'import socket, time; s = socket.create_server(("", 47028)); open("listens", "w"); time.sleep(90)' & server=$!
+        trap "kill $server" EXIT; until [ -e listens ]; do sleep 0.05; done
+        xos sub --node n2 -- python3 program.py $here </dev/null >/dev/null; job=$(job_of)
+        xos migrate $job 2>&1 | grep -c "talks to $here:47028"
+        xos migrate --drop-connections $job >&2; touch go; xos wait $job; xos logs $job
+        """,
+        stdin=program.encode(),
+    )
+    assert said == "1\ndropped on n1\n"

@@ -19,7 +19,7 @@ from typing import NoReturn, Self
 from xtreemos.errors import XosError
 from xtreemos.lab import lab, store
 from xtreemos.lab.screen import Screen
-from xtreemos.lab.stage import Stage, StepFailed
+from xtreemos.lab.stage import COMMAND_WAIT_S, Stage, StepFailed
 
 NODES = 3
 LAB = "demo"
@@ -59,6 +59,8 @@ done
 } > main.c
 printf 'OBJ := $(patsubst %%.c,%%.o,$(wildcard *.c))\nwhole: $(OBJ)\n\t$(CC) -o $@ $^\n%%.o: %%.c\n\t$(CC) -c -o $@ $<\n' > Makefile
 """
+
+COUNTER = "i=1; while :; do echo $i >>counted; echo $i on $(hostname); i=$((i + 1)); sleep 1; done\n"
 
 
 # -- steps: each returns one line that says what was seen ------------------------------------------------------------------------
@@ -234,11 +236,38 @@ def power_cut(stage: Stage) -> str:
     text = stage.run("xos run --retry --on 'node!=n1' -- sh -c 'echo $XOS_NODE: begins; sleep 4; echo $XOS_NODE: has the answer, 42'", on_line=on_line)
     ran_on = re.findall(r"(n\d): begins", text)
     stage.check("the program began again on the other node, and ended there with exit code 0", len(set(ran_on)) == 2 and f"{ran_on[1]}: has the answer" in text)
-    stage.prompt(f"xos lab start {killed[0]}{_option(stage)}", "root@host#")
-    stage.say(f"    {lab.start(stage.lab, killed[0])}")
-    stage.run(f"until xos nodes | grep -q ^{killed[0]}; do sleep 0.3; done; xos nodes", shown_as="xos nodes")
+    _switch_on(stage, killed[0])
     stage.run(f"xos run --node {killed[0]} -- hostname")
     return f"{killed[0]} lost its power; the program began again on {ran_on[1]} after {moved_s[0]:.0f} s; {killed[0]} came back by itself"
+
+
+def moving(stage: Stage) -> str:
+    """Move a program that counts in its terminal twice, then pull the plug of its node."""
+    stage.run("cat > count", show=False, stdin=COUNTER.encode())
+    with _Shell(stage, rows=200, cols=100) as shell:
+        command = "xos run --keep 2s --on 'node!=n1' -- sh count"
+        stage.prompt(command)
+        shell.screen.keys(command + "\r")
+        _wait_state(stage, "sh count", "running")
+        (row,) = [row for row in json.loads(stage.run("xos ps --json", show=False)) if row["command"] == "sh count"]
+        first, other = row["node"], "n3" if row["node"] == "n2" else "n2"
+        for node in (other, first):
+            shell.screen.wait(lambda lines, node=node: _counts_on(lines) not in ("", node), "the count")  # type: ignore[misc]
+            stage.run(f"xos migrate {row['job']}")
+        stage.run(f"until xos checkpoint | grep '{row['job']}.* {first} '; do sleep 0.3; done", shown_as="xos checkpoint")
+        shell.screen.wait(lambda lines: _counts_on(lines) == first, "the count")
+        stage.prompt(f"xos lab kill {first}{_option(stage)}", "root@host#")
+        stage.say(f"    {lab.kill(stage.lab, first)}")
+        cut_at = time.monotonic()
+        shell.screen.wait(lambda lines: _counts_on(lines) == other, f"the count on {other}", COMMAND_WAIT_S)
+        pause_s = time.monotonic() - cut_at
+        shell.screen.keys("\x03")
+        shell.wait_prompt()
+        stage.box([line for line in shell.screen.wait_still() if line][1:-1], "terminal of alice on n1")
+    counted = stage.run("cat counted", show=False).split()
+    stage.check("its file has each number once: it went back with the memory", counted == [str(n + 1) for n in range(len(counted))])
+    _switch_on(stage, first)
+    return f"moved twice; {first} lost its power, and after {pause_s:.0f} s it counted on, on {other}"
 
 
 STEPS = (
@@ -253,6 +282,7 @@ STEPS = (
     ("Job control", job_control),
     ("Detached jobs", detached),
     ("A machine loses its power", power_cut),
+    ("A program moves, and outlives its machine", moving),
 )
 
 
@@ -299,6 +329,17 @@ class _Shell:
             else:
                 self.stage.say(f"    {line}")
         return lines
+
+
+def _switch_on(stage: Stage, node: str) -> None:
+    stage.prompt(f"xos lab start {node}{_option(stage)}", "root@host#")
+    stage.say(f"    {lab.start(stage.lab, node)}")
+    stage.run(f"until xos nodes | grep -q ^{node}; do sleep 0.3; done; xos nodes", shown_as="xos nodes")
+
+
+def _counts_on(lines: list[str]) -> str:
+    """Return the node from which the last number on a screen has come."""
+    return next((found[1] for line in reversed(lines) if (found := re.fullmatch(r"\d+ on (n\d)", line))), "")
 
 
 def _last(lines: list[str]) -> str:

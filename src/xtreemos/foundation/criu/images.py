@@ -95,6 +95,6 @@ def _own_archive(path: Path, new: Mapping[int, int]) -> None:
 def _changed(member: tarfile.TarInfo, **new: int | bytes) -> tarfile.TarInfo:
     """As `TarInfo.replace` of later Pythons."""
     changed = tarfile.TarInfo()
-    for name, value in (member.get_info() | new).items():
+    for name, value in {**member.get_info(), **new}.items():
         setattr(changed, name, value)
     return changed

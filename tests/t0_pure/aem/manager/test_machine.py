@@ -841,3 +841,32 @@ def test_what_was_compared_with_the_manager_before_does_not_count():
     bench = Bench()
     (answer,) = [one for one in bench.beat(ahead=(bench.machine.epoch - 1, 600.0)) if isinstance(one, AnswerNode)]
     assert answer.message.ahead_s is None
+
+
+def moved_to_n2(bench, **fields):
+    """Job 1 runs on n1, which then says that a copy waits on n2. Returns that word."""
+    bench.beat()
+    bench.submit(1, **fields)
+    accept(bench, "n1", 1)
+    bench.beat("n2", store="s2")
+    return Ended(job_name(1), 1, Cause.EXITED, "moved", {"moved": {"node": "n2", "store": "s2", "arrives": "word"}})
+
+
+def test_the_copy_of_a_job_is_its_next_attempt_once_also_for_the_next_manager():
+    bench = Bench()
+    left = moved_to_n2(bench)
+    (orders,) = orders_of(bench.beat(ended=[left]))
+    assert [(start.attempt, start.arrives) for start in orders.starts] == [(2, "word")]
+    bench.machine = bench.make(2)
+    bench.beat(ended=[left])
+    assert [(start.attempt, start.arrives) for one in orders_of(bench.beat("n2", store="s2")) for start in one.starts] == [(2, "word")]
+    assert (bench.row(1).node, bench.row(1).moves, bench.row(1).losses) == ("n2", 1, 0)
+
+
+@pytest.mark.parametrize(("retry", "state"), [(0, State.ENDED), (1, State.PLACED)])
+def test_a_job_whose_copy_is_gone_is_lost_and_begins_anew_only_if_it_may(retry, state):
+    bench = Bench()
+    bench.beat(ended=[moved_to_n2(bench, retry=retry)])
+    sent = accept(bench, "n2", 1, said=Said.REFUSED, attempt=2, reason="no copy")
+    assert bench.row(1).state is state
+    assert [start.arrives for one in orders_of(sent) for start in one.starts] == [""] * retry

@@ -1,0 +1,128 @@
+"""How long a program stands still when it moves, beside plain `crun checkpoint`, a copy over a cable and `crun restore`: `python bench/moves.py`.
+
+Both take turns in one run. The program itself measures the longest gap between two of its ticks.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from box import Box
+from peers.crun import Crun
+
+from xtreemos.foundation import tools
+from xtreemos.foundation.jobd.container import PRELOAD
+from xtreemos.lab import lab
+
+SIZES_MB = (0, 100, 1000)
+TICKER = """
+import os, signal, sys, time
+ballast = os.urandom(int(sys.argv[1]) * 10**6)
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+while True:
+    print("ready", flush=True)
+    longest, last = 0, time.time()
+    while True:
+        asked = signal.sigtimedwait([signal.SIGUSR1], 0.005)
+        now = time.time()
+        longest, last = max(longest, now - last), now
+        if asked:
+            break
+    print(longest, flush=True)
+"""
+COPY = """
+import socket, subprocess, sys
+with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as out, server.accept()[0] as line:
+    taker = subprocess.Popen(["tar", "-xC", sys.argv[2]], stdin=line)
+    subprocess.run(["tar", "-cC", sys.argv[1], "."], stdout=out, check=True)
+    out.shutdown(socket.SHUT_WR)
+    sys.exit(taker.wait())
+"""
+PLAIN = r"""
+set -e; cd {work}; exec 3<&0
+flags="--manage-cgroups-mode=ignore --network-lock skip"
+crun() {{ {crun} --root {work}/state "$@"; }}
+crun run -d -b plain c0 </dev/null 2>&1; read go <&3
+for n in $(seq {rounds}); do
+    mkdir here there
+    LD_PRELOAD={preload} crun checkpoint --image-path $PWD/here $flags c$((n - 1)); {python} copy.py here there
+    LD_PRELOAD={preload} crun restore -d -b plain --image-path $PWD/there $flags c$n </dev/null 2>&1
+    crun kill c$n USR1; rm -r here there; read go <&3
+done
+crun delete -f c{rounds}
+"""
+
+
+def pauses(program: subprocess.Popen[str]) -> Iterator[float]:
+    """Yield the gaps that a ticker tells, each after a line on the standard input of its mover."""
+    assert program.stdin
+    assert program.stdout
+    said = program.stdout.readline()
+    while said == "ready\n":
+        print(file=program.stdin, flush=True)
+        yield float(program.stdout.readline())
+        said = program.stdout.readline()
+    raise RuntimeError(f"the program has said {said!r}")
+
+
+@contextlib.contextmanager
+def mover(words: list[str], rounds: int) -> Iterator[Iterator[float]]:
+    """Run a script that starts a ticker and moves it so many times."""
+    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        yield (pause for _round, pause in zip(range(rounds), pauses(program), strict=False))
+        assert program.stdin
+        print(file=program.stdin, flush=True)
+
+
+def plain(box: Box, work: Path, size_mb: int, rounds: int) -> list[str]:
+    """Return the command that moves a ticker with crun alone."""
+    config = json.loads((work / "plain/config.json").read_text())
+    config["process"]["args"] = ["/usr/bin/python3", "-c", TICKER, str(size_mb)]
+    config["linux"]["namespaces"] = [one for one in config["linux"]["namespaces"] if one["type"] not in ("network", "cgroup")]
+    config["mounts"] = [one for one in config["mounts"] if one["type"] != "cgroup"]
+    (work / "plain/config.json").write_text(json.dumps(config))
+    (work / "copy.py").write_text(COPY)
+    script = PLAIN.format(work=work, crun=tools.crun_path(), preload=tools.native(PRELOAD), python=f"{sys.executable} -I", rounds=rounds)
+    return box.inside(["env", f"PATH={Path(tools.criu_path()).parent}:{os.environ['PATH']}", "bash", "-c", script])
+
+
+def ours(name: str, size_mb: int, rounds: int) -> list[str]:
+    """Return the command that moves a ticker between the nodes of a lab."""
+    script = f"""
+        xos run --node n2 -- python3 -c '{TICKER}' {size_mb} </dev/null & read go
+        job=$(xos ps | awk 'NR==2 {{print $1}}')
+        for n in $(seq {rounds}); do xos migrate $job >/dev/null; kill -USR1 $!; read go; done
+        kill $!; wait"""
+    return [sys.executable, "-m", "xtreemos.lab.enter", "--name", name, "n1", "--user", "alice", "--", "bash", "-c", script]
+
+
+def main() -> None:
+    """Entry point."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=5)
+    rounds, name, peer = parser.parse_args().rounds, f"moves{os.getpid()}", Crun()
+    with contextlib.ExitStack() as stack:
+        work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/var/tmp")))
+        stack.callback(peer.close)
+        peer.open(work, None)  # type: ignore[arg-type]  # only its box and its bundle are used
+        assert peer.box
+        stack.callback(lab.down, name)
+        lab.up(name, nodes=2, sites=1, say=lambda _line: None)
+        print("| Memory | XtreemOS | crun, copy, crun | Ratio |\n|---|---|---|---|")
+        for size_mb in SIZES_MB:
+            with mover(ours(name, size_mb, rounds), rounds) as one, mover(plain(peer.box, work, size_mb, rounds), rounds) as other:
+                our_s, their_s = map(statistics.median, zip(*zip(one, other, strict=True), strict=True))
+            print(f"| {size_mb} MB | {our_s:.2f} s | {their_s:.2f} s | {our_s / their_s:.1f} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

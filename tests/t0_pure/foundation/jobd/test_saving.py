@@ -1,0 +1,35 @@
+"""jobd's decisions about a job that is saved, leaves, or arrives."""
+
+from xtreemos.foundation.jobd import machine as m
+from xtreemos.foundation.jobd.model import Past, SaidEnded, State
+from xtreemos.foundation.jobd.reach import Reach
+
+KILL = m.Ordered(9, Reach.TREE)
+
+
+def after(*events, wall_s=None):
+    machine = m.JobMachine(wall_s, 100.0)
+    for event in events:
+        machine.on(event, 100.0)
+    return machine
+
+
+def test_a_signal_calls_the_saving_off_and_is_carried_out_afterwards():
+    machine = after(m.Started(), m.Frozen())
+    assert (machine.may_be_saved, machine.on(KILL, 101.0)) == (False, (m.CallOff(),))
+    assert machine.on(m.Thawed(), 102.0) == after(m.Started()).on(KILL, 102.0) != ()
+
+
+def test_a_job_that_has_left_was_not_killed_and_its_record_says_where_it_is():
+    machine = after(m.Started(), m.Frozen(), m.Moved({"node": "n2"}), m.ContainerEnded(9, 0))
+    assert (machine.exit.code, machine.exit.signal, machine.exit.reason, machine.exit.moved) == (None, None, "moved", {"node": "n2"})
+
+
+def test_a_copy_does_nothing_until_it_is_started_and_has_only_the_time_that_was_left():
+    machine = after(m.Restored(Past(ran_s=40.0, user_s=30.0, stop_signal=20)), wall_s=60.0)
+    assert (machine.state, machine.may_be_saved) == (State.HELD, False)
+    assert machine.on(m.Started(), 200.0) == (m.Arm(20.0, m.WallTimeOver()), m.Announce())
+    assert machine.state is State.STOPPED
+    machine.on(SaidEnded(0, None, False, 2.0, 0.0, 0), 210.0)
+    machine.on(m.ContainerEnded(0, 0), 210.0)
+    assert (machine.exit.started_at, machine.exit.user_s) == (160.0, 32.0)

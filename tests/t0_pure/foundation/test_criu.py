@@ -1,0 +1,96 @@
+"""What we read and change in CRIU's images, and what is seen to keep a job where it is."""
+
+import contextlib
+import io
+import tarfile
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from xtreemos.foundation.criu import fitness, images, obstacles, wire
+from xtreemos.foundation.criu.wire import FIXED32, FIXED64, SIZED, VARINT
+
+NUMBERS = st.integers(1, 1 << 20)
+FIELDS = st.lists(
+    st.tuples(NUMBERS, st.just(VARINT), st.integers(0, (1 << 64) - 1))
+    | st.tuples(NUMBERS, st.just(SIZED), st.binary(max_size=200))
+    | st.tuples(NUMBERS, st.just(FIXED32), st.binary(min_size=4, max_size=4))
+    | st.tuples(NUMBERS, st.just(FIXED64), st.binary(min_size=8, max_size=8))
+)
+
+
+def image(*messages):
+    return wire.COMMON_MAGIC + b"mine" + b"".join(len(one).to_bytes(4, "little") + one for one in map(wire.encode, messages))
+
+
+def inside(number, fields):
+    return [(number, SIZED, wire.encode(fields))]
+
+
+@given(FIELDS)
+def test_a_message_is_read_as_it_was_written(fields):
+    assert wire.decode(wire.encode(fields)) == fields
+
+
+@given(st.lists(FIELDS, max_size=3), st.integers(9, 60), st.binary(max_size=20))
+def test_an_image_stays_byte_for_byte_and_a_damaged_one_raises_nothing_but_bad_image(messages, cut, noise):
+    assert wire.rewrite(image(*messages), list) == image(*messages)
+    with contextlib.suppress(wire.BadImage):
+        wire.rewrite(image(*messages)[:cut] + noise, wire.below((1,), list))
+
+
+def test_images_get_the_numbers_that_their_user_has_here_and_root_stays_root(tmp_path):
+    def core(uid, groups):
+        ids = [(number, VARINT, uid) for number in range(1, 9)]
+        return image(inside(5, inside(10, [*ids, (9, VARINT, 77), *((14, VARINT, gid) for gid in groups)])))
+
+    (tmp_path / "core-2.img").write_bytes(core(5000, [9]))
+    (tmp_path / "ghost-file-1.img").write_bytes(image([(1, VARINT, 5000), (2, VARINT, 0), (3, VARINT, 5000)]) + b"content")
+    with tarfile.open(tmp_path / "tmpfs-dev-1.tar.gz.img", "w:gz") as archive:
+        member = tarfile.TarInfo("shared")
+        member.uid, member.size = 5000, 2
+        archive.addfile(member, io.BytesIO(b"hi"))
+    images.adapt(tmp_path, images.Place("/job", "n2", 6000, (12, 11)), uid_was=5000)
+    assert (tmp_path / "core-2.img").read_bytes() == core(6000, [11, 12])
+    assert (tmp_path / "ghost-file-1.img").read_bytes() == image([(1, VARINT, 6000), (2, VARINT, 0), (3, VARINT, 5000)]) + b"content"
+    with tarfile.open(tmp_path / "tmpfs-dev-1.tar.gz.img") as archive:
+        assert [(one.uid, one.gid, archive.extractfile(one).read()) for one in archive] == [(6000, 0, b"hi")]
+
+
+@pytest.mark.parametrize(
+    ("far", "state", "inode", "named"),
+    [
+        ("0500000A:1538", "01", "7", ["10.0.0.5:5432"]),
+        ("0000000000000000FFFF00000500000A:1538", "08", "7", ["10.0.0.5:5432"]),
+        ("B80D0120000000000000000001000000:0050", "02", "7", ["[2001:db8::1]:80"]),
+        ("0100007F:1538", "01", "7", []),
+        ("00000000:0000", "0A", "7", []),
+        ("0500000A:1538", "01", "8", []),
+    ],
+)
+def test_only_a_jobs_own_connections_that_leave_it_are_in_its_way(far, state, inode, named):
+    table = f"heading\n 0: 0200000A:9C40 {far} {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1 0 20\n"
+    assert list(obstacles.far_ends(table, {"7"})) == named
+
+
+def test_a_unix_socket_is_in_the_way_if_its_server_is_outside():
+    rows = [("03", 1, " /run/other side"), ("03", 7, " /tmp/own"), ("01", 2, " /run/listens"), ("03", 3, ""), ("03", 0, " /tmp/waits")]
+    table = "heading\n" + "".join(f"0: 3 0 0 0001 {state} {inode}{name}\n" for state, inode, name in rows)
+    assert obstacles.served_outside(table, {"7"}) == ["/run/other side"]
+
+
+@pytest.mark.parametrize(
+    ("here", "why"),
+    [
+        ({"kernel": (6, 10), "flags": frozenset({"avx2", "avx512f"})}, ""),
+        ({"kernel": (6, 1)}, "its kernel 6.1 is older than 6.8"),
+        ({"flags": frozenset()}, "its processor lacks avx2"),
+        ({"os": "ubuntu 24.04"}, "it runs ubuntu 24.04, not debian 12"),
+        ({"arch": "aarch64"}, "its processor is aarch64, not x86_64"),
+    ],
+)
+def test_a_program_goes_on_only_where_all_is_that_it_may_count_on(here, why):
+    saved_on = fitness.Machine("x86_64", "debian 12", (6, 8), frozenset({"avx2"}))
+    assert fitness.misfit(saved_on, replace(saved_on, **here)) == why

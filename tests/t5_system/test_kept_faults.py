@@ -1,0 +1,81 @@
+"""Nodes lose their power or their cable under programs with `--keep`, also in the middle of a move. `make soak`: XOS_KEEP_ROUNDS times."""
+
+from __future__ import annotations
+
+import os
+import random
+import time
+
+import pytest
+
+from kits.grid import Grid, until
+
+ROUNDS = int(os.environ.get("XOS_KEEP_ROUNDS", "0"))
+FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
+FAULTS = ("kill", "cut", "kill the source", "kill the target")
+BACK_S = 120.0
+
+PROGRAM = r"""
+import hashlib, os, socket, time
+ballast, state, step = os.urandom(30 << 20), b"", 0
+with open("log", "w") as log:
+    while not os.path.exists("../end"):
+        state, step = hashlib.sha256(state).digest(), step + 1
+        print(step, file=log, flush=True)
+        print(step, flush=True)
+        with open("state.new", "wb") as file:
+            file.write(state)
+        os.rename("state.new", "state")
+        time.sleep(0.1)
+"""
+CHECK = r"""
+import hashlib
+steps, state = open("log").read().split(), b""
+assert steps == [str(n + 1) for n in range(len(steps))] == open("../out").read().split(), "a step is lost or was made twice"
+for step in steps:
+    state = hashlib.sha256(state).digest()
+assert open("state", "rb").read() == state, "memory and files differ"
+"""
+
+pytestmark = pytest.mark.skipif(not ROUNDS, reason="a minute for each round: make soak")
+
+
+@pytest.fixture(scope="module")
+def three():
+    grid = Grid(f"kept{os.getpid()}")
+    try:
+        grid.lab("up", "--nodes", "3", "--core", "1", timeout_s=400)
+        grid.out("cat >program.py", stdin=PROGRAM.encode())
+        yield grid
+    finally:
+        grid.lab("down")
+
+
+def runs_on(grid: Grid, node: str) -> bool:
+    return grid.sh("pgrep -fx 'python3 ../../program.py'", user=None, node=node).returncode == 0
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(FIRST, FIRST + ROUNDS))
+def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, seed):
+    grid, folder, fault = three, f"round{seed}", FAULTS[seed % len(FAULTS)]
+    how = "--keep 2s --on 'node!=n1' -- python3 ../../program.py"
+    start = f"job=$(xos sub {how}) && xos wait $job && xos logs $job" if seed // len(FAULTS) % 2 else f"xos run {how}"
+    grid.out(f"mkdir -p {folder}/work; cd {folder}/work; ({start}; echo $? >../code) </dev/null >../out 2>../err &")
+    job = until(lambda: grid.out("xos checkpoint | awk 'NR>1 {print $2}'").strip(), "a checkpoint", BACK_S)
+    source = grid.row(job)["node"]
+    target = "n3" if source == "n2" else "n2"
+    victim, left = (target, source) if fault == "kill the target" else (source, target)
+    if fault.startswith("kill the"):
+        grid.out(f"xos migrate {job} >/dev/null 2>&1 &")
+    time.sleep(random.Random(seed).uniform(0, 2))  # the random moment
+    grid.lab(fault.split()[0], victim)
+    until(lambda: runs_on(grid, left) and [grid.row(job).get(name) for name in ("node", "state")] == [left, "running"], "it goes on", BACK_S)
+    assert fault != "cut" or not runs_on(grid, victim), "it runs twice"
+    grid.lab("heal" if fault == "cut" else "start", victim)
+    until(lambda: victim in grid.out("xos nodes"), "the node is back", BACK_S)
+    assert not runs_on(grid, victim), "it runs twice"
+    grid.out(f"cd {folder}; touch end; until [ -s code ]; do sleep 0.1; done", timeout_s=BACK_S)
+    assert grid.out(f"cat {folder}/code") == "0\n", grid.out(f"cat {folder}/err")
+    grid.out(f"cd {folder}/work; python3", stdin=CHECK.encode())
+    until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")

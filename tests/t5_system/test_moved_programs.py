@@ -1,0 +1,23 @@
+"""Real programs move three times and leave the same bytes: a dozen, and with XOS_ALL_PROGRAMS (`make soak`) all of the manual's table."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from instruments.movable.programs import PROGRAMS
+from kits.grid import ROOT
+
+ALL = "XOS_ALL_PROGRAMS" in os.environ
+
+
+@pytest.mark.timeout(3000 if ALL else 400)
+def test_programs_move_three_times_and_leave_the_same_bytes(grid):
+    if ALL:
+        subprocess.run([sys.executable, "-c", "import packages; packages.install_packages('moves')"], cwd=ROOT / "bench", check=True)
+    done = grid.sh(f"{grid.python} -m instruments.movable {'' if ALL else '--usual'}", timeout_s=2400 if ALL else 360)
+    assert done.returncode == 0, (done.stdout + done.stderr).decode()
+    assert done.stdout.count(b"| moves |") == sum(not one.stays and (ALL or one.usual) for one in PROGRAMS) >= 12
