@@ -51,6 +51,13 @@ def pytest_configure(config):
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    from kits.lanes import Lanes
+
+    return Lanes(config, log) if config.getvalue("dist") == "loadgroup" else None
+
+
 def _tier(item: pytest.Item) -> str:
     return _tier_of(item.path)
 

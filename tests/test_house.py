@@ -267,6 +267,11 @@ def test_chains_of_classes_and_foreign_fields_are_found_across_modules():
     assert ratchet.foreign_fields(parsed) == {"assigns fields of other modules: d.py": 1}
 
 
+def test_no_test_syncs_all_file_systems():
+    """It would save what a test beside it is about to lose with the power: see `kits.fsgrid.sync_mount`."""
+    assert not [path.name for path in Path(__file__).parent.glob("t[0-9]_*/**/*.py") if "os.sync()" in path.read_text()]
+
+
 def test_no_source_cites_what_a_clone_lacks():
     absent = re.compile(r"\b(?:DESIGN|HOUSE-[A-Z]+)\.md|\bnotes/[\w-]+\.md|\.\./shared\b")
     assert not [str(path.relative_to(ROOT)) for path in tracked() if absent.search(path.read_text(errors="replace"))]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
@@ -34,14 +35,22 @@ def patiently(call: Callable[[], T]) -> T:
     return call()
 
 
+def sync_mount(path: Path) -> None:
+    """Have the kernel write back one file system. `os.sync` would also save what a test beside this one is about to lose with the power."""
+    subprocess.run(["sync", "--file-system", path], check=True)
+
+
 @contextlib.contextmanager
-def power_grid(**settings: Any) -> Iterator[CutGrid]:
-    """A grid whose servers can lose power, and whose MRC has seen its OSDs."""
+def power_grid(*, osd_module: str = "", **settings: Any) -> Iterator[CutGrid]:
+    """A grid whose servers can lose power, and whose MRC has seen its OSDs. These run `osd_module`, if one is named."""
     try:
         PowerDisk().close()
     except RuntimeError as error:
         pytest.skip(f"no loop devices: {error}")
-    with CutGrid(power=True, **settings) as grid:
+    grid = CutGrid(power=True, **settings)
+    for osd in grid.osds:
+        osd.words[0] = osd_module or osd.words[0]
+    with grid:
         status = calls.params(protocol.Status(protocol.Who(0)))
         wait_for(lambda: ask(grid.mrc_socket, "mrc.status", status)["uptime_s"] >= 1, "a look at the OSDs")
         yield grid

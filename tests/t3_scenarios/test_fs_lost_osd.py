@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from instruments.fsgrid import FsGrid, wait_for
-from kits.fsgrid import on_mounts
+from kits.fsgrid import on_mounts, sync_mount
 from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.model import SUM_BYTES, VolumePolicy
 
@@ -55,7 +55,7 @@ def test_files_of_a_lost_disk_are_errors_and_no_zeros_and_can_be_written_anew():
         for name in ("kept-open", "read", "appended", "cut", "truncated", "replaced", "removed"):
             (here / name).write_bytes(DATA)
         (here / "empty").touch()
-        os.sync()
+        sync_mount(here)
         held = os.open(there / "kept-open", os.O_RDWR)
         lose_disk(grid.osds[0])
         assert is_lost(lambda: os.pread(held, 100, 0))
@@ -144,7 +144,7 @@ def test_of_striped_files_those_are_lost_that_had_bytes_on_the_lost_disk():
         small = [f"small{number}" for number in range(12)]  # each on one server, half of them on the first
         for name in small:
             (here / name).write_bytes(b"small")
-        os.sync()
+        sync_mount(here)
         lose_disk(grid.osds[1])
         assert is_lost((there / "large").read_bytes)
         lost = [name for name in small if is_lost((there / name).read_bytes)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -15,8 +16,9 @@ TEXT = b"line\n" * 2000
 
 
 @pytest.fixture
-def grid():
-    with power_grid(osds=1, mounts=2) as made:
+def grid(monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parent.parent))
+    with power_grid(osd_module="kits.lazy_osd", osds=1, mounts=2) as made:
         yield made
 
 

@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from instruments.fsgrid import USER, FsGrid, ask, wait_for
-from kits.fsgrid import on_mounts
+from kits.fsgrid import on_mounts, sync_mount
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.model import VolumePolicy
@@ -55,7 +55,7 @@ def write(folder, count=FILES):
         file.write(b"behind a hole")
         file.truncate(50 << 20)
     contents["holes"] = bytes(40 << 20) + b"behind a hole" + bytes((10 << 20) - 13)
-    os.sync()
+    sync_mount(folder)
     return contents
 
 
@@ -174,7 +174,7 @@ def test_a_file_is_written_without_pause_while_it_is_copied():
         finally:
             over.set()
             writer.join()
-        os.sync()
+        sync_mount(grid.paths[0])
         check_each_copy(grid, names, grid.osds[0], grid.osds[2])
 
 
@@ -183,12 +183,12 @@ def test_copies_leave_room_for_those_who_write_and_go_on_when_there_is_some():
         contents = {f"f{number}": os.urandom(5 << 20) for number in range(16)}
         for name, data in contents.items():
             (grid.paths[0] / name).write_bytes(data)
-        os.sync()
+        sync_mount(grid.paths[0])
         add_osd(grid, "n3", "--limit-bytes", str(100 << 20))
         grid.osds[1].kill()
         wait_for(lambda: 0 < lacking(grid).stuck == lacking(grid).lacking, "a full server", COPIED_S)
         (grid.paths[0] / "new").write_bytes(b"new" * 1000)
-        os.sync()
+        sync_mount(grid.paths[0])
         add_osd(grid, "n4")
         wait_copied(grid, contents, but=["n2"])
         assert all((grid.paths[0] / name).read_bytes() == data for name, data in contents.items())
@@ -267,7 +267,7 @@ def test_a_new_copy_knows_what_snapshots_have():
         for name in ("f3", "f9", "large"):
             (grid.paths[0] / name).write_bytes(b"new" * 5000)
         now = then | dict.fromkeys(("f3", "f9", "large"), b"new" * 5000)
-        os.sync()
+        sync_mount(grid.paths[0])
         for number, osd in enumerate(grid.osds[:2], 1):
             osd.kill()
             wait_copied(grid, now, but=[f"n{number}"])

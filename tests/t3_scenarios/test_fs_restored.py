@@ -7,6 +7,7 @@ import shutil
 import pytest
 
 from instruments.fsgrid import FsGrid, wait_for
+from kits.fsgrid import sync_mount
 
 
 @pytest.mark.log_warnings(".")
@@ -26,7 +27,7 @@ def test_after_a_server_was_put_back_from_a_copy_nothing_that_it_forgot_is_shown
         (here / "gone").unlink()
         (here / "old").write_text("longer")
         held = os.open(here / "secret1", os.O_RDWR)
-        os.sync()
+        sync_mount(here)
         os.write(held, b"not synced")
         grid.mrc.kill()
         shutil.rmtree(folder)

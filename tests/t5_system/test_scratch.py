@@ -80,10 +80,10 @@ def test_a_full_disk_is_full_for_its_user_alone_and_what_is_removed_is_free_belo
     with open(f"{bob}/more", "wb") as file:
         file.write(bytes(1 << 20))
     image = next(folder_of(paths).glob(f"{node.accounts.find('alice', 'demo')}.img"))
-    os.sync()
+    subprocess.run(["sync", "--file-system", alice, image], check=True)
     assert image.stat().st_blocks * 512 > SIZE * 0.9
     os.unlink(f"{alice}/full")
-    os.sync()
+    subprocess.run(["sync", "--file-system", alice, image], check=True)
     until(lambda: image.stat().st_blocks * 512 < SIZE / 10, "the space is free again")
 
 
