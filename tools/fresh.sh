@@ -22,18 +22,17 @@ root=$PWD/build/fresh-$suite
 [ $# -gt 0 ] || set -- sh -c 'make demo && make test'
 
 tools/tree.sh "$root" "$suite" "$mirror" git,make,ca-certificates
-mkdir -p "$root/old" "$root/src/main"
+mkdir -p "$root/old"
+rm -rf "$root/root/xtreemos" && git clone -q --no-hardlinks . "$root/root/xtreemos"
 
 # shellcheck disable=SC2016
 exec unshare --mount --pid --uts --ipc --fork --kill-child bash -ec '
-	root=$1 main=$2; shift 2
+	root=$1; shift
 	mount --bind "$root" "$root"
 	mount --rbind /dev "$root/dev" && mount --rbind /sys "$root/sys" && mount -t proc proc "$root/proc" && mount -t tmpfs run "$root/run"
-	mount --bind "$main" "$root/src/main"
 	cd "$root" && pivot_root . old && umount -l /old && hostname fresh
 	unset CDPATH OLDPWD && export HOME=/root PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin LANG=C.UTF-8
-	git config --global --replace-all safe.directory "*"
-	rm -rf /root/xtreemos && git clone -q /src/main /root/xtreemos && cd /root/xtreemos
+	cd /root/xtreemos
 	"$@" </dev/null && exit 0 # this shell stays: it takes in orphans, as an init does
 	exit 1
-' bash "$root" "$PWD" "$@"
+' bash "$root" "$@"
