@@ -232,6 +232,21 @@ def test_a_server_that_is_back_gets_what_has_changed_or_gives_its_room_back():
 
 
 @pytest.mark.parametrize("copies", [1, 2])
+def test_files_that_were_moved_after_they_were_written_can_be_synced(copies):
+    with hasty(osds=copies + 1, policy=VolumePolicy(copies=copies)) as grid, (grid.paths[0] / "open").open("wb", buffering=0) as file:
+        file.write(b"bytes")
+        for number in range(3):
+            (grid.paths[0] / f"closed{number}").write_bytes(b"bytes")
+        node = copies_of(grid.paths[0] / "open")[0]
+        wait_for(lambda: columns(grid, node, os.fstat(file.fileno()).st_ino), "the bytes")
+        ask(grid.osd_socket(node), "osd.drain", calls.params(OsdDrain(on=True)))
+        wait_for(lambda: not columns(grid, node), "an empty server", COPIED_S)
+        os.fsync(file.fileno())
+        assert grid.mounts[0].ask("fs.sync") == {"failed": 0, "names": []}
+        assert {path.read_bytes() for path in grid.add_mount().path.iterdir()} == {b"bytes"}
+
+
+@pytest.mark.parametrize("copies", [1, 2])
 def test_a_server_is_emptied_and_may_go(copies):
     with hasty(policy=VolumePolicy(copies=copies)) as grid:
         contents = write(grid.paths[0])

@@ -695,7 +695,9 @@ class FileData(FileReader):
             except (FuseError, FsError) as failure:
                 if failure.errno in LOSSES:
                     self._failed(failure.errno)
-                if failure.errno != errno.EACCES or refused:
+                if failure.errno == errno.ESTALE and not self.inode.placed and not refused:
+                    await self._store.leases.ask_anew(self.inode)  # it may have been moved since the lease was given back
+                elif failure.errno != errno.EACCES or refused:
                     raise FuseError(failure.errno) from failure
 
     async def learn_size(self) -> None:
