@@ -245,6 +245,17 @@ def test_a_server_is_emptied_and_may_go(copies):
         assert [name for name, data in contents.items() if (reader.path / name).read_bytes() != data] == []
 
 
+def test_who_wrote_a_file_before_it_moved_syncs_and_reads_it():
+    with hasty(mounts=2) as grid, (grid.paths[0] / "f").open("w+b", buffering=0) as file:
+        file.write(b"not synced")
+        assert (grid.paths[1] / "f").read_bytes() == b"not synced"
+        gone = copies_of(grid.paths[1] / "f")[0]
+        ask(grid.osd_socket(gone), "osd.drain", calls.params(OsdDrain(on=True)))
+        wait_for(lambda: not columns(grid, gone), "an empty server", COPIED_S)
+        os.fsync(file.fileno())
+        assert os.pread(file.fileno(), 99, 0) == b"not synced"
+
+
 def test_a_new_server_is_filled_from_fuller_ones():
     with hasty(osds=0, mounts=0) as grid:
         for node in ("n1", "n2"):

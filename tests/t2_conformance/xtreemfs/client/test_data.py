@@ -101,6 +101,9 @@ class Lease:
         self.stood += 1
         self.renew()
 
+    async def ask_anew(self, _inode: Inode) -> None:
+        """The file is where it was."""
+
     def is_alone(self, _inode: Inode) -> bool:
         return True
 

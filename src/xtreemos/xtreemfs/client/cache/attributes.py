@@ -143,6 +143,8 @@ class Attributes:
         self.placed |= grant.layout is not None
         if grant.capability:
             capability = msgspec.msgpack.decode(grant.capability[SIGNATURE_BYTES:], type=Capability)
+            for mode in [mode for mode, (_record, old) in self.capabilities.items() if old.layout_version < capability.layout_version]:
+                del self.capabilities[mode]  # copies were struck out or made since: OSDs refuse it
             held = self.capabilities.get(capability.mode)
             if held is None or held[1].epoch <= capability.epoch:
                 self.capabilities[capability.mode] = (grant.capability, capability)

@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, volume_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Layout, volume_of
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.protocol import OsdWritten, Rights
 from xtreemos.xtreemfs.striping import StripedFile
@@ -45,6 +45,8 @@ REFUSALS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EINVAL, err
 """What an OSD says if it has done nothing, and will not; after any other failure nobody knows."""
 SURE_BYTES = 16 << 30  # a file can be so long on every disk (ext3 with blocks of 1 KiB has the least)
 LOSSES = frozenset({errno.EIO, errno.ENOSPC, errno.EROFS, LOST})
+MOVED = frozenset({errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTUNREACH})
+"""What comes of asking where a file's copies are no more."""
 """What a sync says if bytes that an OSD had taken may be lost: its machine or a disk failed. After any other failure they are still there, to be synced later."""
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
@@ -685,7 +687,9 @@ class FileData(FileReader):
         await self.flush()
         if self._striped is None and not self.others_wrote:
             return
-        for refused in (False, True):
+        refused = False
+        while True:
+            layout = self.inode.layout
             try:
                 await self._store.leases.stand(self.inode, refused=refused)
                 striped = self._striped if self.inode.layout is None and self._striped is not None else self.striped
@@ -695,8 +699,16 @@ class FileData(FileReader):
             except (FuseError, FsError) as failure:
                 if failure.errno in LOSSES:
                     self._failed(failure.errno)
-                if failure.errno != errno.EACCES or refused:
+                if failure.errno == errno.EACCES and not refused:
+                    refused = True
+                elif failure.errno not in MOVED or not await self._has_moved(layout):
                     raise FuseError(failure.errno) from failure
+
+    async def _has_moved(self, known: Layout | None) -> bool:
+        """Whether the file has other copies than we knew: a sync needs no lease, so nobody has told us. New ones were synced when they were made."""
+        if self.inode.layout == known and not self.inode.placed:
+            await self._store.leases.ask_anew(self.inode)
+        return self.inode.layout != known
 
     async def learn_size(self) -> None:
         """Without a lease the OSDs know how long the file is."""
