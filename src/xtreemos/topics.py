@@ -241,8 +241,8 @@ class _Reader:
     def __init__(self, pattern: str) -> None:
         self.breaks = 0
         self._pattern = pattern
-        self._hides = ("*" in pattern or ">" in pattern) and "$" not in pattern
-        """Whether what `groups` sends, on topics whose second word begins with $, is left out."""
+        self._hides = pattern.startswith(("*", ">"))
+        """Whether what `groups` sends is left out."""
         self._link = _subscribe(pattern)
         self._messages = self._link.messages
         self._error: Exception | None = None
@@ -257,7 +257,7 @@ class _Reader:
             message = self._messages.popleft()
             if not self._room.is_set() and len(self._messages) < WAITING_MAX // 2:
                 self._room.set()
-            if not (self._hides and ".$" in message.topic) and (fits is None or fits(message)):
+            if not (self._hides and message.topic.startswith("$g.")) and (fits is None or fits(message)):
                 return message
         if self._error is not None:
             raise self._error

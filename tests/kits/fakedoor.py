@@ -105,14 +105,14 @@ class FakeDoor:
     # ---- logs
 
     def _publish(self, topic: str, data: bytes, reply: str, head: str) -> None:
-        word, kind, *rest = topic.split(".")
+        word, kind, *rest = topic.split(".")[1:] if topic.startswith("$g.") else ("", "")
         if self.losing(topic):
             return
-        if kind == "$log":
+        if kind == "log":
             self._deliver(reply, json.dumps(self._store(topic, data, head)).encode())
             for one in self.consumers.values():
                 self._pump(one)
-        elif kind == "$ask":
+        elif kind == "ask":
             group = ".".join(rest[1:])
             facts, told = self._answer(word, rest[0], group, json.loads(data))
             self._deliver(reply, json.dumps(facts).encode() + b"\n" + told)

@@ -224,20 +224,20 @@ async def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(grid, fol
 async def test_nonsense_harms_neither_the_service_nor_other_groups(grid, folder):
     shown = grid.shown("mallory")
     async with await Fabric.connect(grid.settings("service", "x"), lambda: shown) as member:
-        heard = await member.listen("sim.$to.>")
+        heard = await member.listen("$g.sim.to.>")
 
         async def ask(subject, data=b"{}"):
-            await member.publish(subject, data, reply="sim.$to.ab.1")
+            await member.publish(subject, data, reply="$g.sim.to.ab.1")
             return (await heard.next(WAIT_S)).data
 
-        assert b'"bad-log-question"' in await ask("sim.$ask.open.chat.x"), "rights go by the first word"
-        assert b'"bad-log-question"' in await ask("sim.$ask.open.sim.x%")
-        assert b'"bad-log-question"' in await ask("sim.$ask.fly.sim.x")
-        assert b'"bad-log-question"' in await ask("sim.$ask.follow.sim.x", b"[")
-        assert b'"bad-log-question"' in await ask("sim.$ask.follow.sim.x", b'{"to":"sim","from":1}')
-        assert b'"bad-log-question"' in await ask("sim.$ask.part.sim.x", b'{"seq":"1"}')
-        assert b'"group-without-log"' in await ask("sim.$ask.part.sim.x", b'{"seq":1}')
-        assert b'"last"' in await ask("sim.$ask.open.sim.x")
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.open.chat.x"), "rights go by the first word"
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.open.sim.x%")
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.fly.sim.x")
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.follow.sim.x", b"[")
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.follow.sim.x", b'{"to":"sim","from":1}')
+        assert b'"bad-log-question"' in await ask("$g.sim.ask.part.sim.x", b'{"seq":"1"}')
+        assert b'"group-without-log"' in await ask("$g.sim.ask.part.sim.x", b'{"seq":1}')
+        assert b'"last"' in await ask("$g.sim.ask.open.sim.x")
         with pytest.raises(XosError):
             await member.request("$JS.API.STREAM.LIST", b"", 1)
 

@@ -125,6 +125,16 @@ async def test_closed_topics_are_closed_both_ways_and_say_so(grid, path):
 
 
 @on_grid()
+async def test_a_token_with_as_many_long_words_as_rules_can_name_is_taken(grid, path):
+    async def vouch(_uid, _refused):
+        return "bob", grid.shown("bob", named=[f"{number:064}" for number in range(24)], publish=lambda word: not word, listen=lambda word: not word)
+
+    async with grid.door(path, vouch), topics.topic("sim.t") as topic:
+        await topics.publish("sim.t", 1)
+        assert await heard(topic) == 1
+
+
+@on_grid()
 async def test_a_token_that_says_nothing_allows_nothing(grid, path):
     async def vouch(_uid, _refused):
         return "bob", grid.shown("bob", publish=lambda _word: False, listen=lambda _word: False)

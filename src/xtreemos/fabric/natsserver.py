@@ -123,6 +123,7 @@ def config_text(config: ServerConfig) -> str:
         *([f"client_advertise: {_quoted(config.url)}"] if config.listen else []),
         f"tls: {_tls(config.tls, verify=False)}  # clients prove themselves by JWT; handshake first: nothing in the clear",
         f"max_payload: {PAYLOAD_BYTES_MAX}",
+        "max_control_line: 32768  # a token for topics names all words that the VO's rules name",
         f"max_connections: {config.connections_max}",
         "max_pending: 33554432  # a client that does not read is dropped at 32 MiB, it resyncs",
         'write_deadline: "5s"',

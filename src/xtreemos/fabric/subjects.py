@@ -118,14 +118,16 @@ def question(user: str, method: str) -> str:
     return f"jobs.q.{token(user)}.{token(method)}"
 
 
+GROUPS = "$g"
+"""First word of the topics by which programs reach groups, as `infra.log.names` has it."""
 LOG_QUEUE = "log"
 LOG_ASKED_FILTER = "logask.*.*.>"
 IMPORTED_INBOX = "_R_."
 """Where answers to another account's requests go: the servers choose these subjects, nobody else can."""
 LOG_EXPORTS = (("log", "log.*.>", "service"), ("logask", "logask.*.>", "service"), ("logto", "logto.*.>", "stream"))
 """What programs reach of the VO's account from the account of its topics: name, subject, kind."""
-LOG_LOCAL = {"log": "*.$log.>", "logask": "*.$ask.>", "logto": "$1.$to.>"}
-"""What these subjects are there. The first word stays, since rights go by it."""
+LOG_LOCAL = {"log": f"{GROUPS}.*.log.>", "logask": f"{GROUPS}.*.ask.>", "logto": f"{GROUPS}.$1.to.>"}
+"""What these subjects are there. The group's first word stays, since rights go by it."""
 
 
 def log_stream(shard: int) -> str:

@@ -119,7 +119,7 @@ class Bus:
             if reader is not None:
                 reader[1](message)
         if link.refused:
-            refused, link.refused = link.refused.rpartition(" to ")[2].partition(".")[0], ""
+            refused, link.refused = link.refused.rpartition(" to ")[2].split(".")[1], ""
             self._words.pop(refused, None)
             for word, hear in list(self._readers.values()):
                 if word == refused:

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from xtreemos.fabric.jwt import Permissions
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.subjects import INBOX
+from xtreemos.fabric.subjects import GROUPS, INBOX
 from xtreemos.vo.founding import VoSecrets
 
 SERVERS_OWN: Final = ("$JS.>", "$KV.>", "$O.>", "$SYS.>")
@@ -62,5 +62,5 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
 def _patterns(words: list[str], may: Judge) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return what is allowed and what of that is not."""
     others = may(ANOTHER)
-    odd = tuple(pattern for word in words if may(word) is not others for pattern in (word, f"{word}.>"))
+    odd = tuple(pattern for word in words if may(word) is not others for pattern in (word, f"{word}.>", f"{GROUPS}.{word}.>"))
     return ((EVERYTHING,), odd) if others else (odd, ())

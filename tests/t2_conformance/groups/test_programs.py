@@ -48,7 +48,7 @@ def test_calls_are_answered_once_whatever_is_lost(door, members):
 
     def lose(topic):
         """The next answer to a caller."""
-        mine = "$to" in topic and topic.endswith(calls.caller_of("sim.counter").client.partition(".")[2])
+        mine = ".to." in topic and topic.endswith(calls.caller_of("sim.counter").client.partition(".")[2])
         if mine and len(lost) < 3:
             lost.append(topic)
             return True

@@ -1,7 +1,7 @@
 """What groups may be called, and the topics by which programs reach the log of one. Standard library alone.
 
-All topics of a group begin with its first word, so that the VO's rules for topics decide about groups, too. The second word begins with `$`: topics of
-people do not. The fabric maps them into the VO's own account (`fabric.subjects`), where the streams are; there `WORD.$log.` is `log.WORD.`, and so on.
+All topics of a group begin with `$g` and its first word, which the VO's rules for topics decide about. So they are apart from the topics of people, which may be
+kept or shared. The fabric maps them into the VO's own account (`fabric.subjects`), where the streams are; there `$g.WORD.log.` is `log.WORD.`, and so on.
 """
 
 from __future__ import annotations
@@ -38,17 +38,17 @@ def shard_of(group: str) -> int:
 
 def log_topic(group: str, kind: str = RECORD) -> str:
     """Return where records, parts of snapshots, and what tells of a whole snapshot are appended."""
-    return f"{word_of(group)}.$log.{shard_of(group)}.{kind}.{group}"
+    return f"$g.{word_of(group)}.log.{shard_of(group)}.{kind}.{group}"
 
 
 def ask_topic(group: str, question: str) -> str:
     """Return where the core nodes are asked about a log."""
-    return f"{word_of(group)}.$ask.{question}.{group}"
+    return f"$g.{word_of(group)}.ask.{question}.{group}"
 
 
 def answer_topic(word: str, reader: str) -> str:
     """Return where a reader hears: `reader` is two words, its connection and a number there."""
-    return f"{word}.$to.{reader}"
+    return f"$g.{word}.to.{reader}"
 
 
 def consumer(group: str, reader: str) -> str:
