@@ -7,9 +7,10 @@
 
     await publish("sim.temperature", 21.5)          # `publish_now("sim.temperature", 21.5)` without asyncio
 
-A topic is words joined by dots; in a pattern `*` is one word and `>` the rest. A message goes to whoever listens at that moment, and is kept for nobody.
+A topic is words joined by dots; in a pattern `*` is one word and `>` the rest. A message goes to whoever listens at that moment, and is kept for nobody
+but the subscriptions of `xtreemos.durable`. A whole name, `xos://VO/topics/sim.>`, also reaches what another VO shares with yours.
 
-This file is shown to jobs as it is, where nothing else of us is installed: it needs the standard library alone, and imports little of that.
+This file is shown to jobs as it is, where nothing else of us is installed: it needs `urls` and the standard library alone, and imports little of that.
 There it is a command, too, for shell scripts and for libraries of NATS that know no Unix sockets:
 
     python3 /run/xos/app/xtreemos/topics.py pub sim.temperature 21.5
@@ -22,21 +23,39 @@ PermissionError for what the VO's rules refuse, ConnectionError.
 
 from __future__ import annotations
 
-import json
 import os
-import socket
 import sys
+
+if __name__ == "__main__":
+    sys.path[0] = os.path.dirname(sys.path[0])  # the package is found there, and its own folder would hide modules of the standard library
+
+import json
+import socket
 import threading
 import time
 from collections import deque
+
+from xtreemos import urls
 
 TYPE_CHECKING = False  # `typing` would take longer to import than all the rest; checkers know this name
 if TYPE_CHECKING:
     import asyncio
     from collections.abc import Callable, Iterable
-    from typing import Any, Self
+    from typing import Any, Protocol, Self
 
     Value = bytes | str | int | float | bool | list[Any] | dict[str, Any] | None
+
+    class Source(Protocol):
+        """Where a subscription gets its messages; see `_Reader`."""
+
+        breaks: int
+
+        def next(self, fits: Callable[[Message], bool] | None) -> Message | None: ...
+
+        def call_when_there_is_more(self, wake: Callable[[], object]) -> bool: ...
+
+        def close(self) -> None: ...
+
 
 JOB_DOOR = "/run/xos/app/door.sock"
 AWAY_S = 60.0
@@ -50,7 +69,12 @@ TOPIC_CHARS_MAX = 256
 WAITING_MAX = 100_000
 """Messages that wait for the program; then no more are read, and if that lasts the servers cut the connection, and what came meanwhile is missing."""
 
+OTHERS = "$vo."
+"""Topics that other VOs share with ours are `$vo.VO.TOPIC` here."""
+
 _door = ""
+_vos: dict[str, str] = {}
+"""By the socket of their doors."""
 
 
 class Message:
@@ -108,6 +132,9 @@ def topic(pattern: str, *, where: str = "") -> Topic:
     Raises:
         ValueError: the pattern or filter is none.
     """
+    if (name := urls.parse(pattern, "topics")) is not None:
+        check_topic(name.path, is_pattern=True)
+        pattern = name.path if name.vo == own_vo() else f"{OTHERS}{name.vo}.{name.path}"
     return Topic(check_topic(pattern, is_pattern=True), where)
 
 
@@ -127,14 +154,14 @@ def publish_now(topic: str, *values: Value) -> None:
     Raises:
         ValueError: the topic is none, or a value is too large. PermissionError: the VO's rules refuse it. ConnectionError: the fabric is out of reach.
     """
-    name = check_topic(topic).encode()
+    name = check_topic(short_name(topic, "topics")).encode()
     messages = [b"PUB %b %d\r\n%b\r\n" % (name, len(data), data) for data in map(to_bytes, values)]
     _publisher.send(messages)
 
 
 def publish_each(messages: Iterable[tuple[str, Value]]) -> None:
     """Publish one value to each of several topics, at once: (topic, value). Otherwise as `publish_now`."""
-    pairs = [(check_topic(name).encode(), to_bytes(value)) for name, value in messages]
+    pairs = [(check_topic(short_name(name, "topics")).encode(), to_bytes(value)) for name, value in messages]
     _publisher.send([b"PUB %b %d\r\n%b\r\n" % (name, len(data), data) for name, data in pairs])
 
 
@@ -143,6 +170,21 @@ def to_bytes(value: Value) -> bytes:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value)
     return value.encode() if isinstance(value, str) else json.dumps(value, separators=(",", ":")).encode()
+
+
+def own_vo() -> str:
+    """Return the VO whose topics this process uses. PermissionError, ConnectionError."""
+    door = os.path.realpath(find_door())
+    if door not in _vos:
+        link = connect()
+        link.close()
+        _vos[door] = link.vo
+    return _vos[door]
+
+
+def short_name(text: str, area: str) -> str:
+    """Return what a topic, service or space is called in our VO, by that name or by `xos://VO/AREA/NAME`; raise ValueError for one of another VO."""
+    return urls.short(text, area, own_vo)
 
 
 def check_topic(text: str, *, is_pattern: bool = False) -> str:
@@ -163,7 +205,7 @@ class Topic:
 
     def __init__(self, pattern: str, where: str = "") -> None:
         self.pattern = pattern
-        self._reader: _Reader | None = None
+        self._reader: Source | None = None
         self._fits = _filter(where)
 
     @property
@@ -176,10 +218,13 @@ class Topic:
         self._begin()
         return self
 
-    def _begin(self) -> _Reader:
+    def _begin(self) -> Source:
         if self._reader is None:
-            self._reader = _Reader(self.pattern)
+            self._reader = self._listen()
         return self._reader
+
+    def _listen(self) -> Source:
+        return _Reader(self.pattern)
 
     def close(self) -> None:
         """End it. May be repeated."""
@@ -257,7 +302,13 @@ class _Reader:
             message = self._messages.popleft()
             if not self._room.is_set() and len(self._messages) < WAITING_MAX // 2:
                 self._room.set()
-            if not (self._hides and message.topic.startswith("$g.")) and (fits is None or fits(message)):
+            if message.topic[0] == "$":
+                if self._hides and message.topic.startswith("$g."):
+                    continue
+                if message.topic.startswith(OTHERS):
+                    vo, _, rest = message.topic.removeprefix(OTHERS).partition(".")
+                    message.topic = str(urls.Name(vo, "topics", rest))
+            if fits is None or fits(message):
                 return message
         if self._error is not None:
             raise self._error
@@ -343,6 +394,7 @@ class Link:
     def __init__(self, path: str, *, headers: bool = False) -> None:
         self.messages: deque[Message] = deque()
         self.payload_bytes_max = 1 << 20
+        self.vo = ""
         self._held = bytearray()
         self._pongs = 0
         self.refused = ""
@@ -402,7 +454,8 @@ class Link:
             elif line == b"PONG":
                 self._pongs += 1
             elif line.startswith(b"INFO "):
-                self.payload_bytes_max = int(json.loads(line[5:]).get("max_payload", self.payload_bytes_max))
+                info = json.loads(line[5:])
+                self.payload_bytes_max, self.vo = int(info.get("max_payload", self.payload_bytes_max)), info.get("xos_vo", self.vo)
             elif line.startswith(b"-ERR"):
                 self._note_error(line[4:].strip().strip(b"'").decode(errors="replace"))
         del held[:at]
@@ -538,9 +591,9 @@ async def serve_tcp(port: int) -> None:
         await server.serve_forever()
 
 
-def publish_lines(topic: str) -> None:
+def publish_lines(topic: str, publish_now: Callable[..., None] = publish_now) -> None:
     """Publish each line of standard input as it comes; what is there goes out together."""
-    check_topic(topic)
+    check_topic(short_name(topic, "topics"))
     held = b""
     while data := os.read(0, READ_BYTES):
         *lines, held = (held + data).split(b"\n")
@@ -576,5 +629,4 @@ def command(program: str, words: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.path[0] = os.path.dirname(sys.path[0])  # the package's folder would hide modules of the standard library from it
     sys.exit(command("topics.py", sys.argv[1:]))

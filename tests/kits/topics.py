@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import os
+import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
 from kits.nats import NatsGrid
 from xtreemos import topics
-from xtreemos.fabric import jwt, subjects
+from xtreemos.fabric import jwt
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.foundation.tools import modules
 from xtreemos.groups import bus
 from xtreemos.infra.keeper import Keeper
+from xtreemos.infra.kept.service import KeptService
 from xtreemos.infra.log.service import LogService
+from xtreemos.vo import topiclinks
+from xtreemos.vo.model import TopicLinks
 from xtreemos.vo.topicrights import permissions
+
+NO_LINKS = TopicLinks()
+WAIT_S = 60.0
 
 
 def free(_word):
@@ -32,7 +42,7 @@ class TopicsGrid(NatsGrid):
         self.topics = KeyPair.generate(KeyKind.ACCOUNT)
         self.void = 0
 
-    async def publish_topics(self, void_at: int = 0, account: KeyPair | None = None) -> None:
+    async def publish_topics(self, void_at: int = 0, account: KeyPair | None = None, links: TopicLinks = NO_LINKS) -> None:
         """Bring the account (or another VO's) to the servers; tokens up to `void_at` are void."""
         now = int(time.time())
         token = jwt.mint_account(
@@ -40,9 +50,10 @@ class TopicsGrid(NatsGrid):
             account=(account or self.topics).public,
             name="topics",
             now=now,
-            limits=jwt.NO_JETSTREAM,
+            limits=topiclinks.LIMITS,
             revocations={"*": void_at} if void_at else None,
-            imports=() if account else subjects.log_imports(self.account.public),
+            exports=topiclinks.exports(links),
+            imports=topiclinks.imports(links, self.account.public)[3 if account else 0 :],  # another VO has no logs here
         )
         await (await self.system_account()).push_account(token, copies=len(self.servers))
         self.void = void_at
@@ -65,7 +76,7 @@ class TopicsGrid(NatsGrid):
             return "alice", self.shown()
 
         fabric = await self.connect("service", f"keeper-{path.stem}", server=server)
-        keeper = Keeper(path, fabric, self.tls.ca.read_text(), vouch or anybody, mode=0o600)
+        keeper = Keeper(path, fabric, self.tls.ca.read_text(), vouch or anybody, vo=self.vo, mode=0o600)
         task = asyncio.create_task(keeper.run())
         try:
             while not path.exists():
@@ -77,11 +88,29 @@ class TopicsGrid(NatsGrid):
                 await task
 
 
+class Book:
+    """Durable subscriptions, as the CDA has them."""
+
+    def __init__(self, grid: TopicsGrid) -> None:
+        self._grid, self._held, self._lock = grid, {}, asyncio.Lock()
+
+    async def read(self):
+        return self._held
+
+    async def change(self, decide):
+        async with self._lock:
+            if (new := decide(self._held)) != self._held:
+                await self._grid.publish_topics(links=TopicLinks(durable=new))
+                self._held = new
+        return new
+
+
 @contextlib.asynccontextmanager
 async def groups(grid: TopicsGrid, folder: Path, vouch=None):
     """What groups need: their service on each server, and a door that processes with `env_of(folder)` find, and this one."""
     path = folder / "topics.sock"
-    services = [LogService(await grid.connect("service", f"core{at}", server=at)) for at in range(len(grid.servers))]
+    fabrics, book = [await grid.connect("service", f"core{at}", server=at) for at in range(len(grid.servers))], Book(grid)
+    services = [LogService(fabric, KeptService(fabric, book).questions) for fabric in fabrics]
     tasks = [asyncio.create_task(one.run()) for one in services]
     topics.use_door(str(path))
     try:
@@ -89,6 +118,7 @@ async def groups(grid: TopicsGrid, folder: Path, vouch=None):
             yield
     finally:
         bus.close_all(PermissionError("the door was closed for good"))  # ends copies, too, which would go on trying
+        topics._publisher._forget()  # its server is gone
         topics.use_door("")
         for task in tasks:
             task.cancel()
@@ -103,3 +133,52 @@ def env_of(folder: Path) -> dict[str, str]:
 async def program(path: Path):
     """Connect as a program does that speaks the protocol by itself."""
     return await asyncio.open_unix_connection(os.fspath(path))
+
+
+def on_groups(servers=1, vouch=None, timeout_s=100):
+    """Run `scene(grid, folder)` with groups served."""
+
+    def decorate(scene):
+        @functools.wraps(scene)
+        def test(tmp_path):
+            async def run():
+                async with asyncio.timeout(timeout_s), TopicsGrid(tmp_path / "grid", servers=servers) as grid:
+                    await grid.publish_topics()
+                    async with groups(grid, tmp_path, functools.partial(vouch, grid) if vouch else None):
+                        await scene(grid, tmp_path)
+
+            asyncio.run(run())
+
+        del test.__wrapped__  # pytest would look for fixtures named like the scene's arguments
+        return test
+
+    return decorate
+
+
+class Programs:
+    """Processes in a folder, ended with it."""
+
+    def __init__(self, folder):
+        self._folder = folder
+        self._running = []
+
+    def start(self, *words):
+        one = subprocess.Popen([sys.executable, *words], cwd=self._folder, env=env_of(self._folder), stdout=-1, text=True, start_new_session=True)
+        self._running.append(one)
+        return one
+
+    async def out(self, *words):
+        one = self.start(*words)
+        text = (await asyncio.to_thread(one.communicate, timeout=WAIT_S))[0]
+        assert one.returncode == 0
+        return text
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_error):
+        for one in self._running:
+            with one:
+                if one.returncode is None:
+                    with contextlib.suppress(ProcessLookupError):
+                        os.killpg(one.pid, signal.SIGKILL)  # each has a session, and so a group, of its own

@@ -110,9 +110,12 @@ class FakeAccount:
         await asyncio.sleep(0)
         self.published.append(jwt)
 
-    async def publish_topics(self, account, revocations, issued_at):
+    async def publish_topics(self, account, revocations, issued_at, links):
         await asyncio.sleep(0)
-        self.topics = (account, dict(revocations), issued_at)
+        self.topics = (account, dict(revocations), issued_at, links)
+
+    async def topics_of(self, _vo):
+        return None
 
     async def silent_beside(self, _node):
         return self.silent

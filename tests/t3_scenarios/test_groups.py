@@ -3,20 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import functools
 import json
 import os
 import re
 import signal
-import subprocess
-import sys
 
 import pytest
 
 from kits.checkout import ROOT
 from kits.simgroups import check_lists
-from kits.topics import TopicsGrid, env_of, groups
+from kits.topics import Programs, TopicsGrid, on_groups
 from xtreemos import oss
 from xtreemos.errors import XosError
 from xtreemos.fabric import subjects
@@ -50,57 +46,15 @@ class Counter:
         return self.value
 
 
-def on_grid(servers=1, vouch=None):
-    """Run `scene(grid, folder)` with groups served."""
-
-    def decorate(scene):
-        @functools.wraps(scene)
-        def test(tmp_path):
-            async def run():
-                async with asyncio.timeout(100), TopicsGrid(tmp_path / "grid", servers=servers) as grid:
-                    await grid.publish_topics()
-                    async with groups(grid, tmp_path, functools.partial(vouch, grid) if vouch else None):
-                        await scene(grid, tmp_path)
-
-            asyncio.run(run())
-
-        del test.__wrapped__  # pytest would look for fixtures named like the scene's arguments
-        return test
-
-    return decorate
-
-
-class Programs:
-    """Processes in a folder, ended with it."""
+class Counting(Programs):
+    """With the counter of the page."""
 
     def __init__(self, folder):
-        self._folder = folder
-        self._running = []
+        super().__init__(folder)
         (folder / "counter.py").write_text(COUNTER)
-
-    def start(self, *words):
-        one = subprocess.Popen([sys.executable, *words], cwd=self._folder, env=env_of(self._folder), stdout=-1, text=True, start_new_session=True)
-        self._running.append(one)
-        return one
 
     def member(self):
         return self.start("-m", "xtreemos.replicated", "--member", *START[3:])
-
-    async def out(self, *words):
-        one = self.start(*words)
-        text = (await asyncio.to_thread(one.communicate, timeout=WAIT_S))[0]
-        assert one.returncode == 0
-        return text
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, *_error):
-        for one in self._running:
-            with one:
-                if one.returncode is None:
-                    with contextlib.suppress(ProcessLookupError):
-                        os.killpg(one.pid, signal.SIGKILL)  # each has a session, and so a group, of its own
 
 
 async def counted(counter, count):
@@ -111,19 +65,19 @@ async def counted(counter, count):
 # ---- replicated objects
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_the_counter_of_the_page_counts_on_from_program_to_program(grid, folder):
     (folder / "count.py").write_text(CALLS)
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         for _ in range(2):
             programs.start(*START[1:])
         assert (await programs.out("count.py")).split() == ["1", "2", "3", "4", "5"]
         assert (await programs.out("count.py")).split() == ["6", "7", "8", "9", "10"]
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_members_and_servers_may_die_or_freeze_while_a_client_counts(grid, folder):
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         members, counter = [programs.member(), programs.member()], Counter.at("sim.counter")
         heard = await counted(counter, 20)
         members[0].kill()
@@ -144,7 +98,7 @@ async def test_members_and_servers_may_die_or_freeze_while_a_client_counts(grid,
 def test_a_vo_of_an_earlier_version_has_groups_when_they_are_first_used(tmp_path, monkeypatch):
     monkeypatch.setattr(TopicsGrid, "has_groups", False)
 
-    @on_grid(servers=3)
+    @on_groups(servers=3)
     async def scene(grid, folder):
         """`publish_topics` was called, without anything that it could import."""
         monkeypatch.setattr(grid, "has_groups", True)
@@ -155,9 +109,9 @@ def test_a_vo_of_an_earlier_version_has_groups_when_they_are_first_used(tmp_path
     scene(tmp_path)
 
 
-@on_grid()
+@on_groups()
 async def test_a_lost_answer_is_given_again_and_nothing_is_done_twice(grid, folder):
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         programs.member()
         counter = Counter.at("sim.counter")
         assert await counted(counter, 2) == [1, 2]
@@ -171,9 +125,9 @@ async def test_a_lost_answer_is_given_again_and_nothing_is_done_twice(grid, fold
         assert await counted(counter, 1) == [4]
 
 
-@on_grid()
+@on_groups()
 async def test_errors_of_methods_are_answers(grid, folder):
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         programs.member()
         counter = Counter.at("sim.counter")
         with pytest.raises(TypeError, match="unsupported operand"):
@@ -186,7 +140,7 @@ async def test_errors_of_methods_are_answers(grid, folder):
 # ---- the log
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(grid, folder):
     said = []
 
@@ -220,7 +174,7 @@ async def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(grid, fol
 
 @pytest.mark.skipif("XOS_EXPLORE" not in os.environ, reason="random faults on real servers: part of make soak")
 @pytest.mark.log_warnings("the fabric refused")
-@on_grid()
+@on_groups()
 async def test_nonsense_harms_neither_the_service_nor_other_groups(grid, folder):
     shown = grid.shown("mallory")
     async with await Fabric.connect(grid.settings("service", "x"), lambda: shown) as member:
@@ -249,7 +203,7 @@ async def closed(grid, _uid, _refused):
 
 @pytest.mark.skipif("XOS_EXPLORE" not in os.environ, reason="random faults on real servers: part of make soak")
 @pytest.mark.log_warnings("the fabric refused")
-@on_grid(vouch=closed)
+@on_groups(vouch=closed)
 async def test_groups_are_closed_by_the_rules_for_topics(grid, folder):
     for word in ("pay", "news"):
         with pytest.raises(PermissionError, match=f"groups below {word}"):
@@ -262,12 +216,12 @@ async def test_groups_are_closed_by_the_rules_for_topics(grid, folder):
 # ---- shared objects
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_the_bank_of_the_page_does_what_it_says(grid, folder):
     bank, pay = blocks("objects.md", "python")
     (folder / "bank.py").write_text(bank)
     (folder / "pay.py").write_text(bank + pay + "pay(bob, alice, 5)\nprint(alice.value)\npay(bob, alice, 5)")
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         assert [await programs.out("bank.py")] == blocks("objects.md", "text")
         poor = programs.start("pay.py")
         assert (await asyncio.to_thread(poor.communicate))[0] == "95 5\n100\n"
@@ -299,7 +253,7 @@ print("done")
 """
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_tellers_on_several_machines_keep_the_sum_while_servers_and_tellers_die(grid, folder):
     (folder / "teller.py").write_text(TELLER)
 
@@ -311,7 +265,7 @@ async def test_tellers_on_several_machines_keep_the_sum_while_servers_and_teller
         return bank
 
     bank = await asyncio.to_thread(fill)
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         tellers = [programs.start("teller.py", "100") for _ in range(3)]
         doomed = programs.start("teller.py", "100000")
         while sum(1 for number in range(10) if bank[f"a{number}"].value != 100) < 5:
@@ -347,7 +301,7 @@ for count in range(60):
 """
 
 
-@on_grid(servers=3)
+@on_groups(servers=3)
 async def test_lists_tell_an_order_of_all_transactions_while_servers_and_programs_die_and_freeze(grid, folder):
     (folder / "writer.py").write_text(WRITER)
 
@@ -364,7 +318,7 @@ async def test_lists_tell_an_order_of_all_transactions_while_servers_and_program
         while len(lists["a"].items) < count:
             await asyncio.sleep(0.01)
 
-    with Programs(folder) as programs:
+    with Counting(folder) as programs:
         writers = [programs.start("writer.py", str(number)) for number in range(1, 5)]
         heard = [asyncio.create_task(asyncio.to_thread(one.communicate, timeout=WAIT_S)) for one in writers]
         await until(10)

@@ -53,8 +53,14 @@ class XosFileSystem(DirFileSystem):  # type: ignore[misc]  # fsspec has no types
 
     def _join(self, path: Any) -> Any:
         """Keep a slash at the end: to copy to `folder/` means into it."""
-        joined = super()._join(path)
+        joined = super()._join(self._short(path) if isinstance(path, str) else path)
         return f"{joined}/" if isinstance(path, str) and path.endswith("/") and not joined.endswith("/") else joined
+
+    def _short(self, path: str) -> str:
+        """Take `VO/files/VOLUME/...`, the whole name, for `VOLUME/...`, unless a volume is called like the VO."""
+        vo, _, rest = self._strip_protocol(path).partition("/files/")
+        is_whole = bool(rest) and vo == os.path.basename(self.path) and not os.path.exists(os.path.join(self.path, vo))
+        return f"{rest}/" if is_whole and path.endswith("/") else rest if is_whole else path
 
     @property
     def fsid(self) -> str:

@@ -14,10 +14,10 @@ if __name__ == "__main__" and signal.getsignal(signal.SIGINT) is signal.default_
     # Until all is loaded Ctrl-C just ends us: Python's exception would be printed, or be lost in one of its own callbacks.
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
-if __name__ == "__main__" and sys.argv[1:2] == ["pub"] and len(sys.argv) > 3 and not {"-h", "--help"} & set(sys.argv):
+if __name__ == "__main__" and sys.argv[1:2] == ["pub"] and len(sys.argv) > 3 and not {"-h", "--help", "--durable"} & set(sys.argv):
     from xtreemos import topics  # scripts publish often, and what follows takes longer to load than that
 
-    if not os.environ.get("XOS_GRID") and topics.is_open():
+    if not os.environ.get("XOS_GRID") and "://" not in sys.argv[2] and topics.is_open():
         sys.exit(topics.command("xos", sys.argv[1:]))
 
 if __name__ == "__main__" and sys.argv[1:2] == ["batch"] and sys.argv[2:] and sys.argv[2] not in ("-h", "--help"):
@@ -30,13 +30,14 @@ from typing import Annotated, NoReturn
 import typer
 from typer.exceptions import TyperException
 
-from xtreemos import __version__
+from xtreemos import __version__, urls
 from xtreemos.cli import agent_commands, context, fs, node, session
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
 from xtreemos.cli import vo as vo_commands
 from xtreemos.errors import UsageError, XosError
+from xtreemos.foundation.paths import GRID_FILES
 
 app = typer.Typer(
     name="xos",
@@ -89,6 +90,7 @@ app.command()(topic_commands.topic)
 app.command(add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})(batch_commands.batch)
 app.add_typer(vo_commands.app, name="vo")
 app.add_typer(fs.app, name="fs")
+app.add_typer(topic_commands.app, name="topics")
 app.add_typer(lab_commands.app, name="lab")
 agent_commands.register(app)
 
@@ -101,13 +103,24 @@ def _fail_by_usage(error: TyperException) -> NoReturn:
     context.fail(UsageError(text[0].lower() + text[1:], f"see `{asked.command_path if asked else 'xos'} --help`"))
 
 
+def _with_paths(words: list[str]) -> list[str]:
+    """Put paths in the place of whole names of files, `xos://VO/files/...`, in a command of `xos fs`."""
+    at = 0
+    while words[at : at + 1] in (["--grid"], ["--vo"]):
+        at += 2
+    try:
+        return [urls.file_path(word, str(GRID_FILES)) for word in words] if words[at : at + 1] == ["fs"] else words
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+
+
 def run() -> None:
     """Entry point: one line for an error, never a traceback for what a user did."""
     words = sys.argv[1:]
     if agent_commands.is_agent_command(words):
         agent_commands.run(["xos", *words])
     try:
-        sys.exit(app(prog_name="xos", standalone_mode=False))
+        sys.exit(app(_with_paths(words), prog_name="xos", standalone_mode=False))
     except TyperException as error:
         _fail_by_usage(error)
     except typer.Abort:

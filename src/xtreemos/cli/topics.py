@@ -1,53 +1,127 @@
-"""`xos pub` and `xos topic`: topics of the VO at the command line. The work is in `xtreemos.topics`, as for every program."""
+"""`xos pub`, `xos topic` and `xos topics`: topics of the VO at the command line. The work is in `xtreemos.topics` and `durable`, as for every program."""
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import json
 import os
 import sys
-from typing import Annotated
+from collections.abc import Iterator
+from typing import Annotated, Any
 
 import typer
 
-from xtreemos import topics
-from xtreemos.cli import agent_commands, context
-from xtreemos.errors import PermissionRefused, Unreachable, UsageError, XosError
+from xtreemos import topics, urls
+from xtreemos.cli import agent_commands, context, fs_text
+from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError
+
+app = typer.Typer(help="Durable subscriptions, and topics that are shared with other VOs.", no_args_is_help=True)
+
+Word = Annotated[str, typer.Argument(metavar="WORD", help="The first word of the topics: sim")]
+Other = Annotated[str, typer.Option("--with", metavar="VO", help="The other VO.")]
+Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 def pub(
     topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Words joined by dots: sim.temperature")],
     values: Annotated[list[str], typer.Argument(metavar="VALUE", help="One message each; - for each line of standard input.")],
+    is_durable: Annotated[bool, typer.Option("--durable", help="End when it is stored for the topic's durable subscriptions.")] = False,
 ) -> None:
     """Publish to a topic of the VO: xos pub sim.temperature 21.5."""
-    _choose_session()
-    sys.exit(topics.command("xos", ["pub", topic, *values]))
+    _choose_session(topic)
+    if not is_durable:
+        sys.exit(topics.command("xos", ["pub", topic, *values]))
+    from xtreemos import durable
+
+    with _telling_errors():
+        if values == ["-"]:
+            topics.publish_lines(topic, durable.publish_now)
+        else:
+            durable.publish_now(topic, *map(os.fsencode, values))
 
 
 def topic(
     pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="A topic; * stands for a word, > for the rest: 'sim.>'")],
     where: Annotated[str, typer.Option("--where", metavar="EXPR", help="Only messages whose content fits: 'value>20'")] = "",
-    count: Annotated[int, typer.Option("-n", metavar="N", help="End after so many.")] = 0,
+    count: Annotated[int | None, typer.Option("-n", metavar="N", min=0, help="End after so many.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object a line: topic, value.")] = False,
+    name: Annotated[str, typer.Option("--durable", metavar="NAME", help="Go on where this subscription was left; the first time, make it.")] = "",
 ) -> None:
     """Print what is published to topics of the VO, as it comes."""
-    _choose_session()
+    from xtreemos import durable
+
+    _choose_session(pattern)
     whole = as_json or any(mark in pattern for mark in "*>")
-    try:
-        with topics.topic(pattern, where=where) as heard:
-            breaks = 0
-            for number, message in enumerate(heard, 1):
-                if heard.breaks != breaks:
-                    breaks = heard.breaks
-                    print("xos: the connection broke and is back; messages may be missing here", file=sys.stderr)
-                _show(message, as_json=as_json, whole=whole)
-                if number == count:
-                    return
-    except KeyboardInterrupt:
-        sys.exit(130)
-    except BrokenPipeError:
-        raise
-    except (ValueError, OSError) as error:
-        context.fail(_told(error))
+    gap = "more waited for this subscription than is kept" if name else "the connection broke and is back"
+    with _telling_errors(), durable.topic(pattern, name, where=where) if name else topics.topic(pattern, where=where) as heard:
+        breaks = 0
+        for message in itertools.islice(heard, count):
+            if heard.breaks != breaks:
+                breaks = heard.breaks
+                fs_text.note(f"{gap}; messages may be missing here")
+            _show(message, as_json=as_json, whole=whole)
+
+
+@app.command("durable")
+def list_durable(word: Word, as_json: Json = False) -> None:
+    """List the durable subscriptions to topics that begin with a word."""
+    from xtreemos import durable
+
+    _choose_session()
+    with _telling_errors():
+        found = durable.subscriptions(word)
+    lines = [(one.name, one.pattern, "yes" if one.waiting else "no") for one in found]
+    fs_text.show([one._asdict() for one in found], as_json, fs_text.table(("name", "pattern", "waiting"), lines))
+
+
+@app.command()
+def drop(word: Word, name: Annotated[str, typer.Argument(metavar="NAME", help="Of the subscription.")]) -> None:
+    """End a durable subscription, and throw away what waits for it."""
+    from xtreemos import durable
+
+    _choose_session()
+    with _telling_errors():
+        durable.drop(word, name)
+
+
+@app.command()
+def share(word: Word, other: Other) -> None:
+    """Let another VO hear the topics that begin with a word (administrators); an administrator of that VO then accepts them."""
+    _cda("share_topics", word=word, vo=other, agreed=True)
+    print(f"topics below {word} are shared with VO {other}; there an administrator says: xos topics accept {word}@YOUR-VO")
+
+
+@app.command()
+def unshare(word: Word, other: Other) -> None:
+    """Share topics with another VO no more (administrators): at once, for programs that listen as well."""
+    _cda("share_topics", word=word, vo=other, agreed=False)
+    print(f"topics below {word} are not shared with VO {other} any more")
+
+
+@app.command()
+def accept(
+    which: Annotated[str, typer.Argument(metavar="WORD@VO", help="What another VO shares.")],
+    end: Annotated[bool, typer.Option("--end", help="Accept it no more.")] = False,
+) -> None:
+    """Accept that another VO shares topics with yours (administrators): members listen to xos://VO/topics/WORD.>."""
+    word, _at, owner = which.rpartition("@")
+    if not word:
+        raise UsageError(f"{which[:64]!r} names no topics of another VO", "write WORD@VO")
+    _cda("accept_topics", word=word, vo=owner, agreed=not end)
+    print(f"topics below {word} of VO {owner} are accepted no more" if end else f"members listen by: xos topic 'xos://{owner}/topics/{word}.>'")
+
+
+@app.command()
+def shares(as_json: Json = False) -> None:
+    """List the topics that your VO shares with others, and those that it has accepted."""
+    found = _cda("topic_shares")
+    lines = [(half, row["word"], row["vo"]) for half in ("given", "accepted") for row in found[half]]
+    fs_text.show(found, as_json, fs_text.table(("half", "word", "other vo"), lines))
+
+
+def _cda(method: str, **params: Any) -> Any:
+    return context.run(context.agent_call("cda", {"method": method, "params": params}))
 
 
 def _show(message: topics.Message, *, as_json: bool, whole: bool) -> None:
@@ -63,18 +137,32 @@ def _show(message: topics.Message, *, as_json: bool, whole: bool) -> None:
     sys.stdout.flush()
 
 
-def _choose_session() -> None:
-    """Outside of jobs: have the session's agent run, refuse one of another grid than was named, and take the door of the VO that was named."""
+def _choose_session(topic: str = "") -> None:
+    """Outside of jobs: have the session's agent run, refuse one of another grid than was named, and take the door of the VO that was named.
+
+    The whole name of a topic names its VO, for who is logged in there.
+    """
     if topics.find_door() == topics.JOB_DOOR:
         return
     if not topics.is_open():
         agent_commands.ensure_agent(["xos"])
     if os.environ.get("XOS_GRID"):
         context.run(context.agent_call("whoami"))
-    if vo := context.vo_option():
+    with _telling_errors():
+        name = urls.parse(topic, "topics")
+    if vo := context.vo_option() or (name.vo if name and context.agent_socket(name.vo).exists() else ""):
         topics.use_door(str(context.agent_socket(vo).with_name(f"topics-{vo}.sock")))
 
 
-def _told(error: ValueError | OSError) -> XosError:
-    kind = UsageError if isinstance(error, ValueError) else PermissionRefused if isinstance(error, PermissionError) else Unreachable
-    return kind(str(error))
+@contextlib.contextmanager
+def _telling_errors() -> Iterator[None]:
+    """End the command with one line for the errors that programs get."""
+    try:
+        yield
+    except KeyboardInterrupt:
+        sys.exit(130)
+    except BrokenPipeError:
+        raise
+    except (ValueError, LookupError, OSError) as error:
+        kinds = ((ValueError, UsageError), (LookupError, NotFound), (PermissionError, PermissionRefused), (OSError, Unreachable))
+        context.fail(next(ours for theirs, ours in kinds if isinstance(error, theirs))(str(error)))

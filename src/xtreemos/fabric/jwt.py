@@ -42,6 +42,7 @@ _KINDS: dict[str, tuple[frozenset[KeyKind], KeyKind | None]] = {
     "operator": (frozenset({KeyKind.OPERATOR}), KeyKind.OPERATOR),
     "account": (frozenset({KeyKind.OPERATOR}), KeyKind.ACCOUNT),
     "user": (frozenset({KeyKind.ACCOUNT}), KeyKind.USER),
+    "activation": (frozenset({KeyKind.ACCOUNT}), KeyKind.ACCOUNT),
     "generic": (frozenset({KeyKind.OPERATOR}), None),
 }
 
@@ -257,6 +258,12 @@ def mint_user(
         chosen = permissions or Permissions(pub_allow=(">",), sub_allow=(">",))
         nats |= chosen.claims() | {"subs": chosen.subscriptions_max, "data": -1, "payload": -1}
     return sign_claims(_base(user, name, now, expires_at, nats), signer)
+
+
+def mint_activation(exporter: KeyPair, *, importer: str, subject: str, now: int) -> str:
+    """Make the token by which one account may import messages that another exports with `token_req`."""
+    decode_public(importer, KeyKind.ACCOUNT)
+    return sign_claims(_base(importer, subject, now, 0, {"type": "activation", "subject": subject, "kind": "stream"}), exporter)
 
 
 # ---- verifying

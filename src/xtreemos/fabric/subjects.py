@@ -15,6 +15,7 @@ Inside a VO's account:
 | `log.<word>.<shard>.<kind>.<group>` | members, on topics; captured by the streams `LOG<shard>` | service, from the stream |
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
+| `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
 | `_INBOX.<kind>.<id>.>` | who answers a request, once per request | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
 
@@ -120,6 +121,9 @@ def question(user: str, method: str) -> str:
 
 GROUPS = "$g"
 """First word of the topics by which programs reach groups, as `infra.log.names` has it."""
+OTHERS = "$vo"
+"""First word of the topics that other VOs share with one: `$vo.VO.TOPIC`."""
+KEPT_BUCKET = "kept"
 LOG_QUEUE = "log"
 LOG_ASKED_FILTER = "logask.*.*.>"
 IMPORTED_INBOX = "_R_."
@@ -150,9 +154,19 @@ def log_reader(word: str, reader: str) -> str:
     return f"logto.{token(word)}.{check_key(reader)}"
 
 
+def kept(topic: str) -> str:
+    """Where a topic, or a pattern of them, is stored for durable subscriptions."""
+    return f"kept.{check_pattern(topic)}"
+
+
+def kept_stream(word: str) -> str:
+    """Stream of those that begin with a word."""
+    return f"KEPT_{token(word)}"
+
+
 def log_exports() -> list[dict[str, Any]]:
-    """What the token of a VO's account says of logs."""
-    return [{"name": name, "subject": subject, "type": kind} for name, subject, kind in LOG_EXPORTS]
+    """What the token of a VO's account says of logs, and of topics that are kept."""
+    return [{"name": name, "subject": subject, "type": kind} for name, subject, kind in (*LOG_EXPORTS, ("kept", kept(">"), "service"))]
 
 
 def log_imports(account: str) -> list[dict[str, Any]]:

@@ -39,7 +39,7 @@ class Bus:
     def __init__(self) -> None:
         """Raises PermissionError and ConnectionError."""
         self._name = secrets.token_hex(6)
-        self._writing = threading.Lock()
+        self._writing = threading.RLock()
         self._readers: dict[str, tuple[str, Callable[[Heard], object]]] = {}
         """Word and ear, by number."""
         self._consumers: dict[str, str] = {}
@@ -57,10 +57,9 @@ class Bus:
             self._count += 1
             number = str(self._count)
             self._readers[number] = (word, hear)
-            if is_new := word not in self._words:
+            if word not in self._words:  # before another thread can ask a question whose answer comes there
                 self._words[word] = self._count
-        if is_new:
-            self._write(self._subscription(word, self._count))
+                self._write(self._subscription(word, self._count))
         return f"{self._name}.{number}"
 
     def expect(self, consumer: str, reader: str) -> None:
@@ -119,11 +118,11 @@ class Bus:
             if reader is not None:
                 reader[1](message)
         if link.refused:
-            refused, link.refused = link.refused.rpartition(" to ")[2].split(".")[1], ""
+            refused, link.refused = link.refused.rpartition(" to ")[2].removeprefix("$g.").partition(".")[0], ""
             self._words.pop(refused, None)
             for word, hear in list(self._readers.values()):
                 if word == refused:
-                    hear(PermissionError(f"the VO's rules do not let you use groups below {word}; both publish and listen are needed"))
+                    hear(PermissionError(f"the VO's rules do not let you use groups below {word}, or durable subscriptions; both publish and listen are needed"))
 
     def _renew(self) -> None:
         if self.broken is not None:

@@ -36,7 +36,7 @@ class Copy:
                 log = GroupLog(self._group)
                 ledger = self._begin(log)
                 for entry in log.follow(ledger.seq):
-                    yield log, ledger, None if entry is None else ledger.apply(*entry)
+                    yield log, ledger, None if entry is None else ledger.apply(entry.seq, entry.data)
                     if ledger.is_due:
                         self._keep(log, ledger.seq, ledger.cut())
                     if self._is_wrong:

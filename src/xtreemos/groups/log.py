@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import threading
 import time
 from collections.abc import Iterator
 from queue import Empty, SimpleQueue
@@ -24,6 +25,8 @@ PULL = 256
 """Messages that a consumer delivers before it is asked for more; as `infra.log.service` has it."""
 PART_BYTES = 512 << 10
 SNAPSHOT_BYTES_MAX = 32 << 20
+ERRORS: dict[str, type[Exception]] = {"group-without-log": LookupError, "no-subscription": LookupError, "subscription-refused": ValueError}
+"""What programs get for the refusals of core nodes."""
 
 
 class LogGap(Exception):  # no failure: the reader begins with a snapshot
@@ -35,6 +38,7 @@ class Entry(NamedTuple):
 
     seq: int
     data: bytes
+    subject: str
 
 
 class Begin(NamedTuple):
@@ -47,11 +51,14 @@ class Begin(NamedTuple):
 class GroupLog:
     """The log of one group."""
 
-    def __init__(self, group: str) -> None:
-        """Raises ValueError for a name that is none, PermissionError and ConnectionError."""
+    def __init__(self, group: str, *, prefix: str = "") -> None:
+        """`prefix`: of the questions, for a log of another kind. Raises ValueError for a name that is none, PermissionError and ConnectionError."""
         self.group = names.check_group(group)
         self.word = names.word_of(group)
         self.bus = bus()
+        self._prefix = prefix
+        self.closed = threading.Event()
+        """Who sets it ends `follow`, within some seconds."""
 
     # ---- questions
 
@@ -62,7 +69,7 @@ class GroupLog:
             LogGap: they say so. LookupError: what is asked for is not there. PermissionError, ConnectionError.
         """
         why = "no core node answers"
-        for message in self._answers(names.ask_topic(self.group, question), json.dumps(params).encode()):
+        for message in self._answers(names.ask_topic(self.group, self._prefix + question), json.dumps(params).encode()):
             if _status(message):
                 why = "the core nodes are starting, or are of a version without groups"
                 continue
@@ -75,7 +82,7 @@ class GroupLog:
                 raise LogGap(error["message"])
             why = f"{error['message']}; {error['hint']}" if error["hint"] else error["message"]
             if error["fault"] == "caller":  # for everything else another core node, or a later moment, may be better
-                raise (LookupError if error["code"] == "group-without-log" else ConnectionError)(f"{self.group}: {why}")
+                raise ERRORS.get(error["code"], ConnectionError)(f"{self.group}: {why}")
         raise ConnectionError(f"{self.group} cannot be reached: {why}")
 
     def append(self, kind: str, data: bytes, *, after: int | None = None) -> int:
@@ -116,7 +123,7 @@ class GroupLog:
         Raises:
             LogGap: some that follow were thrown away: begin with `begin`. PermissionError, ConnectionError.
         """
-        while True:
+        while not self.closed.is_set():
             heard: SimpleQueue[Heard] = SimpleQueue()
             reader = self.bus.listen(self.word, heard.put)
             self.bus.expect(names.consumer(self.group, reader), reader)
@@ -128,14 +135,14 @@ class GroupLog:
             finally:
                 self.bus.leave(reader)
                 if self.bus.broken is None:  # it would go by itself, later
-                    self.bus.send(names.ask_topic(self.group, "leave"), json.dumps({"to": reader}).encode(), names.answer_topic(self.word, reader))
+                    self.bus.send(names.ask_topic(self.group, self._prefix + "leave"), json.dumps({"to": reader}).encode(), names.answer_topic(self.word, reader))
 
     def _read(self, heard: SimpleQueue[Heard], reader: str, after: int, target: int) -> Iterator[Entry | None]:
         """Yield what one consumer delivers, until something does not fit: then another one is made."""
         count, promised, idle, is_level = 0, PULL, 0, after >= target
         if is_level:
             yield None
-        while (message := _next(heard, SILENT_S)) is not None:
+        while not self.closed.is_set() and (message := _next(heard, SILENT_S)) is not None:
             if status := _status(message):
                 idle += 1
                 if status != "100":
@@ -151,7 +158,7 @@ class GroupLog:
                 seq, count, promised, idle = delivery.seq, delivery.number, promised - 1, 0
                 if seq > after:  # a server that lags begins earlier
                     after = seq
-                    yield Entry(seq, message.data)
+                    yield Entry(seq, message.data, message.topic)
                 if not is_level and after >= target:
                     is_level = True
                     yield None
@@ -219,4 +226,4 @@ def _next(heard: SimpleQueue[Heard], timeout_s: float) -> Message | None:
 def _status(message: Message) -> str:
     """Return the three digits of a message of the fabric itself, "" for any other."""
     words = message.head.partition("\r\n")[0].split()
-    return words[1] if len(words) > 1 else ""
+    return words[1] if len(words) > 1 and not message.reply else ""  # what was stored has one, whatever its headers say

@@ -174,6 +174,7 @@ class Door:
         self._users: dict[int, User] = {}
         self._place: Place | None = None
         self._void = False
+        self._vo = ""
         self._moved = asyncio.Condition()
         self._servers: dict[Side, str] = {}
         self._keeper = rpc.over_unix(line, {"at": self._at}, ours_odd=True, label="the keeper of the door")
@@ -203,6 +204,7 @@ class Door:
         if server:
             tls = ssl.create_default_context(cadata=str(call.params["ca"]))
             tls.minimum_version = ssl.TLSVersion.TLSv1_3
+            self._vo = str(call.params.get("vo", ""))
             self._place = Place(server, tls, str(call.params["tls_name"]))
         else:
             self._place = None
@@ -266,7 +268,7 @@ class Door:
             server, info = await self._dial()
             try:
                 if not first:
-                    program.write(wire.info_line(info))
+                    program.write(wire.info_line(info, self._vo))
                     first = await program.line(wire.LINE_BYTES_MAX)
                 greeting = first if wire.is_greeting(first) else b""
                 proof = await self._keeper.call("prove", {"uid": uid, "nonce": info["nonce"], "refused": refused})

@@ -44,7 +44,7 @@ Vouch = Callable[[int, str], Awaitable[tuple[str, Credentials]]]
 class Keeper:
     """The door of one VO, on this machine or of this session."""
 
-    def __init__(self, path: Path, fabric: Fabric, ca: str, vouch: Vouch, *, mode: int) -> None:
+    def __init__(self, path: Path, fabric: Fabric, ca: str, vouch: Vouch, *, vo: str, mode: int) -> None:
         """Make it; `run` opens it.
 
         Args:
@@ -52,12 +52,14 @@ class Keeper:
             fabric: our own connection to the VO's fabric: programs go to the server that it is connected to, and are cut when it loses that.
             ca: PEM of the CA of the fabric's servers.
             vouch: proves users.
+            vo: whose topics these are; programs are told.
             mode: who may connect, by the socket's permissions.
         """
         self._path = path
         self._fabric = fabric
         self._ca = ca
         self._vouch = vouch
+        self._vo = vo
         self._mode = mode
 
     async def run(self) -> None:
@@ -106,7 +108,7 @@ class Keeper:
     async def _tell(self, door: Peer) -> None:
         """Tell the door which server answers, now and after each change."""
         async for state in self._fabric.states():
-            told: dict[str, Any] = {"server": state.server, "ca": self._ca, "tls_name": self._fabric.settings.tls_name}
+            told: dict[str, Any] = {"server": state.server, "ca": self._ca, "tls_name": self._fabric.settings.tls_name, "vo": self._vo}
             if not state.connected:
                 told = {"server": "", "void": REFUSED in state.reason}
             try:

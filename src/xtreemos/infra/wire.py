@@ -38,9 +38,9 @@ def parse_info(line: bytes) -> dict[str, Any]:
     return found
 
 
-def info_line(info: Mapping[str, Any]) -> bytes:
+def info_line(info: Mapping[str, Any], vo: str) -> bytes:
     """Return the INFO line for a program."""
-    return b"INFO " + _dump({"server_name": "door"} | {name: info[name] for name in TOLD if name in info}) + b"\r\n"
+    return b"INFO " + _dump({"server_name": "door", "xos_vo": vo} | {name: info[name] for name in TOLD if name in info}) + b"\r\n"
 
 
 def is_greeting(line: bytes) -> bool:

@@ -480,7 +480,7 @@ class Xosd:
             "challenge", "login", "renew", "logout", "whoami", "sessions", "revoke_session", "invite", "accept", "set_password", "members",
             "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
             "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
-            "set_settings", "topics", "move_node",
+            "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
         )  # fmt: skip
         table = {f"cda.{name}": self._cda(name) for name in names}
         anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})

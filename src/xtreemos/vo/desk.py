@@ -9,16 +9,17 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from xtreemos.fabric.caller import Caller, CallerKind
+from xtreemos.fabric.jwt import Claims
 from xtreemos.vo.credentials import Issuer
 from xtreemos.vo.errors import TooManyAttempts
 from xtreemos.vo.founding import IssuingKeys
-from xtreemos.vo.model import CREDENTIAL_S_MAX, FOR_EVER, ISSUES_MAX, JOB_S_MAX, SKEW_S, Issue, Revocation
+from xtreemos.vo.model import CREDENTIAL_S_MAX, FOR_EVER, ISSUES_MAX, JOB_S_MAX, SKEW_S, Issue, Revocation, TopicLinks
 from xtreemos.vo.passwords import Attempts, Passwords
 from xtreemos.vo.registry import AccountState, Registry
 from xtreemos.vo.revocation import nats_revocations, subject_key
 from xtreemos.vo.topicrights import account_key
 
-ACCOUNT_FORM: Final = 1
+ACCOUNT_FORM: Final = 2
 """Of the VO's NATS account: higher whenever `Account.mint` writes something new into all of them."""
 USER_FREE_ATTEMPTS: Final = 10
 ADDRESS_FREE_ATTEMPTS: Final = 50
@@ -35,8 +36,12 @@ class Account(Protocol):
         """Bring it to the servers' resolvers; idempotent; raises Unreachable."""
         ...
 
-    async def publish_topics(self, account: str, revocations: Mapping[str, int], issued_at: int) -> None:
+    async def publish_topics(self, account: str, revocations: Mapping[str, int], issued_at: int, links: TopicLinks) -> None:
         """Bring the account of the VO's topics to the servers' resolvers, with these user keys void ("*": all); idempotent; raises Unreachable."""
+        ...
+
+    async def topics_of(self, vo: str) -> Claims | None:
+        """Return the account of another VO's topics as the servers have it; None if they have none."""
         ...
 
     async def silent_beside(self, node: str) -> list[str]:
@@ -75,8 +80,8 @@ class Desk:
     def __post_init__(self) -> None:
         self.vo = self.keys.secrets.vo
         self.issuer = Issuer(self.keys)
-        self.topics_known = False
-        """Whether we have brought the account of the topics to the servers, who may have lost it, or never had it."""
+        self._topics_shown: TopicLinks | None = None
+        """What we have brought to the servers of the account of the topics. Before that they may have lost it, or never had it."""
 
     def take_keys(self, keys: IssuingKeys) -> None:
         """Issue by these from now on: the VO has a new document."""
@@ -136,11 +141,19 @@ class Desk:
 
     async def publish_topics(self) -> None:
         """Make the account of the VO's topics say what the registry says. Of two who do so at once the later one looks again, as above."""
-        wanted: dict[str, int] | None = None
-        while self.account is not None and wanted != (latest := await self._void_for_topics()):
-            wanted = latest
-            await self.account.publish_topics(account_key(self.keys.secrets).public, wanted, self.now())
-        self.topics_known = True
+        void: dict[str, int] | None = None
+        links = TopicLinks()
+        while self.account is not None and (void, links) != (latest := (await self._void_for_topics(), await self.registry.topic_links())):
+            void, links = latest
+            await self.account.publish_topics(account_key(self.keys.secrets).public, void, self.now(), links)
+        self._topics_shown = links
+
+    async def show_topics(self, links: TopicLinks | None = None) -> None:
+        """See to it that the servers know the account of the topics; with `links`, that they know it at least as new as that."""
+        if self._topics_shown is None:
+            await self.publish_account()  # of a VO that an earlier version founded it says nothing of logs
+        elif links is not None and links != self._topics_shown:
+            await self.publish_topics()
 
     async def _void_for_topics(self) -> dict[str, int]:
         void_at = await self.registry.topics_void_at()
@@ -149,7 +162,7 @@ class Desk:
     async def void_topics(self) -> None:
         """It was changed who may do what: everybody needs a new token for topics, and the links by old ones end."""
         await self.registry.void_topics(self.now())
-        await self.publish_topics()
+        await (self.publish_account() if self._topics_shown is None else self.publish_topics())
 
 
 def kinds(*names: CallerKind) -> frozenset[CallerKind]:

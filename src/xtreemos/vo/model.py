@@ -161,6 +161,26 @@ class TopicsVoid(Record, frozen=True, kw_only=True):
     at: int
 
 
+class TopicShare(Record, frozen=True, kw_only=True):
+    """One half of an agreement about the topics below `word`: the other VO, the account of its topics, and the token that the servers go by."""
+
+    word: str
+    vo: str
+    account: str
+    activation: str
+    ended_at: int = 0
+
+
+class TopicLinks(Record, frozen=True, kw_only=True):
+    """Patterns of durable subscriptions by `WORD.NAME`, and what is shared with other VOs, key `topiclinks.vo` in bucket `vo`."""
+
+    durable: dict[str, str] = {}
+    given: tuple[TopicShare, ...] = ()
+    accepted: tuple[TopicShare, ...] = ()
+    changes: int = 0
+    """Counts them: a core node knows by it whether what it told the servers is the newest."""
+
+
 class PublicNode(Record, frozen=True, kw_only=True):
     """What everybody in the VO may know of a node, key `node.NAME` in bucket `pub`."""
 

@@ -28,6 +28,7 @@ from xtreemos.vo.model import (
     Session,
     SignedDocument,
     TokenRecord,
+    TopicLinks,
     TopicsVoid,
     User,
 )
@@ -177,6 +178,7 @@ class Registry:
         self.audit_heads = Shelf(vo, "audit", AuditHead)
         self.account = Shelf(vo, "account", AccountState)
         self._topics = Shelf(vo, "topics", TopicsVoid)
+        self._topic_links = Shelf(vo, "topiclinks", TopicLinks)
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
@@ -194,6 +196,21 @@ class Registry:
     async def void_topics(self, now: int) -> None:
         """Make every token for topics void that was issued until now."""
         await self._topics.change("void", lambda old: TopicsVoid(at=max(now, old.at + 1 if old else 0)))
+
+    async def topic_links(self) -> TopicLinks:
+        """Return what is kept of the VO's topics, and shared."""
+        held = await self._topic_links.get("vo")
+        return held.record if held else TopicLinks()
+
+    async def change_topic_links(self, decide: Callable[[TopicLinks], TopicLinks]) -> TopicLinks:
+        """Change that, with nobody in between."""
+
+        def counted(held: TopicLinks | None) -> TopicLinks:
+            old = held or TopicLinks()
+            new = decide(old)
+            return old if new == old else msgspec.structs.replace(new, changes=old.changes + 1)
+
+        return await self._topic_links.change("vo", counted)
 
     async def forget_file_servers(self, node: str) -> list[str]:
         """Have nobody ask the file servers of a node that is gone; return the names of the volumes that are out of reach by that, sorted.

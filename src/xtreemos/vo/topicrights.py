@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from xtreemos.fabric.jwt import Permissions
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.subjects import GROUPS, INBOX
+from xtreemos.fabric.subjects import GROUPS, INBOX, OTHERS
 from xtreemos.vo.founding import VoSecrets
 
 SERVERS_OWN: Final = ("$JS.>", "$KV.>", "$O.>", "$SYS.>")
@@ -53,7 +53,7 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
     return Permissions(
         pub_allow=pub_allow if EVERYTHING in pub_allow else (*pub_allow, f"{INBOX}>"),
         sub_allow=sub_allow,
-        pub_deny=(*pub_deny, *SERVERS_OWN),
+        pub_deny=(*pub_deny, *SERVERS_OWN, f"{OTHERS}.>"),  # nobody speaks in another VO's name
         sub_deny=(*sub_deny, *SERVERS_OWN) if sub_allow else (EVERYTHING,),  # an empty list of what is allowed allows everything
         subscriptions_max=SUBSCRIPTIONS_MAX,
     )

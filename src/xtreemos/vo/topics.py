@@ -53,8 +53,7 @@ def table(desk: Desk) -> dict[str, Method]:
         issue = next((one for one in await _issues(desk, caller) if one.nats_key == params.key and one.expires_at > now), None)
         if issue is None:
             raise Revoked("the key is none of these credentials")
-        if not desk.topics_known:
-            await desk.publish_account()  # of a VO that an earlier version founded it says nothing of logs
+        await desk.show_topics()
         issued_at = max(now, await desk.registry.topics_void_at() + 1)
         signer, expires_at = account_key(desk.keys.secrets), min(issue.expires_at, issued_at + CREDENTIAL_S_MAX)
         rights = await _rights(desk, user)

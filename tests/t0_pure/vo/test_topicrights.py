@@ -157,8 +157,8 @@ def test_a_greeting_that_cannot_be_read_is_refused(line):
 
 def test_a_program_hears_nothing_of_servers_and_log_ins():
     info = {"server_id": "A", "nonce": "n", "auth_required": True, "tls_required": True, "connect_urls": ["h:1"], "max_payload": 9, "host": "h", "headers": True}
-    shown = wire.parse_info(wire.info_line(wire.parse_info(b"INFO " + json.dumps(info).encode() + b"\r\n")))
-    assert shown == {"server_name": "door", "server_id": "A", "max_payload": 9, "headers": True}
+    shown = wire.parse_info(wire.info_line(wire.parse_info(b"INFO " + json.dumps(info).encode() + b"\r\n"), "demo"))
+    assert shown == {"server_name": "door", "xos_vo": "demo", "server_id": "A", "max_payload": 9, "headers": True}
 
 
 def test_a_refusal_is_one_line_whatever_it_says():

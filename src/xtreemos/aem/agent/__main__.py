@@ -120,7 +120,7 @@ class Agent:
             return self.session.credentials.name, await tokens.get("", refused=refused)
 
         path, document = self.directory / f"topics-{self.session.entry.vo}.sock", self.session.issued.trust.document
-        return Keeper(path, self.fabric, document.fabric_ca, vouch, mode=0o600)
+        return Keeper(path, self.fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
 
     def _failed(self, task: asyncio.Task[Any]) -> None:
         log.critical("task %s failed", task.get_name(), exc_info=task.exception())

@@ -55,14 +55,14 @@ def _default(one: object) -> object:
     return factory() if callable(factory) else getattr(one, "default", None)
 
 
-async def plan(detached: Detached, chosen: RunOptions) -> Plan:
+async def plan(detached: Detached, chosen: RunOptions, vo: str) -> Plan:
     """Describe anew those of the named jobs that failed.
 
     Raises:
         NotFound: there is no such job, or the VO's log has dropped what it was.
     """
     check_options(chosen)
-    jobs = ids_of(await resolve(chosen.argv, detached.tasks))
+    jobs = ids_of(await resolve(chosen.argv, detached.tasks, vo))
     rows = {row["job"]: row for row in await detached.rows_of(jobs)}
     for job in jobs:
         if job not in rows:

@@ -215,7 +215,7 @@ class Commands:
 
     async def named(self, words: list[str]) -> list[Named]:
         """Understand names of jobs: ids, tasks as `ARRAY.7`, whole arrays."""
-        return await resolve(words, self._tasks_of)
+        return await resolve(words, self._tasks_of, self.core.vo)
 
     async def _tasks_of(self, array: str) -> list[str]:
         return [] if self.detached is None else list(await self.detached.tasks(array))
@@ -442,7 +442,7 @@ class Commands:
             raise UsageError("this VO takes no detached jobs")
         errors: list[XosError] = []
         if chosen.again:
-            plan = await again.plan(self.detached, chosen)
+            plan = await again.plan(self.detached, chosen, self.core.vo)
             if plan.note():
                 await out.error(plan.note())
             jobs, errors = await again.submit_all(self.detached, plan.specs)

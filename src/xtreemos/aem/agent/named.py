@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from xtreemos import urls
 from xtreemos.errors import NotFound
-from xtreemos.names import array_of, split_name, task_index
+from xtreemos.names import BadName, array_of, split_name, task_index
 
 TasksOf = Callable[[str], Awaitable[list[str]]]
 """Name of an array -> its job ids in order, [] if there is none of the user's (`Detached.tasks`)."""
@@ -26,14 +27,18 @@ class Named:
     array: str = ""
 
 
-async def resolve(words: Iterable[str], tasks_of: TasksOf) -> list[Named]:
-    """Understand names of jobs, in their order.
+async def resolve(words: Iterable[str], tasks_of: TasksOf, vo: str) -> list[Named]:
+    """Understand names of jobs of `vo`, short or as `xos://VO/jobs/NAME`, in their order.
 
     Raises:
         BadName: a word is none. NotFound: there is no such array.
     """
     found = []
-    for word in words:
+    for given in words:
+        try:
+            word = urls.short(given, "jobs", lambda: vo)
+        except ValueError as error:
+            raise BadName(str(error)) from error
         job, array = split_name(word)
         jobs = (job,) if job else tuple(await tasks_of(array))
         if not jobs:

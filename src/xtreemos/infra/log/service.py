@@ -13,28 +13,25 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
-from xtreemos.errors import InternalError, NotFound, TryLater, UsageError, XosError
+from xtreemos.errors import InternalError, NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric, Subscription
-from xtreemos.fabric.errors import ApiError, FabricClosed
+from xtreemos.fabric.errors import FabricClosed
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import (
-    NO_STORAGE,
-    NOT_FOUND,
-    SECOND_NS,
     StreamMessage,
     api,
     append,
     copies_possible,
-    ensure_stream,
     read_last,
     read_next,
     stream_info,
 )
 from xtreemos.infra.log import names
+from xtreemos.infra.log.asking import Answer, BadLogQuestion, Place, Question, Readers, ensure_fitting, number_in, reader_in
 
 log = logging.getLogger(__name__)
 
@@ -42,11 +39,8 @@ AT_ONCE_MAX: Final = 32
 """Questions that are being answered; others wait."""
 STREAM_BYTES_MAX: Final = 256 << 20
 """Of each of the streams. A server sets it aside, so a small one gives less."""
-STREAM_BYTES_LEAST: Final = 4 << 20
 RECORDS_MAX: Final = 200_000
 """Messages of one group, so that one whose members are all gone does not take everybody's room."""
-PULL: Final = {"batch": 256, "max_bytes": 8 << 20, "expires": 20 * SECOND_NS, "idle_heartbeat": SECOND_NS}
-INACTIVE_S: Final = 60
 ANSWER_S: Final = 5.0
 """Programs ask again after less."""
 
@@ -63,41 +57,19 @@ class LogGap(TryLater):
     code = "log-gap"
 
 
-class BadLogQuestion(UsageError):
-    """A question about a group's log cannot be understood."""
-
-    code = "bad-log-question"
-
-
-class Place:
-    """Where a group is: what the subject of a question says."""
-
-    def __init__(self, subject: str) -> None:
-        _head, self.word, self.question, self.group = subject.split(".", 3)
-        try:
-            names.check_group(self.group)
-        except ValueError as error:
-            raise BadLogQuestion(str(error)) from error
-        if names.word_of(self.group) != self.word:
-            raise BadLogQuestion(f"group {self.group} is not below {self.word}")
-        self.shard = names.shard_of(self.group)
-        self.stream = subjects.log_stream(self.shard)
-
-    def subject(self, kind: str) -> str:
-        """Return where one kind of the group's messages is."""
-        return subjects.log_subject(self.word, self.shard, kind, self.group)
-
-
 class LogService:
     """See the module. `run` answers until it is cancelled. `fabric`: connected to the VO's account in the role `service`."""
 
-    def __init__(self, fabric: Fabric) -> None:
+    def __init__(self, fabric: Fabric, others: Mapping[str, Question] | None = None) -> None:
+        """`others`: questions that come the same way, and are somebody else's to answer."""
         self._fabric = fabric
+        self._readers = Readers(fabric)
         self._made: dict[int, int] = {}
         """Copies of the streams that were seen, by shard."""
         self._making = asyncio.Lock()
-        self._questions: dict[str, Callable[[Place, Mapping[str, Any]], Awaitable[tuple[dict[str, Any], bytes]]]] = {
+        self._questions: dict[str, Question] = {
             "open": self._open, "part": self._part, "follow": self._follow, "more": self._more, "leave": self._leave, "trim": self._trim, "drop": self._drop,
+            **(others or {}),
         }  # fmt: skip
 
     async def run(self) -> None:
@@ -144,51 +116,47 @@ class LogService:
 
     # ---- questions
 
-    async def _open(self, place: Place, _params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _open(self, place: Place, _params: Mapping[str, Any]) -> Answer:
         """`{last, told}`: the stream's newest message, and that which tells of the newest snapshot, 0 if there is none; what it says follows."""
         await self._ensure(place.shard)
         info = await stream_info(self._fabric, place.stream)
         told = await read_last(self._fabric, place.stream, place.subject(names.SNAPSHOT))
         return {"last": int(info["state"]["last_seq"]), "told": told.seq if told else 0}, told.data if told else b""
 
-    async def _part(self, place: Place, params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _part(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """One part `{seq}` of a snapshot."""
-        subject, seq = place.subject(names.PART), _number(params, "seq")
+        subject, seq = place.subject(names.PART), number_in(params, "seq")
         found = await read_next(self._fabric, place.stream, subject, seq)
         if found is None or found.seq != seq:
             raise GroupWithoutLog(f"part {seq} of a snapshot of {place.group} is there no more", "read the newest one")
         return {}, found.data
 
-    async def _follow(self, place: Place, params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _follow(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """Deliver the group's records from message `{from}` on to `{to}`. Answers `{target}`, the newest of them."""
         await self._ensure(place.shard)
-        reader, begin = _reader(params), _number(params, "from")
-        name, subject = names.consumer(place.group, reader), place.subject(names.RECORD)
-        config = {
-            "name": name, "ack_policy": "none", "replay_policy": "instant", "mem_storage": True, "num_replicas": 1, "max_waiting": 8,
-            "inactive_threshold": INACTIVE_S * SECOND_NS, "deliver_policy": "by_start_sequence", "opt_start_seq": max(1, begin), "filter_subject": subject,
-        }  # fmt: skip
-        await api(self._fabric, f"CONSUMER.CREATE.{place.stream}.{name}.{subject}", {"stream_name": place.stream, "config": config, "action": ""})
+        reader, begin = reader_in(params), number_in(params, "from")
+        subject = place.subject(names.RECORD)
+        await self._readers.make(place.stream, subject, place, reader, begin)
         # Looked at after the consumer is there: whoever throws away more from now on finds it, and deletes it.
         kept, last = await self._kept(place), int((await stream_info(self._fabric, place.stream))["state"]["last_seq"])
         if begin < kept or begin > last + 1:
-            await self._delete(place.stream, name)
+            await self._readers.end(place.stream, place, reader)
             raise LogGap(f"the log of {place.group} begins at {kept}, and not at {begin}")
         newest = await read_last(self._fabric, place.stream, subject)
-        await self._pull(place, reader)
+        await self._readers.pull(place.stream, place, reader)
         return {"target": newest.seq if newest else 0}, b""
 
-    async def _more(self, place: Place, params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _more(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """Deliver more to the reader `{to}`, who has got all that it was promised."""
-        await self._pull(place, _reader(params))
+        await self._readers.pull(place.stream, place, reader_in(params))
         return {}, b""
 
-    async def _leave(self, place: Place, params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _leave(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """The reader `{to}` wants nothing more."""
-        await self._delete(place.stream, names.consumer(place.group, _reader(params)))
+        await self._readers.end(place.stream, place, reader_in(params))
         return {}, b""
 
-    async def _trim(self, place: Place, _params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _trim(self, place: Place, _params: Mapping[str, Any]) -> Answer:
         """Throw away what the newest snapshot makes needless: earlier records than it says, earlier snapshots and their parts."""
         told = await read_last(self._fabric, place.stream, place.subject(names.SNAPSHOT))
         if told is not None:
@@ -198,7 +166,7 @@ class LogService:
             await self._purge(place, names.SNAPSHOT, told.seq)
         return {}, b""
 
-    async def _drop(self, place: Place, params: Mapping[str, Any]) -> tuple[dict[str, Any], bytes]:
+    async def _drop(self, place: Place, params: Mapping[str, Any]) -> Answer:
         """Throw the group away, with all that it ever was. Who follows it is told that its log begins anew."""
         await self._ensure(place.shard)
         await append(self._fabric, place.subject(names.SNAPSHOT), json.dumps({"dropped": True, "parts": []}).encode())
@@ -212,28 +180,15 @@ class LogService:
         if self._made.get(shard, 0) >= copies:
             return
         async with self._making:
-            bytes_max = STREAM_BYTES_MAX
-            while self._made.get(shard, 0) < copies:
-                config = {
-                    "name": subjects.log_stream(shard), "subjects": [subjects.log_filter(shard)], "max_bytes": bytes_max,
-                    "max_msgs_per_subject": RECORDS_MAX, "discard_new_per_subject": True,
-                }  # fmt: skip
-                try:
-                    await ensure_stream(self._fabric, config, copies=copies)
-                    self._made[shard] = copies
-                except ApiError as error:
-                    if error.err_code != NO_STORAGE or bytes_max <= STREAM_BYTES_LEAST:
-                        raise
-                    bytes_max //= 4
+            if self._made.get(shard, 0) < copies:
+                config = {"name": subjects.log_stream(shard), "subjects": [subjects.log_filter(shard)]}
+                await ensure_fitting(self._fabric, {**config, "max_msgs_per_subject": RECORDS_MAX, "discard_new_per_subject": True}, STREAM_BYTES_MAX, copies)
+                self._made[shard] = copies
 
     async def _kept(self, place: Place) -> int:
         """Return from which message on the group's records are all there."""
         told = await read_last(self._fabric, place.stream, place.subject(names.SNAPSHOT))
         return _kept_of(told) if told is not None else 0
-
-    async def _pull(self, place: Place, reader: str) -> None:
-        subject = f"$JS.API.CONSUMER.MSG.NEXT.{place.stream}.{names.consumer(place.group, reader)}"
-        await self._fabric.publish(subject, json.dumps(PULL).encode(), reply=subjects.log_reader(place.word, reader))
 
     async def _delete_behind(self, place: Place, kept: int) -> None:
         """Delete the group's consumers that have not delivered all records before `kept`; TryLater if one cannot be asked."""
@@ -245,17 +200,10 @@ class LogService:
                 raise TryLater(f"a reader of {place.stream} cannot be asked how far it is")
             for one in found:
                 if one["config"].get("filter_subject") == subject and one["delivered"]["stream_seq"] < kept - 1:
-                    await self._delete(place.stream, one["name"])
+                    await self._readers.delete(place.stream, one["name"])
             offset += len(found)
             if not found or offset >= int(page.get("total", 0)):
                 return
-
-    async def _delete(self, stream: str, consumer: str) -> None:
-        try:
-            await api(self._fabric, f"CONSUMER.DELETE.{stream}.{consumer}")
-        except ApiError as error:
-            if error.err_code not in NOT_FOUND:
-                raise
 
     async def _purge(self, place: Place, kind: str, before: int) -> None:
         if before > 1:
@@ -270,21 +218,6 @@ def _params(data: bytes) -> Mapping[str, Any]:
     if not isinstance(found, dict):
         raise BadLogQuestion("what was asked is no map")
     return found
-
-
-def _number(params: Mapping[str, Any], name: str) -> int:
-    number = params.get(name)
-    if not isinstance(number, int) or not 0 <= number < 1 << 63:
-        raise BadLogQuestion(f"{name} is no place in a log")
-    return number
-
-
-def _reader(params: Mapping[str, Any]) -> str:
-    """Return who reads: two words, as `names.answer_topic` has them."""
-    reader = params.get("to")
-    if not isinstance(reader, str) or len(reader) > 64 or len(reader.split(".")) != 2:
-        raise BadLogQuestion("`to` is no reader")
-    return reader
 
 
 def _told(told: StreamMessage) -> dict[str, Any]:

@@ -22,10 +22,11 @@ if TYPE_CHECKING:
 
 INNER_FOLDER: Final = "/run/xos/app"
 CLIENT: Final = (
-    "__init__.py", "errors.py", "topics.py", "replicated.py", "overlay.py", "foundation/__init__.py", "foundation/query.py",
+    "__init__.py", "errors.py", "urls.py", "topics.py", "durable.py", "replicated.py", "overlay.py", "foundation/__init__.py", "foundation/query.py",
     "groups/__init__.py", "groups/bus.py", "groups/calls.py", "groups/copies.py", "groups/log.py",
     "oss/__init__.py", "oss/machine.py", "oss/replica.py", "oss/sharing.py",
     "infra/__init__.py", "infra/log/__init__.py", "infra/log/names.py", "infra/log/wire.py", "infra/log/machine.py",
+    "infra/kept/__init__.py", "infra/kept/model.py",
     "infra/overlay/__init__.py", "infra/overlay/machine.py", "infra/overlay/shapes.py", "infra/overlay/wire.py",
 )  # fmt: skip
 """Files of the package that need nothing but each other and the standard library."""
@@ -53,4 +54,4 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
             )
         return account.user, await tokens.get(account.user, refused=refused)
 
-    return Keeper(folder / SOCKET, runtime.fabric, runtime.issued.trust.document.fabric_ca, vouch, mode=0o666)
+    return Keeper(folder / SOCKET, runtime.fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)

@@ -8,8 +8,10 @@ from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.node.config import node_of
+from xtreemos.vo import topiclinks
 from xtreemos.vo.document import Trust
 from xtreemos.vo.founding import GridSecrets
+from xtreemos.vo.model import TopicLinks
 
 
 class VoAccount:
@@ -29,18 +31,24 @@ class VoAccount:
         """Bring it to the servers."""
         await self._system.push_account(token)
 
-    async def publish_topics(self, account: str, revocations: Mapping[str, int], issued_at: int) -> None:
+    async def publish_topics(self, account: str, revocations: Mapping[str, int], issued_at: int, links: TopicLinks) -> None:
         """Bring the account of the VO's topics to the servers. It stores nothing there; logs of groups are in the VO's own."""
         token = jwt.mint_account(
             KeyPair.from_seed(self._grid.signing_seed),
             account=account,
             name=f"{self._trust().vo} topics",
             now=issued_at,
-            limits=jwt.NO_JETSTREAM,
+            limits=topiclinks.LIMITS,
             revocations=revocations,
-            imports=subjects.log_imports(self._trust().document.nats_account),
+            exports=topiclinks.exports(links),
+            imports=topiclinks.imports(links, self._trust().document.nats_account),
         )
         await self._system.push_account(token)
+
+    async def topics_of(self, vo: str) -> jwt.Claims | None:
+        """Return the account of another VO's topics as the servers have it; of a name that was used again, the newest."""
+        found = [await self._system.account(key) for key in await self._system.accounts()]
+        return max((one for one in found if one is not None and one.name == f"{vo} topics"), key=lambda one: one.issued_at, default=None)
 
     async def silent_beside(self, node: str) -> list[str]:
         """Name the core nodes that are silent, so that the fabric needs this one; none if it is silent itself."""

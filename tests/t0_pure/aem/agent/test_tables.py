@@ -44,11 +44,11 @@ def test_names_become_the_ids_that_every_command_takes():
     async def tasks_of(array):
         return TASKS if array == ARRAY else []
 
-    named = asyncio.run(resolve([f"{ARRAY}.1", ARRAY, PLAIN], tasks_of))
+    named = asyncio.run(resolve([f"{ARRAY}.1", ARRAY, PLAIN], tasks_of, "demo"))
     assert [one.jobs for one in named] == [(TASKS[1],), tuple(TASKS), (PLAIN,)]
     assert ids_of(named) == [TASKS[1], TASKS[0], TASKS[2], PLAIN]
     with pytest.raises(NotFound, match="no array jnosuchnos"):
-        asyncio.run(resolve(["jnosuchnos"], tasks_of))
+        asyncio.run(resolve(["jnosuchnos"], tasks_of, "demo"))
 
 
 def test_rows_of_an_array_say_so():

@@ -1,0 +1,274 @@
+"""Subscriptions that miss nothing: what is published on their topics waits on the core nodes until it has been read.
+
+    from xtreemos import durable
+
+    with durable.topic("sim.>", "archive") as heard:    # the first time this makes the subscription
+        for message in heard:                           # or `async for`
+            print(message.value)
+
+A message is *done* when the next one is asked for, or the `with` ends without an error. The core nodes are told so twice a second, and at the end: who
+is killed gets some messages again. Standard library alone: it is shown to jobs as it is. Errors are those of `topics`, and LookupError for a subscription
+that is not there.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import json
+import secrets
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from xtreemos import topics
+from xtreemos.groups.bus import Heard
+from xtreemos.groups.log import ASK_AGAIN_S, ASK_S, GroupLog
+from xtreemos.infra.kept import model
+from xtreemos.infra.log import names
+from xtreemos.topics import Message, Topic
+
+if TYPE_CHECKING:
+    from xtreemos.topics import Value
+
+TELL_S = 0.5
+AHEAD_MAX = 256
+"""Messages that are fetched before the program asks for them."""
+FLYING_MAX = 256
+"""Messages that are sent before their confirmations are waited for."""
+VALUE_BYTES_MAX = (1 << 20) - 1024
+
+
+class Subscription(NamedTuple):
+    """A durable subscription, and whether messages wait for it."""
+
+    name: str
+    pattern: str
+    waiting: bool
+
+
+# ---- what programs call
+
+
+def topic(pattern: str, name: str, *, where: str = "") -> Durable:
+    """Read the subscription `name` from where it was left; it is made when it is opened first. Otherwise as `topics.topic`.
+
+    Names belong to the VO, and to the first word of the pattern.
+    """
+    return Durable(model.check_pattern(topics.short_name(pattern, "topics")), name, where)
+
+
+def publish_now(topic: str, *values: Value) -> None:
+    """Publish as `topics.publish_now`, and return when the values are stored: each once, whichever core node dies. If one does, they may change their order.
+
+    Raises:
+        LookupError: no subscription keeps this topic. ConnectionError: some may have been stored. ValueError, PermissionError.
+    """
+    name, messages = topics.check_topic(topics.short_name(topic, "topics")), [topics.to_bytes(one) for one in values]
+    if any(len(one) > VALUE_BYTES_MAX for one in messages):
+        raise ValueError(f"a value is longer than {VALUE_BYTES_MAX} bytes, which is the most; share a file and publish its name")
+    if name not in _known:
+        _check_kept(name)
+    for at in range(0, len(messages), FLYING_MAX):
+        _store(name, messages[at : at + FLYING_MAX])
+
+
+async def publish(topic: str, *values: Value) -> None:
+    """As `publish_now`, for asyncio."""
+    import asyncio
+
+    await asyncio.to_thread(publish_now, topic, *values)
+
+
+def subscriptions(word: str) -> list[Subscription]:
+    """Return the VO's subscriptions whose patterns begin with `word`, by name."""
+    rows = _log(model.check_word(word)).ask("list")[0]["subscriptions"]
+    return [Subscription(row["name"], row["pattern"], row["waiting"]) for row in rows]
+
+
+def drop(word: str, name: str) -> None:
+    """End a subscription, and throw away what waits for it. LookupError: there is none."""
+    if all(one.name != name for one in subscriptions(word)):
+        raise LookupError(f"there is no durable subscription {name[:64]} below {word}; see `xos topics durable {word}`")
+    _log(model.group_of(word, name)).ask("drop")
+
+
+def _log(group: str) -> GroupLog:
+    return GroupLog(group, prefix=model.PREFIX)
+
+
+# ---- reading
+
+
+class Durable(Topic):
+    """A subscription, made by `topic`. `breaks` counts how often messages may have been dropped because too many waited."""
+
+    def __init__(self, pattern: str, name: str, where: str) -> None:
+        super().__init__(pattern, where)
+        self._group = model.group_of(pattern.partition(".")[0], name)
+
+    def _listen(self) -> _Reader:
+        return _Reader(self._group, self.pattern)
+
+    def __exit__(self, *error: object) -> None:
+        if isinstance(self._reader, _Reader) and error[0] is None:
+            self._reader.finish_last()
+        self.close()
+
+    async def __aexit__(self, *error: object) -> None:
+        import asyncio
+
+        await asyncio.to_thread(self.__exit__, *error)
+
+    def __del__(self) -> None:
+        """Any thread may collect garbage, also the one that would have to hear the answer: so this waits for none."""
+        if isinstance(self._reader, _Reader):
+            self._reader.stop()
+
+
+class _Reader:
+    """Fetches in one thread, and tells the core nodes in another how far the program has come (`topics.Source`)."""
+
+    def __init__(self, group: str, pattern: str) -> None:
+        self._log = _log(group)
+        facts = self._log.ask("open", pattern=pattern)[0]
+        self.breaks = int(facts["overflown"])
+        self._told = self._done = self._given = int(facts["at"])
+        """Up to which message: the core nodes know that it is done; it is done; the program has got it."""
+        self._messages: deque[tuple[int, Message]] = deque()
+        self._error: Exception | None = None
+        self._wake: Callable[[], object] | None = None
+        self._room = threading.Event()
+        self._untold: Exception | None = None
+        self._telling = threading.Thread(target=self._tell, name=f"place of {group}", daemon=True)
+        self._telling.start()
+        threading.Thread(target=self._fetch, name=f"subscription {group}", daemon=True).start()
+        _open.add(self)
+
+    def next(self, fits: Callable[[Message], bool] | None) -> Message | None:
+        self.finish_last()
+        while self._messages and not self._log.closed.is_set():
+            self._given, message = self._messages.popleft()
+            if len(self._messages) < AHEAD_MAX // 2:
+                self._room.set()
+            if fits is None or fits(message):
+                return message
+            self.finish_last()
+        if self._error is not None:
+            raise self._error
+        return None
+
+    def finish_last(self) -> None:
+        """The message that the program got last is done."""
+        self._done = self._given
+
+    def call_when_there_is_more(self, wake: Callable[[], object]) -> bool:
+        self._wake = wake
+        return not self._messages and self._error is None
+
+    def stop(self, why: Exception | None = None) -> None:
+        """Have both threads end."""
+        self._error = self._error or why or ValueError("the subscription was closed")
+        self._log.closed.set()
+        self._room.set()
+        self._rouse()
+
+    def close(self) -> None:
+        """End, when the core nodes know the place. Raises why they do not: messages will come again."""
+        self.stop()
+        self._telling.join()
+        error, self._untold = self._untold, None
+        if error is not None:
+            raise error
+
+    def _rouse(self) -> None:
+        wake, self._wake = self._wake, None
+        if wake is not None:
+            wake()
+
+    def _fetch(self) -> None:
+        try:
+            for entry in self._log.follow(self._told):
+                if entry is not None:
+                    self._messages.append((entry.seq, Message(entry.subject.partition(".")[2], entry.data)))
+                    self._rouse()
+                self._room.clear()
+                if len(self._messages) > AHEAD_MAX and not self._log.closed.is_set():
+                    self._room.wait()
+        except (OSError, LookupError) as error:
+            self.stop(error)
+
+    def _tell(self) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._log.closed.wait(TELL_S)
+            if (done := self._done) > self._told:
+                try:
+                    self.breaks += self._log.ask("done", seq=done)[0]["overflown"]
+                except (OSError, LookupError) as error:
+                    self._untold = error if self._error is None or is_last else None
+                    self.stop(error)
+                    return
+                self._told = done
+
+
+_open: weakref.WeakSet[_Reader] = weakref.WeakSet()
+
+
+@atexit.register
+def _close_all() -> None:
+    for reader in list(_open):
+        with contextlib.suppress(OSError, LookupError):  # what it could not tell comes again
+            reader.close()
+
+
+# ---- publishing
+
+_known: set[str] = set()
+"""Topics that some subscription kept when we asked."""
+
+
+def _check_kept(name: str) -> None:
+    _known.discard(name)
+    if not any(model.overlap(one.pattern, name) for one in subscriptions(name.partition(".")[0])):
+        raise LookupError(f"no durable subscription keeps {name}; make one first: xos topic {name} --durable NAME")
+    _known.add(name)
+
+
+def _store(name: str, messages: list[bytes]) -> None:
+    """Send messages until each is confirmed. The stream knows one that comes again by its id."""
+    word = name.partition(".")[0]
+    bus, heard = _log(word).bus, SimpleQueue[tuple[int, Heard]]()
+    readers = [bus.listen(word, lambda what, at=at: heard.put((at, what))) for at in range(len(messages))]  # type: ignore[misc]  # `at` is bound now
+    unsure, mark, end = dict(enumerate(messages)), secrets.token_hex(8), time.monotonic() + ASK_S
+    try:
+        while True:
+            for at, data in unsure.items():
+                bus.send(name, data, names.answer_topic(word, readers[at]), f"Nats-Msg-Id: {mark}.{at}")
+            with contextlib.suppress(Empty):
+                while unsure:
+                    at, what = heard.get(timeout=ASK_AGAIN_S)
+                    if _is_stored(what):
+                        unsure.pop(at, None)
+                return
+            if time.monotonic() > end:
+                raise ConnectionError(f"the core nodes do not store {name}; see `xos status`")
+            _check_kept(name)
+    finally:
+        for reader in readers:
+            bus.leave(reader)
+
+
+def _is_stored(what: Heard) -> bool:
+    """Tell whether this is the stream's confirmation: who listens to the topic may answer, too."""
+    if isinstance(what, Exception):
+        raise what
+    try:
+        answer: Any = json.loads(what.data) if what is not None else None
+    except (ValueError, RecursionError):
+        return False
+    return isinstance(answer, dict) and "stream" in answer and bool(answer.get("seq")) and "error" not in answer

@@ -1,0 +1,110 @@
+"""What the core nodes' services for logs and for durable subscriptions share: how a question is read, consumers for readers, streams that fit the disk."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+from xtreemos.errors import UsageError
+from xtreemos.fabric import subjects
+from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, ensure_stream
+from xtreemos.infra.log import names
+
+STREAM_BYTES_LEAST: Final = 4 << 20
+PULL: Final = {"batch": 256, "max_bytes": 8 << 20, "expires": 20 * SECOND_NS, "idle_heartbeat": SECOND_NS}
+INACTIVE_S: Final = 60
+
+
+class BadLogQuestion(UsageError):
+    """A question about a group's log cannot be understood."""
+
+    code = "bad-log-question"
+
+
+class Place:
+    """Where a group is: what the subject of a question says."""
+
+    def __init__(self, subject: str) -> None:
+        _head, self.word, self.question, self.group = subject.split(".", 3)
+        try:
+            names.check_group(self.group)
+        except ValueError as error:
+            raise BadLogQuestion(str(error)) from error
+        if names.word_of(self.group) != self.word:
+            raise BadLogQuestion(f"group {self.group} is not below {self.word}")
+        self.shard = names.shard_of(self.group)
+        self.stream = subjects.log_stream(self.shard)
+
+    def subject(self, kind: str) -> str:
+        """Return where one kind of the group's messages is."""
+        return subjects.log_subject(self.word, self.shard, kind, self.group)
+
+
+Answer = tuple[dict[str, Any], bytes]
+"""Facts, and bytes that follow them."""
+Question = Callable[[Place, Mapping[str, Any]], Awaitable[Answer]]
+
+
+def number_in(params: Mapping[str, Any], name: str) -> int:
+    """Return a place in a log."""
+    number = params.get(name)
+    if not isinstance(number, int) or not 0 <= number < 1 << 63:
+        raise BadLogQuestion(f"{name} is no place in a log")
+    return number
+
+
+def reader_in(params: Mapping[str, Any]) -> str:
+    """Return who reads: two words, as `names.answer_topic` has them."""
+    reader = params.get("to")
+    if not isinstance(reader, str) or len(reader) > 64 or len(reader.split(".")) != 2:
+        raise BadLogQuestion("`to` is no reader")
+    return reader
+
+
+class Readers:
+    """The consumers that deliver to programs. Each is in memory on one server; its reader has another one made when it fails."""
+
+    def __init__(self, fabric: Fabric) -> None:
+        self._fabric = fabric
+
+    async def make(self, stream: str, subject: str, place: Place, reader: str, begin: int) -> None:
+        """Make a reader's consumer of what fits `subject`, from message `begin` on."""
+        name = names.consumer(place.group, reader)
+        config = {
+            "name": name, "ack_policy": "none", "replay_policy": "instant", "mem_storage": True, "num_replicas": 1, "max_waiting": 8,
+            "inactive_threshold": INACTIVE_S * SECOND_NS, "deliver_policy": "by_start_sequence", "opt_start_seq": max(1, begin), "filter_subject": subject,
+        }  # fmt: skip
+        await api(
+            self._fabric, f"CONSUMER.CREATE.{stream}.{name}.{subject}", {"stream_name": stream, "config": config, "action": ""}
+        )
+
+    async def pull(self, stream: str, place: Place, reader: str) -> None:
+        """Have it deliver some more."""
+        subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{names.consumer(place.group, reader)}"
+        await self._fabric.publish(subject, json.dumps(PULL).encode(), reply=subjects.log_reader(place.word, reader))
+
+    async def end(self, stream: str, place: Place, reader: str) -> None:
+        """Delete a reader's consumer, if it is there."""
+        await self.delete(stream, names.consumer(place.group, reader))
+
+    async def delete(self, stream: str, consumer: str) -> None:
+        """Delete a consumer, if it is there."""
+        try:
+            await api(self._fabric, f"CONSUMER.DELETE.{stream}.{consumer}")
+        except ApiError as error:
+            if error.err_code not in NOT_FOUND:
+                raise
+
+
+async def ensure_fitting(fabric: Fabric, config: Mapping[str, Any], bytes_max: int, copies: int) -> dict[str, Any]:
+    """As `ensure_stream`, with room for `bytes_max`; a server sets that aside, so a small one gives less."""
+    while True:
+        try:
+            return await ensure_stream(fabric, {**config, "max_bytes": bytes_max}, copies=copies)
+        except ApiError as error:
+            if error.err_code != NO_STORAGE or bytes_max <= STREAM_BYTES_LEAST:
+                raise
+            bytes_max //= 4

@@ -1,0 +1,57 @@
+"""The one name space: `xos://VO/AREA/PATH`, for files, jobs, services, topics and objects. Pure; standard library alone, as it is shown to jobs.
+
+A name is taken as it is written: nothing is escaped, so the `*` and `>` of topics and the `?` and `#` of files stand for themselves.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import re
+from collections import namedtuple
+from collections.abc import Callable
+
+SCHEME = "xos://"
+AREAS = ("files", "jobs", "services", "topics", "objects")
+
+_NAME = re.compile(rf"{SCHEME}([a-z_][a-z0-9_-]{{0,30}})/({'|'.join(AREAS)})(?:/(.*))?", re.DOTALL)
+
+
+class Name(namedtuple("Name", "vo area path")):  # noqa: PYI024  # `typing` would take longer to import than all that `xos pub` needs
+    """Something of a VO. `path` is what it is called there."""
+
+    __slots__ = ()
+    vo: str
+    area: str
+    path: str
+
+    def __str__(self) -> str:
+        return f"{SCHEME}{self.vo}/{self.area}/{self.path}"
+
+
+def parse(text: str, area: str) -> Name | None:
+    """Understand the whole name of something in `area`; None if `text` is a short one, ValueError if it names something else."""
+    if not isinstance(text, str) or not text.startswith(SCHEME):
+        return None
+    found = _NAME.fullmatch(text)
+    if found is None or found[2] != area:
+        raise ValueError(f"{text[:80]!r} names no {area} of a VO; write {SCHEME}VO/{area}/NAME")
+    return Name(found[1], area, found[3] or "")
+
+
+def short(text: str, area: str, own_vo: Callable[[], str]) -> str:
+    """Return what something is called in one's own VO, by its short or whole name; ValueError if it is of another VO."""
+    name = parse(text, area)
+    if name is None:
+        return text
+    if name.vo != (own := own_vo()):
+        raise ValueError(f"{text[:80]!r} is of VO {name.vo}, and this is VO {own}; use a log-in or a job of {name.vo}")
+    return name.path
+
+
+def file_path(text: str, mounted: str) -> str:
+    """Return the path of a file by its whole name, and any other text as it is. `mounted`: the folder with the files of all VOs."""
+    name = parse(text, "files")
+    if name is None:
+        return text
+    inside = posixpath.normpath(f"/{name.path}").lstrip("/")  # `..` does not lead out of the VO
+    return f"{mounted}/{name.vo}/{inside}".rstrip("/")
