@@ -27,6 +27,7 @@ nav:
       - Neighbours: use/overlays.md
       - Replicated objects: use/replicated.md
       - Shared objects: use/objects.md
+      - Whole names: use/names.md
       - From a cluster: use/clusters.md
       - SAGA: use/saga.md
   - Run:

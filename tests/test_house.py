@@ -33,6 +33,7 @@ IMPURE_CALLS = {"open", "input", "print", "datetime.now", "datetime.utcnow", "da
 SLEEP_ALLOWED = {
     "topics.py": "a door or server that comes back tells nobody; that wait has a deadline",
     "groups/copies.py": "a door that comes back tells nobody; and who waits for a random time finds that another one has written the snapshot",
+    "groups/passive/member.py": "a primary says at intervals that it lives; a door that comes back tells nobody",
     "lab/": "whole machines and emptied cgroups become ready without telling anybody; every wait there has a deadline",
 }
 

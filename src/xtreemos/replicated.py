@@ -1,4 +1,4 @@
-"""Objects that survive the death of any machine: several processes carry out the same calls in the same order.
+"""Objects that survive the death of any machine: several processes carry out the same calls in the same order, or one does and others stand by.
 
     from xtreemos.replicated import replicated
 
@@ -15,7 +15,7 @@
 
 Members are jobs: `python3 -m xtreemos.replicated counter.py:Counter sim.counter`. A call is a record in the log of the group (`groups`); each member carries
 it out, all answer, and the caller takes the first answer. A caller who hears none asks again, and the table in `infra.log.machine` sees to it that
-nothing is done twice. Standard library alone: it is shown to jobs as it is.
+nothing is done twice. The kinds in which one member works are in `groups.passive`. Standard library alone: it is shown to jobs as it is.
 """
 
 from __future__ import annotations
@@ -23,43 +23,75 @@ from __future__ import annotations
 import atexit
 import builtins
 import importlib
-import json
 import os
 import re
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import Any, TypeVar, overload
 
-from xtreemos.groups.calls import CALL_S, caller_of, leave
+from xtreemos import topics
+from xtreemos.groups.calls import CALL_S, answer_callers, caller_of, leave
 from xtreemos.groups.copies import Copy, say
 from xtreemos.groups.log import GroupLog
+from xtreemos.groups.passive import machine as passive
+from xtreemos.groups.passive.member import Member
 from xtreemos.infra.log import names, wire
-from xtreemos.infra.log.machine import FORGOTTEN, Answer, Done
+from xtreemos.infra.log.machine import FORGOTTEN, Answer
 
 ANSWER_CHARS_MAX = 256 << 10
 DEATHS_MAX = 5
 """A member that is killed is started again, unless that happens so often within DEATHS_S."""
 DEATHS_S = 60.0
+KINDS = ("active", "passive", "restart")
+SAVE_S = 5.0
 
-Kind = TypeVar("Kind", bound=type)
+Class = TypeVar("Class", bound=type)
 _ADDRESS = re.compile(r"0x[0-9a-f]{6,}")
 _now_at = 0.0
+_epoch = 0
+_ways: dict[type, tuple[str, float]] = {}
+"""Kind and `save_s` of each class."""
 
 
-def replicated(kind: Kind) -> Kind:
-    """Let a class have members. `KIND.at(NAME)` returns what is used like an object of it; all calls go to the members of group NAME.
+@overload
+def replicated(cls: Class, /) -> Class: ...
+@overload
+def replicated(*, kind: str = ..., save_s: float = ...) -> Callable[[Class], Class]: ...
+def replicated(cls: Class | None = None, /, *, kind: str = "active", save_s: float = SAVE_S) -> Class | Callable[[Class], Class]:
+    """Let a class have members. `CLASS.at(NAME)` returns what is used like an object of it; all calls go to the members of group NAME.
 
-    Its methods must do the same in every member: no clock (use `now`), no random numbers, no files. What is in its attributes must be
-    numbers, text, bytes, None, lists, tuples, sets and maps of these; a class that has other things defines `__getstate__` and `__setstate__`.
+    What is in its attributes must be numbers, text, bytes, None, lists, tuples, sets and maps of these; a class that has other things defines
+    `__getstate__` and `__setstate__`.
+
+    Args:
+        cls: the class.
+        kind: "active": all members carry out each call, so methods use no clock (but `now`), no random numbers, no files.
+            "passive": one does, and what has changed is saved before the caller is answered.
+            "restart": as passive; and that member calls `step()` again and again while that returns True.
+        save_s: what `step` has done is saved so often, and with each call.
     """
+    if kind not in KINDS:
+        raise ValueError(f"{kind!r} is none of the kinds {', '.join(KINDS)}")
 
-    def at(group: str, *, timeout_s: float = CALL_S) -> Any:
-        return _Far(kind, group, timeout_s)
+    def decorate(cls: Class) -> Class:
+        if kind == "restart" and not callable(getattr(cls, "step", None)):
+            raise TypeError(f"{cls.__name__} has no method step(), by which the kind restart works")
 
-    kind.at = staticmethod(at)  # type: ignore[attr-defined]  # that is what the decorator is for
-    return kind
+        def at(group: str, *, timeout_s: float = CALL_S) -> Any:
+            return _Far(cls, topics.short_name(group, "services"), timeout_s)
+
+        cls.at = staticmethod(at)  # type: ignore[attr-defined]  # that is what the decorator is for
+        _ways[cls] = (kind, save_s)
+        return cls
+
+    return decorate if cls is None else decorate(cls)
+
+
+def epoch() -> int:
+    """Return a number that is higher for each member that takes over a passive group: what it writes to elsewhere can refuse lower ones."""
+    return _epoch
 
 
 def now() -> float:
@@ -78,10 +110,14 @@ def _methods(kind: type) -> set[str]:
 class ObjectState:
     """An object as the state of a group (`infra.log.machine.State`)."""
 
-    def __init__(self, kind: type) -> None:
+    def __init__(self, kind: type, saved: passive.Parts | None = None) -> None:
         self._kind = kind
         self._methods = _methods(kind)
-        self.object = kind()
+        self.object: Any
+        if saved is None:
+            self.object = kind()
+        else:
+            self.load(passive.join(saved))
 
     def carry_out(self, body: Any, _seq: int) -> Answer:
         """Call a method; what it returns or raises is the answer, as text, since the object may change a list that it has returned."""
@@ -99,11 +135,21 @@ class ObjectState:
             return False, wire.dump_text([type(error).__name__, *_told(error)])
         return True, text
 
-    def dump(self) -> Any:
-        """Return the object's attributes."""
-        kept = self.object.__getstate__()
+    def step(self) -> bool:
+        """Let an object of the kind restart work a little; tell whether it has more to do."""
         try:
-            return wire.unpack(wire.pack(kept))
+            return _way_of(self._kind)[0] == "restart" and bool(self.object.step())
+        except (ValueError, OSError) as error:  # `main` would take them for ours, and show no traceback
+            raise RuntimeError(f"{self._kind.__name__}.step() failed") from error
+
+    def state(self) -> Any:
+        """Return the object's attributes themselves."""
+        return self.object.__getstate__()
+
+    def dump(self) -> Any:
+        """Return a copy of them."""
+        try:
+            return wire.unpack(wire.pack(self.state()))
         except TypeError as error:
             raise TypeError(f"the state of {self._kind.__name__} cannot be kept: {error}; define __getstate__ and __setstate__") from error
 
@@ -129,6 +175,24 @@ def _told(error: Exception) -> list[Any]:
 
 def serve_for_ever(kind: type, group: str) -> None:
     """Be a member: carry out what the log says, and answer. Raises PermissionError, NewerLog."""
+    way, save_s = _way_of(kind)
+    if way == "active":
+        _serve_actively(kind, group)
+        return
+
+    def begin(epoch: int, saved: passive.Parts | None) -> ObjectState:
+        global _epoch  # a process is a member of one group
+        _epoch = epoch
+        return ObjectState(kind, saved)
+
+    Member(group, begin, save_s).serve_for_ever()
+
+
+def _way_of(kind: type) -> tuple[str, float]:
+    return next(_ways[one] for one in kind.__mro__ if one in _ways)
+
+
+def _serve_actively(kind: type, group: str) -> None:
     is_level = False
     for log, _ledger, done in Copy(group, lambda _seq: ObjectState(kind)).follow():
         if done is None:
@@ -136,17 +200,7 @@ def serve_for_ever(kind: type, group: str) -> None:
                 say(f"{group}: this member serves")
             is_level = True
         elif is_level:  # before that others have answered, or their callers ask again
-            _answer(log, done)
-
-
-def _answer(log: GroupLog, done: Iterable[Done]) -> None:
-    answers: dict[str, list[Any]] = {}
-    for client, number, answer, _again in done:
-        answers.setdefault(client, []).append([number, *answer])
-    for client, rows in answers.items():
-        reader = client.partition(".")[2]
-        if names.is_reader(reader):
-            log.bus.send(names.answer_topic(log.word, reader), json.dumps(rows).encode())
+            answer_callers(log, done)
 
 
 # ---- callers
@@ -242,9 +296,9 @@ def main(words: list[str]) -> int:
             case ["--member", what, group]:
                 serve_for_ever(find(what), names.check_group(group))
             case ["--drop", group]:
-                GroupLog(group).drop()
+                GroupLog(topics.short_name(group, "services")).drop()
             case [what, group]:
-                return serve(what, names.check_group(group))
+                return serve(what, names.check_group(topics.short_name(group, "services")))
             case _:
                 raise ValueError("write FILE.py:CLASS GROUP to run a member, or --drop GROUP to remove a group with its state")
     except KeyboardInterrupt:

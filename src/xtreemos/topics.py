@@ -391,10 +391,12 @@ class _Refused(ConnectionError):
 class Link:
     """A connection to the door: what came is in `messages`. With `headers` those of the fabric's own messages come, too."""
 
+    vo = ""
+    """Whose topics these are, when the door has said it."""
+
     def __init__(self, path: str, *, headers: bool = False) -> None:
         self.messages: deque[Message] = deque()
         self.payload_bytes_max = 1 << 20
-        self.vo = ""
         self._held = bytearray()
         self._pongs = 0
         self.refused = ""

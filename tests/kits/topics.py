@@ -92,7 +92,8 @@ class Book:
     """Durable subscriptions, as the CDA has them."""
 
     def __init__(self, grid: TopicsGrid) -> None:
-        self._grid, self._held, self._lock = grid, {}, asyncio.Lock()
+        self._grid, self._lock = grid, asyncio.Lock()
+        self._held: dict[str, str] = {}
 
     async def read(self):
         return self._held

@@ -30,7 +30,7 @@ def blocks(page, kind):
     return re.findall(rf"```{kind}\n(.*?)```", (ROOT / "docs/use" / page).read_text(), re.DOTALL)
 
 
-COUNTER, CALLS = blocks("replicated.md", "python")
+COUNTER, CALLS, DARTS = blocks("replicated.md", "python")
 START = next(line for line in blocks("replicated.md", "sh")[0].splitlines() if "--count 3" in line).partition(" -- ")[2].split()
 
 
@@ -137,6 +137,20 @@ async def test_errors_of_methods_are_answers(grid, folder):
         assert await counted(counter, 1) == [1]
 
 
+@on_groups()
+async def test_the_darts_of_the_page_go_on_from_their_last_save(grid, folder):
+    (folder / "darts.py").write_text(DARTS)
+    thrown = "from darts import Darts; print(Darts.at('xos://demo/services/sim.darts').pi()[0])"
+    with Programs(folder) as programs:
+        first = programs.start("-m", "xtreemos.replicated", "--member", "darts.py:Darts", "sim.darts")
+        while (before := int(await programs.out("-c", thrown))) < 200_000:
+            pass
+        first.kill()
+        asking = asyncio.create_task(programs.out("-c", thrown))  # it waits in the log, and is the first that the next member does
+        programs.start("-m", "xtreemos.replicated", "--member", "darts.py:Darts", "sim.darts")
+        assert int(await asking) >= before
+
+
 # ---- the log
 
 
@@ -216,9 +230,9 @@ async def test_groups_are_closed_by_the_rules_for_topics(grid, folder):
 # ---- shared objects
 
 
-@on_groups(servers=3)
+@on_groups()
 async def test_the_bank_of_the_page_does_what_it_says(grid, folder):
-    bank, pay = blocks("objects.md", "python")
+    bank, pay, board = blocks("objects.md", "python")
     (folder / "bank.py").write_text(bank)
     (folder / "pay.py").write_text(bank + pay + "pay(bob, alice, 5)\nprint(alice.value)\npay(bob, alice, 5)")
     with Counting(folder) as programs:
@@ -226,6 +240,7 @@ async def test_the_bank_of_the_page_does_what_it_says(grid, folder):
         poor = programs.start("pay.py")
         assert (await asyncio.to_thread(poor.communicate))[0] == "95 5\n100\n"
         assert poor.returncode == 1
+        assert [await programs.out("-c", board) for _ in range(2)] == ["40 1\n", "40 2\n"]
 
 
 TELLER = """

@@ -13,7 +13,7 @@ from kits.grid import ROOT, WAIT_S, Grid, until
 pytestmark = [pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
 PAGE = (ROOT / "docs/use/replicated.md").read_text()
-COUNTER, CALLS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+COUNTER, CALLS, *_ = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 START = re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL)[0]
 BANK = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/objects.md").read_text(), re.DOTALL)[0]
 

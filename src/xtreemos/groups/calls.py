@@ -14,7 +14,7 @@ from typing import Any
 from xtreemos.groups.bus import Heard
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import names, wire
-from xtreemos.infra.log.machine import AHEAD, FORGOTTEN, Answer, Wishes
+from xtreemos.infra.log.machine import AHEAD, FORGOTTEN, Answer, Done, Wishes
 from xtreemos.infra.log.wire import Record
 from xtreemos.topics import Message
 
@@ -25,6 +25,8 @@ AGAIN_S_MAX = 8.0
 WISH_BYTES_MAX = 512 << 10
 TOGETHER_MAX = 256
 """Wishes in one message."""
+SHORT_CHARS = 1500
+"""So many answers of this length fit one message."""
 FLYING_MAX = 2
 """Messages that the fabric has not confirmed; what is wished meanwhile goes together."""
 
@@ -161,6 +163,17 @@ class Caller:
             if self._flying:
                 self._flying.popleft()
         self._flush()
+
+
+def answer_callers(log: GroupLog, done: Iterable[Done]) -> None:
+    """Send answers to those who wait for them: the short ones of each caller together."""
+    answers: dict[tuple[str, int], list[Any]] = {}
+    for client, number, answer, _again in done:
+        answers.setdefault((client, number if len(answer[1]) > SHORT_CHARS else 0), []).append([number, *answer])
+    for (client, _alone), rows in answers.items():
+        reader = client.partition(".")[2]
+        if names.is_reader(reader):
+            log.bus.send(names.answer_topic(log.word, reader), json.dumps(rows).encode())
 
 
 def read_answers(data: bytes) -> list[tuple[int, Answer]] | None:

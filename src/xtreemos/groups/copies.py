@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from xtreemos.groups.log import GroupLog, LogGap
-from xtreemos.infra.log.machine import Done, Ledger, State
+from xtreemos.infra.log.machine import Deferring, Done, Ledger, State
 
 JITTER_S = 2.0
 """Everybody waits for up to so long with a snapshot, so that one writes it, and the others see that it is there."""
@@ -19,7 +19,7 @@ AGAIN_S = 1.0
 class Copy:
     """One copy of a group's state."""
 
-    def __init__(self, group: str, make: Callable[[int], State]) -> None:
+    def __init__(self, group: str, make: Callable[[int], State | Deferring]) -> None:
         """`make`: returns the state with which a group begins, whose log begins after a message."""
         self._group = group
         self._make = make

@@ -11,12 +11,14 @@ from xtreemos.groups.copies import Copy
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import names
 from xtreemos.infra.log.machine import FORGOTTEN
-from xtreemos.oss.machine import BAD, IN_MESSAGE_BITS, VOID, Objects
+from xtreemos.oss.machine import BAD, BUSY, IN_MESSAGE_BITS, VOID, Changes, Objects
 
 LEVEL_S = 60.0
 """A copy that is not level after so long is an error."""
 TURN_S = 2.0
 """Who has had the turn for so long while we waited is passed over."""
+LOCK_S = 10.0
+"""The holder of a lock who gives no sign for so long is passed over. Longer than a log stands still when a core node dies."""
 
 
 class Replica:
@@ -119,6 +121,40 @@ class Replica:
             first = turns[0]
             if not self._wait(lambda: self.objects.turns[:1] != [first], TURN_S):  # noqa: B023  # called at once
                 self._do(["over", first])
+
+    # ---- what the weaker models need
+
+    def set(self, changes: Changes, lock: str = "", ticket: int = 0) -> str:
+        """Set attributes whatever they were, and give up a lock by that; returns the fate when our copy has them."""
+        while (fate := str(self._do(["set", changes, lock, ticket]))) == BUSY:
+            self.wait_turns()
+        return fate
+
+    def acquire(self, lock: str) -> int:
+        """Wait for a lock; returns our ticket, when our copy has all that was set under it before."""
+        while True:
+            ticket = self._do(["lock", lock])
+            if not isinstance(ticket, int):
+                raise ConnectionError(f"{self.group}: too many programs wait for locks; try again")
+            while ticket in self.objects.locks.get(lock, ()):  # else we were passed over while we were paused
+                seen = self._holder(lock)
+                if seen[0] == ticket:
+                    return ticket
+                if not self._wait(lambda: self._holder(lock) != seen, LOCK_S):  # noqa: B023  # called at once
+                    self._do(["set", {}, "", 0])  # our copy may be what stood still: now it is level
+                    if self._holder(lock) == seen:
+                        self.unlock(lock, seen[0])
+
+    def _holder(self, lock: str) -> tuple[int, int]:
+        return self.objects.holder(lock), self.objects.signs.get(lock, 0)
+
+    def show_alive(self, lock: str, ticket: int) -> None:
+        """Say that a lock is still needed."""
+        self._do(["alive", lock, ticket])
+
+    def unlock(self, lock: str, ticket: int) -> None:
+        """Give up a lock without setting anything."""
+        self._do(["unlock", lock, ticket])
 
     def _do(self, body: list[object]) -> object:
         """Have the log say something; returns the answer when our copy has come there."""

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
+from xtreemos import topics
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import wire
-from xtreemos.oss.machine import BUSY, COUNTS, NAMES, VOID
+from xtreemos.oss.loose import Outbox, holding, outbox_of
+from xtreemos.oss.machine import BUSY, COUNTS, NAMES, VOID, Changes, changed
 from xtreemos.oss.replica import Replica, replica_of
 
 TRIES_MAX = 20
 """A function that is repeated so often takes a turn: nobody waits for ever because others are quicker."""
 OBJECT_CHARS_MAX = 256 << 10
 NAME_CHARS_MAX = 256
+FOR_EVER = 1 << 80
+"""Above all versions."""
+MODELS = ("strict", "eventual")
 
 Arguments = ParamSpec("Arguments")
 Result = TypeVar("Result")
@@ -38,9 +44,19 @@ class _Draft:
     def changed(self, name: str) -> tuple[bool, str | None]:
         """Tell whether it was changed, also within a list or map, and the new text."""
         text = wire.dump_text(self.fields) if self.fields is not None else None
-        if text is not None and len(text) > OBJECT_CHARS_MAX:
-            raise ValueError(f"object {name} has more than {OBJECT_CHARS_MAX} characters; keep large things in files")
-        return text != self.text, text
+        return text != self.text, _small(name, text) if text != self.text else text
+
+    def differences(self) -> dict[str, str | None]:
+        """Return the attributes that were changed, as text; None for those that were removed."""
+        before = {field: wire.dump_text(value) for field, value in (_read(self.text) if self.text is not None else {}).items()}
+        after = {field: wire.dump_text(value) for field, value in (self.fields or {}).items()}
+        return {field: after.get(field) for field in {**before, **after} if before.get(field) != after.get(field)}
+
+
+def _small(name: str, text: str | None) -> str | None:
+    if text is not None and len(text) > OBJECT_CHARS_MAX:
+        raise ValueError(f"object {name} has more than {OBJECT_CHARS_MAX} characters; keep large things in files")
+    return text
 
 
 def _read(text: str) -> dict[str, Any]:
@@ -108,6 +124,7 @@ class Transaction:
     def begin(self, replica: Replica) -> None:
         """Belong to a space from now on."""
         if self._replica is None:
+            outbox_of(replica.group).flush()  # what this process has assigned before is there before
             if self._wants_turn:
                 self._turn = replica.take_turn()
             self._replica, self._since = replica, replica.objects.version
@@ -139,6 +156,18 @@ class Transaction:
         """Raise TypeError in a block that only reads."""
         if not self._writes:
             raise TypeError("this block only reads; change shared objects in `with oss.transaction():`")
+
+
+class _Section(Transaction):
+    """The block of a lock. It sees each object as it is when it first looks, and nothing that it reads is checked."""
+
+    def __init__(self, replica: Replica) -> None:
+        super().__init__(turn=False)
+        self._replica, self._since = replica, FOR_EVER
+
+    def changes(self) -> Changes:
+        """Return what it has set."""
+        return {name: draft.differences() for name, draft in self._drafts.items() if draft.changed(name)[0]}
 
 
 class _Local(threading.local):
@@ -182,8 +211,8 @@ class Shared:
         replica = self._space.replica()
         if (transaction := _current()) is not None:
             return transaction.draft(replica, self._name).fields
-        held = replica.objects.objects.get(self._name)
-        return _read(held.text) if held is not None else None
+        text = outbox_of(replica.group).text_of(self._name, replica)
+        return _read(text) if text is not None else None
 
     def __getattr__(self, field: str) -> Any:
         fields = self._fields()
@@ -194,11 +223,20 @@ class Shared:
     def __setattr__(self, field: str, value: Any) -> None:
         if field.startswith("_"):
             raise AttributeError("names of shared attributes do not begin with _")
+        if (outbox := self._space.outbox()) is not None:
+            fields = {field: wire.dump_text(value)}
+            _small(self._name, changed(outbox.text_of(self._name, self._space.replica()), fields))
+            outbox.put(self._name, fields)
+            return
         draft = _writing().draft(self._space.replica(), self._name)
         draft.fields = draft.fields or {}
         draft.fields[field] = value
 
     def __delattr__(self, field: str) -> None:
+        if (outbox := self._space.outbox()) is not None:
+            getattr(self, field)  # raises if there is none
+            outbox.put(self._name, {field: None})
+            return
         draft = _writing().draft(self._space.replica(), self._name)
         if draft.fields is None or field not in draft.fields:
             raise AttributeError(f"{self!r} has no {field!r}")
@@ -208,8 +246,41 @@ class Shared:
 class Space:
     """Objects that can be changed together, by name. An object is there as soon as it has an attribute."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, model: str = "strict") -> None:
         self._name = name
+        self._model = model
+
+    def outbox(self) -> Outbox | None:
+        """Return where assignments go that wait for nobody; None if they belong to a block."""
+        return outbox_of(self._name) if self._model == "eventual" and _current() is None else None
+
+    def flush(self) -> None:
+        """Wait until what this process has assigned outside of blocks is stored. The end of the program does so, too."""
+        outbox_of(self._name).flush()
+
+    @contextlib.contextmanager
+    def lock(self, name: str) -> Iterator[None]:
+        """Acquire a lock for a block, however long: it sees all that was changed under this lock before, and releases what it changes, all at once.
+
+        Blocks under other locks run at the same time. Of two that set the same attribute the later wins.
+
+        Raises:
+            Conflict: this process gave no sign of life for 10 s, and another has the lock. Nothing was written.
+        """
+        if not isinstance(name, str) or not 0 < len(name) <= NAME_CHARS_MAX:
+            raise ValueError(f"a lock's name is text of 1 to {NAME_CHARS_MAX} characters")
+        if _current() is not None:
+            raise TypeError("a lock cannot be taken in a transaction or under another lock: so nothing can deadlock")
+        self.flush()
+        replica = self.replica()
+        with holding(replica, name) as release:
+            section = _local.transaction = _Section(replica)
+            try:
+                yield
+            finally:
+                _local.transaction = None
+            if release(section.changes()) != COUNTS:
+                raise Conflict(f"the lock {name} was lost while this program was paused or cut off; nothing was written, do it again")
 
     def replica(self) -> Replica:
         """Return this process's copy."""
@@ -224,6 +295,11 @@ class Space:
         return Shared(self, name)
 
     def __delitem__(self, name: str) -> None:
+        if (outbox := self.outbox()) is not None:
+            if (text := outbox.text_of(name, self.replica())) is None:
+                raise KeyError(name)
+            outbox.put(name, dict.fromkeys(_read(text)))
+            return
         draft = _writing().draft(self.replica(), name)
         if draft.fields is None:
             raise KeyError(name)
@@ -231,7 +307,7 @@ class Space:
 
     def _names(self) -> set[str]:
         replica, transaction = self.replica(), _current()
-        return transaction.names(replica) if transaction is not None else set(replica.objects.objects)
+        return transaction.names(replica) if transaction is not None else outbox_of(replica.group).names(replica)
 
     def __contains__(self, name: object) -> bool:
         return name in self._names()
@@ -246,19 +322,23 @@ class Space:
 # ---- what programs call
 
 
-def space(name: str) -> Space:
-    """Return the space `name`, words joined by dots, with this process's copy of it level.
+def space(name: str, *, model: str = "strict") -> Space:
+    """Return the space `name`, words joined by dots or `xos://VO/objects/NAME`, with this process's copy of it level.
+
+    With the model "eventual" attributes may be assigned outside of blocks. That waits for nobody; this process sees it at once, others soon.
 
     Raises ValueError for a name that is none, PermissionError for what the VO's rules refuse, ConnectionError.
     """
-    found = Space(name)
+    if model not in MODELS:
+        raise ValueError(f"{model!r} is none of the models {', '.join(MODELS)}")
+    found = Space(topics.short_name(name, "objects"), model)
     found.replica()
     return found
 
 
 def remove(name: str) -> None:
     """Throw a space away, with all its objects. Programs that use it find it empty."""
-    GroupLog(name).drop()
+    GroupLog(topics.short_name(name, "objects")).drop()
 
 
 def transaction() -> Transaction:

@@ -12,6 +12,7 @@ from xtreemos import oss, replicated, topics
 from xtreemos.groups import calls, copies
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import machine, names, wire
+from xtreemos.oss import loose, replica
 
 
 @replicated.replicated
@@ -144,3 +145,62 @@ def test_who_listens_to_all_topics_of_a_word_hears_nothing_of_its_groups(door):
             bank["a"].value = 1
         topics.publish_now("sim.heat", 21.5)
         assert next(heard).topic == "sim.heat"
+
+
+def test_eventual_assignments_wait_for_nobody_and_arrive(door):
+    board, strict = oss.space("sim.board", model="eventual"), oss.space("sim.board")
+    door.losing = lambda topic: ".log." in topic
+    for percent in range(1000):
+        board["a"].percent = percent
+    board["b"].x = board["b"].y = board["c"].x = 1
+    del board["b"].y, board["c"]
+    assert (board["a"].percent, list(board), hasattr(board["b"], "y")) == (999, ["a", "b"], False), "this process sees them at once"
+    assert not board.replica().objects.objects
+    with pytest.raises(TypeError, match="in a transaction"):
+        strict["a"].percent = 0
+    with pytest.raises(ValueError, match="keep large things in files"):
+        board["a"].text = "x" * 300_000
+    door.losing = lambda _topic: False
+    door.cut()
+    board.flush()
+    assert {name: held.text for name, held in board.replica().objects.objects.items()} == {"a": '{"percent":999}', "b": '{"x":1}'}
+
+
+def test_blocks_under_one_lock_follow_each_other_and_those_under_others_do_not_wait(door):
+    space = oss.space("sim.rows")
+
+    def count():
+        for _ in range(10):
+            with space.lock("count"):
+                space["row"].count = getattr(space["row"], "count", 0) + 1
+
+    threads = [threading.Thread(target=count) for _ in range(4)]
+    with space.lock("long"):
+        space["row"].long = True
+        with pytest.raises(TypeError, match="nothing can deadlock"), space.lock("inner"):
+            pass
+        for one in threads:
+            one.start()
+        door.cut()
+        for one in threads:
+            one.join()
+    with pytest.raises(ZeroDivisionError), space.lock("count"):
+        space["row"].count, space["row"].long = 0, 1 / 0
+    assert (space["row"].count, space["row"].long, space.replica().objects.locks) == (40, True, {})
+
+
+def test_the_lock_of_a_silent_holder_goes_on_and_its_block_writes_nothing(door, monkeypatch):
+    monkeypatch.setattr(replica, "LOCK_S", 0.1)
+    monkeypatch.setattr(loose, "SIGN_S", 1000)
+    space = oss.space("sim.rows")
+
+    def write(value, then=None):
+        with space.lock("row"):
+            space["row"].value = value
+            if then is not None:
+                then.start()
+                then.join()
+
+    with pytest.raises(oss.Conflict, match="the lock row was lost"):
+        write("late", then=threading.Thread(target=write, args=["next"]))
+    assert space["row"].value == "next"

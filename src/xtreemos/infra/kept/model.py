@@ -63,7 +63,7 @@ def cover(patterns: Iterable[str]) -> list[str]:
 
 def _both(one: str, other: str) -> str:
     """Return the narrowest pattern around two that overlap."""
-    words = []
+    words: list[str] = []
     for mine, yours in zip(one.split("."), other.split("."), strict=False):
         if ">" in (mine, yours):
             return ".".join([*words, ">"])

@@ -11,7 +11,7 @@ not keep (two names for one list, the order in a set) makes no difference betwee
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
 
 from xtreemos.infra.log import wire
 from xtreemos.infra.log.wire import Record
@@ -30,6 +30,10 @@ Answer = tuple[bool, Any]
 FORGOTTEN: Answer = (False, "forgotten")
 AHEAD: Answer = (False, "ahead")
 """Too many answers wait for this client; it can ask again later."""
+LATER: Answer = (False, "later")
+"""Stands in the table for an answer that a later record brings."""
+Answered = tuple[str, int, Answer]
+"""Client, the number of its wish, and the answer."""
 
 
 class State(Protocol):
@@ -37,6 +41,23 @@ class State(Protocol):
 
     def carry_out(self, body: Any, seq: int) -> Answer:
         """Do what a record says; `seq` is its message's place in the log. Never raises for what others may have written."""
+        ...
+
+    def dump(self) -> Any:
+        """Return all of it as a plain value."""
+        ...
+
+    def load(self, kept: Any) -> None:
+        """Become what `dump` returned."""
+        ...
+
+
+@runtime_checkable
+class Deferring(Protocol):
+    """As State, for a group in which one record may answer the wishes of earlier ones."""
+
+    def take(self, record: Record, seq: int) -> list[Answered]:
+        """Do what a record says; return who is answered by it."""
         ...
 
     def dump(self) -> Any:
@@ -68,8 +89,9 @@ class _Client:
 class Ledger:
     """One copy of a group. `seq`: the last message that it has applied."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State | Deferring) -> None:
         self.state = state
+        self._take = state.take if isinstance(state, Deferring) else self._answer_at_once
         self.seq = 0
         self._clients: dict[str, _Client] = {}
         """Whom the log named last comes last."""
@@ -103,13 +125,20 @@ class Ledger:
         if record.body is None or record.number <= client.settled:
             return
         answer = client.answers.get(record.number)
-        if again := answer is not None:
-            yield Done(record.client, record.number, answer, again)
+        if answer is not None:
+            if answer != LATER:
+                yield Done(record.client, record.number, answer, again=True)
         elif len(client.answers) >= AHEAD_MAX:
-            yield Done(record.client, record.number, AHEAD, again)
+            yield Done(record.client, record.number, AHEAD, again=False)
         else:
-            answer = client.answers[record.number] = self.state.carry_out(record.body, seq)
-            yield Done(record.client, record.number, answer, again)
+            client.answers[record.number] = LATER
+            for name, number, given in self._take(record, seq):
+                if name in self._clients and number in self._clients[name].answers:  # else it waits no more
+                    self._clients[name].answers[number] = given
+                yield Done(name, number, given, again=False)
+
+    def _answer_at_once(self, record: Record, seq: int) -> list[Answered]:
+        return [(record.client, record.number, cast("State", self.state).carry_out(record.body, seq))]
 
     @property
     def is_due(self) -> bool:

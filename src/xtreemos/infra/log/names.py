@@ -51,6 +51,11 @@ def answer_topic(word: str, reader: str) -> str:
     return f"$g.{word}.to.{reader}"
 
 
+def beat_topic(group: str) -> str:
+    """Return where the primary of a passive group says that it lives."""
+    return f"$g.{word_of(group)}.beat.{group}"
+
+
 def consumer(group: str, reader: str) -> str:
     """Name the consumer that delivers a group's records to a reader.
 
