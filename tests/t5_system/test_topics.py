@@ -63,6 +63,30 @@ def test_commands_filter_what_jobs_and_others_publish(grid, started):
     assert heard.communicate()[0] == '{"topic": "sim.heat", "value": 21.5}\n'
 
 
+def test_the_durable_subscription_of_the_page_misses_nothing(grid, started):
+    make, *publish, read, listed, drop = next(block for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "--durable" in block).splitlines()
+    grid.out("\n".join(["set -e", make, *publish]))
+    assert grid.out(f"{read}\n{listed}", node="n2") == "sim.heat 21.5\nsim.heat 22\nNAME     PATTERN  WAITING\narchive  sim.>    no\n"
+    grid.out("xos run --node n2 -- python3 /run/xos/app/xtreemos/topics.py pub xos://demo/topics/sim.heat 23")
+    grid.home("n1", "archive.py").write_text(next(block for block in re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL) if "durable" in block))
+    reader = started("n1", "PYTHONPATH=/run/xos/app xos run --node n2 -- python3 archive.py")
+    assert reader.stdout.readline() == "23\n"
+    grid.out(drop)
+    assert "this subscription was dropped" in reader.communicate(timeout=WAIT_S)[1]
+
+
+def test_whole_names_are_taken_for_jobs_and_files(grid):
+    script = """
+        set -e; job=xos://demo/jobs/$(xos sub -- sh -c 'echo text | tee named'); xos wait $job; xos logs $job
+        name=xos://demo/files/home-alice/named; xos fs copies $name --json > /dev/null
+        "$0" -c 'import fsspec, sys, xtreemos.adapters.fsspec_xos; print(fsspec.open(sys.argv[1], "r").open().read(), end="")' $name; rm named
+        xos logs ${job/demo/chem}
+    """
+    done = grid.sh(script.replace('"$0"', grid.python))
+    assert (done.stdout, done.returncode) == (b"text\ntext\n", 2), done
+    assert b"is of VO chem, and this is VO demo" in done.stderr
+
+
 def test_closed_topics_are_for_those_whom_the_rules_of_the_vo_name(grid):
     pub = "xos pub payroll.may 1"
     grid.out(f"cat > t5.cedar <<'END'\n{PAYROLL}END\nxos vo policy --set t5.cedar; xos vo group alice staff")

@@ -49,5 +49,21 @@ def test_members_of_another_vo_use_what_is_shared_with_it_until_it_is_shared_no_
         as_carol = "u=$(id -u carol.phys); setpriv --reuid $u --regid $u --clear-groups sh -c 'ls /xos/demo; cat /xos/demo/t5-lib/a; ls /xos/demo/home-alice'"
         outside = grid.sh(as_carol, user=None)  # a local uid of another VO, outside of any sandbox
         assert (outside.stdout, outside.stderr.count(b"Permission denied")) == (b"", 3)
+        _topics_pass_while_both_agree(grid, carol)
     finally:
         grid.out(f"xos fs rmvol t5-lib --force --yes; {carol} xos logout --vo phys")
+
+
+def _topics_pass_while_both_agree(grid, carol):
+    accept = f"{carol} xos topics accept sim@demo"
+    assert b"VO demo does not share sim with phys; an administrator there says" in grid.sh(accept).stderr
+    assert grid.sh("xos topics share sim --with phys", user="bob").returncode == 77
+    grid.out(f"xos topics share sim --with phys; {accept}")
+    words = grid.inside("n1", "bash", "-c", f"{carol} exec xos topic 'xos://demo/topics/sim.>' -n 1", user="alice")
+    with subprocess.Popen(words, env=grid.env, stdout=subprocess.PIPE, text=True) as guest:
+        try:
+            until(lambda: grid.out("xos pub sim.heat 21.5") or guest.poll() is not None, "the guest hears it")
+        finally:
+            guest.kill()
+        assert guest.stdout.read() == "xos://demo/topics/sim.heat 21.5\n"
+    assert json.loads(grid.out("xos topics unshare sim --with phys > /dev/null; xos topics shares --json")) == {"given": [], "accepted": []}

@@ -100,6 +100,21 @@ async def rights(world, caller, key, **params):
 
 
 @in_loop
+async def test_only_administrators_agree_on_topics_and_only_with_another_vo(world):
+    alice, _key = await entered(world, "alice")
+    for method in ("share_topics", "accept_topics"):
+        for caller, word, vo, why in (
+            (alice, "sim", "chem", "not an administrator"), (NOBODY, "sim", "chem", "may not ask"), (ROOT, ">", "chem", "no first word"),
+            (ROOT, "$g", "chem", "no first word"), (ROOT, "sim", world.cda.desk.vo, "is this VO"), (ROOT, "sim", "chem", "no VO chem|does not share"),
+        ):  # fmt: skip
+            with pytest.raises(XosError, match=why):
+                await world.cda.call(method, caller, {"word": word, "vo": vo, "agreed": True})
+    with pytest.raises(XosError, match="may not ask"):
+        await world.cda.call("topic_shares", NOBODY, {})
+    assert await world.cda.call("topic_shares", alice, {}) == {"given": [], "accepted": []}
+
+
+@in_loop
 async def test_members_get_tokens_and_the_rules_stand_in_them(world):
     alice, key = await entered(world, "alice")
     claims, pub, _sub = await rights(world, alice, key)
