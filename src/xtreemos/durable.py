@@ -1,4 +1,4 @@
-"""Subscriptions that miss nothing: what is published on their topics waits on the core nodes until it has been read.
+"""Subscriptions that miss nothing: what is published on their topics waits on the core nodes until it has been read. `publish` makes sure that it got there.
 
     from xtreemos import durable
 
