@@ -147,6 +147,8 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
         for vo, key in keys.items():
             fabrics[vo] = await Fabric.connect(grid.settings("service", vo), lambda key=key: grid.shown(account=key))
             ears[vo] = await fabrics[vo].listen(">")
+            await fabrics[vo].publish("here", b"")
+            await ears[vo].next(WAIT_S)  # the server has the subscription
         try:
             assert await hearers() == ["bio"]
             await accept("chem")
