@@ -36,6 +36,8 @@ class FakeDoor:
         self.consumers: dict[str, Consumer] = {}
         self.losing: Callable[[str], bool] = lambda _topic: False
         """Which topics lose what is published there."""
+        self.is_on_dead_server: Callable[[str], bool] = lambda _reader: False
+        """Whose consumers never come to life."""
         self.loop = asyncio.new_event_loop()
 
     @contextlib.contextmanager
@@ -114,6 +116,8 @@ class FakeDoor:
                 self._pump(one)
         elif kind == "ask":
             group = ".".join(rest[1:])
+            if rest[0] == "follow" and self.is_on_dead_server(json.loads(data)["to"]):
+                return
             facts, told = self._answer(word, rest[0], group, json.loads(data))
             self._deliver(reply, json.dumps(facts).encode() + b"\n" + told)
         else:

@@ -17,6 +17,8 @@ from xtreemos.topics import Message
 ASK_S = 60.0
 """Core nodes are asked for so long, again and again; then that is an error."""
 ASK_AGAIN_S = 1.5
+FOLLOW_S_MAX = 6.0
+"""One consumer is waited for so long at most; core nodes give up a little sooner."""
 SILENT_S = 2.5
 """A consumer says something every second."""
 IDLE_MAX = 2
@@ -31,6 +33,10 @@ ERRORS: dict[str, type[Exception]] = {"group-without-log": LookupError, "no-subs
 
 class LogGap(Exception):  # no failure: the reader begins with a snapshot
     """The log does not reach back to where this reader is."""
+
+
+class Unanswered(ConnectionError):  # named after what happened
+    """No core node had an answer in time."""
 
 
 class Entry(NamedTuple):
@@ -62,14 +68,14 @@ class GroupLog:
 
     # ---- questions
 
-    def ask(self, question: str, **params: Any) -> tuple[dict[str, Any], bytes]:
+    def ask(self, question: str, *, within_s: float = ASK_S, **params: Any) -> tuple[dict[str, Any], bytes]:
         """Ask the core nodes about this log, again until one answers.
 
         Raises:
             LogGap: they say so. LookupError: what is asked for is not there. PermissionError, ConnectionError.
         """
         why = "no core node answers"
-        for message in self._answers(names.ask_topic(self.group, self._prefix + question), json.dumps(params).encode()):
+        for message in self._answers(names.ask_topic(self.group, self._prefix + question), json.dumps(params).encode(), within_s=within_s):
             if _status(message):
                 why = "the core nodes are starting, or are of a version without groups"
                 continue
@@ -83,7 +89,7 @@ class GroupLog:
             why = f"{error['message']}; {error['hint']}" if error["hint"] else error["message"]
             if error["fault"] == "caller":  # for everything else another core node, or a later moment, may be better
                 raise ERRORS.get(error["code"], ConnectionError)(f"{self.group}: {why}")
-        raise ConnectionError(f"{self.group} cannot be reached: {why}")
+        raise Unanswered(f"{self.group} cannot be reached: {why}")
 
     def append(self, kind: str, data: bytes, *, after: int | None = None) -> int:
         """Append a message and wait until it is safe; returns its place. If an answer is lost it may be there twice.
@@ -101,11 +107,11 @@ class GroupLog:
             why = error.get("description") or why
         raise ConnectionError(f"{self.group}: nothing can be stored: {why}")
 
-    def _answers(self, topic: str, data: bytes, head: str = "") -> Iterator[Message]:
+    def _answers(self, topic: str, data: bytes, head: str = "", within_s: float = ASK_S) -> Iterator[Message]:
         """Send and yield what is answered, again and again; a caller who likes an answer takes no more."""
         heard: SimpleQueue[Heard] = SimpleQueue()
         reader = self.bus.listen(self.word, heard.put)
-        end = time.monotonic() + ASK_S
+        end = time.monotonic() + within_s
         try:
             while time.monotonic() < end:
                 self.bus.send(topic, data, names.answer_topic(self.word, reader), head)
@@ -123,15 +129,22 @@ class GroupLog:
         Raises:
             LogGap: some that follow were thrown away: begin with `begin`. PermissionError, ConnectionError.
         """
+        waited_s = 0.0
         while not self.closed.is_set():
+            # A consumer may be put on a server that has just died, and stays there however often it is asked for. So each try has a reader of its own.
+            within_s = min(FOLLOW_S_MAX, ASK_AGAIN_S + waited_s / 2)
             heard: SimpleQueue[Heard] = SimpleQueue()
             reader = self.bus.listen(self.word, heard.put)
             self.bus.expect(names.consumer(self.group, reader), reader)
             try:
-                target = int(self.ask("follow", **{"to": reader, "from": after + 1})[0]["target"])
+                target = int(self.ask("follow", within_s=within_s, **{"to": reader, "from": after + 1})[0]["target"])
+                waited_s = 0.0
                 for entry in self._read(heard, reader, after, target):
                     after = entry.seq if entry is not None else after
                     yield entry
+            except Unanswered:
+                if (waited_s := waited_s + within_s) > ASK_S:
+                    raise
             finally:
                 self.bus.leave(reader)
                 if self.bus.broken is None:  # it would go by itself, later
@@ -163,7 +176,7 @@ class GroupLog:
                     is_level = True
                     yield None
             if promised <= 0:
-                self.ask("more", to=reader)
+                self.ask("more", within_s=FOLLOW_S_MAX, to=reader)
                 promised = PULL
 
     # ---- snapshots

@@ -86,6 +86,13 @@ def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(door, monkeypat
     assert said == ["sim.sum: this copy was away for long, and reads the newest snapshot"]
 
 
+def test_a_reader_whose_consumer_was_put_on_a_dead_server_asks_for_another(door):
+    readers = []
+    door.is_on_dead_server = lambda reader: readers.append(reader) or reader == readers[0]
+    assert len(oss.space("sim.bank")) == 0
+    assert len(set(readers)) > 1
+
+
 def test_transactions_of_many_threads_keep_the_sum(door):
     bank = oss.space("sim.bank")
     with oss.transaction():
