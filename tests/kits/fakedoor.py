@@ -36,6 +36,8 @@ class FakeDoor:
         self.consumers: dict[str, Consumer] = {}
         self.losing: Callable[[str], bool] = lambda _topic: False
         """Which topics lose what is published there."""
+        self.is_on_dead_server: Callable[[str], bool] = lambda _reader: False
+        """Whose consumers never come to life."""
         self.loop = asyncio.new_event_loop()
 
     @contextlib.contextmanager
@@ -105,15 +107,17 @@ class FakeDoor:
     # ---- logs
 
     def _publish(self, topic: str, data: bytes, reply: str, head: str) -> None:
-        word, kind, *rest = topic.split(".")
+        word, kind, *rest = topic.split(".")[1:] if topic.startswith("$g.") else ("", "")
         if self.losing(topic):
             return
-        if kind == "$log":
+        if kind == "log":
             self._deliver(reply, json.dumps(self._store(topic, data, head)).encode())
             for one in self.consumers.values():
                 self._pump(one)
-        elif kind == "$ask":
+        elif kind == "ask":
             group = ".".join(rest[1:])
+            if rest[0] == "follow" and self.is_on_dead_server(json.loads(data)["to"]):
+                return
             facts, told = self._answer(word, rest[0], group, json.loads(data))
             self._deliver(reply, json.dumps(facts).encode() + b"\n" + told)
         else:

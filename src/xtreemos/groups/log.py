@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import threading
 import time
 from collections.abc import Iterator
 from queue import Empty, SimpleQueue
@@ -16,6 +17,8 @@ from xtreemos.topics import Message
 ASK_S = 60.0
 """Core nodes are asked for so long, again and again; then that is an error."""
 ASK_AGAIN_S = 1.5
+FOLLOW_S_MAX = 6.0
+"""One consumer is waited for so long at most; core nodes give up a little sooner."""
 SILENT_S = 2.5
 """A consumer says something every second."""
 IDLE_MAX = 2
@@ -24,10 +27,16 @@ PULL = 256
 """Messages that a consumer delivers before it is asked for more; as `infra.log.service` has it."""
 PART_BYTES = 512 << 10
 SNAPSHOT_BYTES_MAX = 32 << 20
+ERRORS: dict[str, type[Exception]] = {"group-without-log": LookupError, "no-subscription": LookupError, "subscription-refused": ValueError}
+"""What programs get for the refusals of core nodes."""
 
 
 class LogGap(Exception):  # no failure: the reader begins with a snapshot
     """The log does not reach back to where this reader is."""
+
+
+class Unanswered(ConnectionError):  # named after what happened
+    """No core node had an answer in time."""
 
 
 class Entry(NamedTuple):
@@ -35,6 +44,7 @@ class Entry(NamedTuple):
 
     seq: int
     data: bytes
+    subject: str
 
 
 class Begin(NamedTuple):
@@ -47,22 +57,25 @@ class Begin(NamedTuple):
 class GroupLog:
     """The log of one group."""
 
-    def __init__(self, group: str) -> None:
-        """Raises ValueError for a name that is none, PermissionError and ConnectionError."""
+    def __init__(self, group: str, *, prefix: str = "") -> None:
+        """`prefix`: of the questions, for a log of another kind. Raises ValueError for a name that is none, PermissionError and ConnectionError."""
         self.group = names.check_group(group)
         self.word = names.word_of(group)
         self.bus = bus()
+        self._prefix = prefix
+        self.closed = threading.Event()
+        """Who sets it ends `follow`, within some seconds."""
 
     # ---- questions
 
-    def ask(self, question: str, **params: Any) -> tuple[dict[str, Any], bytes]:
+    def ask(self, question: str, *, within_s: float = ASK_S, **params: Any) -> tuple[dict[str, Any], bytes]:
         """Ask the core nodes about this log, again until one answers.
 
         Raises:
             LogGap: they say so. LookupError: what is asked for is not there. PermissionError, ConnectionError.
         """
         why = "no core node answers"
-        for message in self._answers(names.ask_topic(self.group, question), json.dumps(params).encode()):
+        for message in self._answers(names.ask_topic(self.group, self._prefix + question), json.dumps(params).encode(), within_s=within_s):
             if _status(message):
                 why = "the core nodes are starting, or are of a version without groups"
                 continue
@@ -75,8 +88,8 @@ class GroupLog:
                 raise LogGap(error["message"])
             why = f"{error['message']}; {error['hint']}" if error["hint"] else error["message"]
             if error["fault"] == "caller":  # for everything else another core node, or a later moment, may be better
-                raise (LookupError if error["code"] == "group-without-log" else ConnectionError)(f"{self.group}: {why}")
-        raise ConnectionError(f"{self.group} cannot be reached: {why}")
+                raise ERRORS.get(error["code"], ConnectionError)(f"{self.group}: {why}")
+        raise Unanswered(f"{self.group} cannot be reached: {why}")
 
     def append(self, kind: str, data: bytes, *, after: int | None = None) -> int:
         """Append a message and wait until it is safe; returns its place. If an answer is lost it may be there twice.
@@ -94,11 +107,11 @@ class GroupLog:
             why = error.get("description") or why
         raise ConnectionError(f"{self.group}: nothing can be stored: {why}")
 
-    def _answers(self, topic: str, data: bytes, head: str = "") -> Iterator[Message]:
+    def _answers(self, topic: str, data: bytes, head: str = "", within_s: float = ASK_S) -> Iterator[Message]:
         """Send and yield what is answered, again and again; a caller who likes an answer takes no more."""
         heard: SimpleQueue[Heard] = SimpleQueue()
         reader = self.bus.listen(self.word, heard.put)
-        end = time.monotonic() + ASK_S
+        end = time.monotonic() + within_s
         try:
             while time.monotonic() < end:
                 self.bus.send(topic, data, names.answer_topic(self.word, reader), head)
@@ -116,26 +129,33 @@ class GroupLog:
         Raises:
             LogGap: some that follow were thrown away: begin with `begin`. PermissionError, ConnectionError.
         """
-        while True:
+        waited_s = 0.0
+        while not self.closed.is_set():
+            # A consumer may be put on a server that has just died, and stays there however often it is asked for. So each try has a reader of its own.
+            within_s = min(FOLLOW_S_MAX, ASK_AGAIN_S + waited_s / 2)
             heard: SimpleQueue[Heard] = SimpleQueue()
             reader = self.bus.listen(self.word, heard.put)
             self.bus.expect(names.consumer(self.group, reader), reader)
             try:
-                target = int(self.ask("follow", **{"to": reader, "from": after + 1})[0]["target"])
+                target = int(self.ask("follow", within_s=within_s, **{"to": reader, "from": after + 1})[0]["target"])
+                waited_s = 0.0
                 for entry in self._read(heard, reader, after, target):
                     after = entry.seq if entry is not None else after
                     yield entry
+            except Unanswered:
+                if (waited_s := waited_s + within_s) > ASK_S:
+                    raise
             finally:
                 self.bus.leave(reader)
                 if self.bus.broken is None:  # it would go by itself, later
-                    self.bus.send(names.ask_topic(self.group, "leave"), json.dumps({"to": reader}).encode(), names.answer_topic(self.word, reader))
+                    self.bus.send(names.ask_topic(self.group, self._prefix + "leave"), json.dumps({"to": reader}).encode(), names.answer_topic(self.word, reader))
 
     def _read(self, heard: SimpleQueue[Heard], reader: str, after: int, target: int) -> Iterator[Entry | None]:
         """Yield what one consumer delivers, until something does not fit: then another one is made."""
         count, promised, idle, is_level = 0, PULL, 0, after >= target
         if is_level:
             yield None
-        while (message := _next(heard, SILENT_S)) is not None:
+        while not self.closed.is_set() and (message := _next(heard, SILENT_S)) is not None:
             if status := _status(message):
                 idle += 1
                 if status != "100":
@@ -151,12 +171,12 @@ class GroupLog:
                 seq, count, promised, idle = delivery.seq, delivery.number, promised - 1, 0
                 if seq > after:  # a server that lags begins earlier
                     after = seq
-                    yield Entry(seq, message.data)
+                    yield Entry(seq, message.data, message.topic)
                 if not is_level and after >= target:
                     is_level = True
                     yield None
             if promised <= 0:
-                self.ask("more", to=reader)
+                self.ask("more", within_s=FOLLOW_S_MAX, to=reader)
                 promised = PULL
 
     # ---- snapshots
@@ -219,4 +239,4 @@ def _next(heard: SimpleQueue[Heard], timeout_s: float) -> Message | None:
 def _status(message: Message) -> str:
     """Return the three digits of a message of the fabric itself, "" for any other."""
     words = message.head.partition("\r\n")[0].split()
-    return words[1] if len(words) > 1 else ""
+    return words[1] if len(words) > 1 and not message.reply else ""  # what was stored has one, whatever its headers say
