@@ -86,6 +86,22 @@ for call in (left.rethrow, left.migrate, lambda: service.get_job("[x]-[jnosuch]"
     assert lines[4].split()[0] in {"AuthenticationFailed", "BadParameter"}
 
 
+def test_jobs_are_cancelled_although_some_have_ended_by_themselves(program):
+    lines = program("""
+from xtreemos.errors import XosError
+from xtreemos.jobs import Jobs, Wanted
+jobs = Jobs()
+ids = [jobs.submit(Wanted(["sleep", seconds]))[0] for seconds in ("0", "100")]
+jobs.wait(ids[:1])
+jobs.cancel(ids)
+jobs.wait(ids)
+print(*(jobs.look()[one].state for one in ids))
+try: jobs.cancel(["jnosuch", *ids])
+except XosError as error: print("jnosuch" in error.message)
+""")
+    assert lines == ["done cancelled", "True"]
+
+
 def test_what_only_this_system_has(program, grid):
     job = grid.out("xos sub -- sh -c 'exit 3'").strip()
     lines = program(f"""

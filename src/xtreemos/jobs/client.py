@@ -89,10 +89,20 @@ class Jobs:
             self._run("kill", [f"-{number}", "--all", *jobs])
 
     def cancel(self, jobs: Sequence[str], grace_s: float = GRACE_S) -> None:
-        """End jobs: by SIGTERM, and those that still run after `grace_s` by SIGKILL."""
-        self.send(signal.SIGTERM, jobs)
+        """End jobs: by SIGTERM, and those that still run after `grace_s` by SIGKILL. Those that have ended stay as they are."""
+        self._end(signal.SIGTERM, jobs)
         if not self.wait(jobs, grace_s):
-            self.send(signal.SIGKILL, jobs)
+            self._end(signal.SIGKILL, jobs)
+
+    def _end(self, number: int, jobs: Sequence[str]) -> None:
+        """As `send`; that a job has ended by itself is what was wanted. `xos kill` has a line for each job that it failed with."""
+        if not jobs:
+            return
+        done = subprocess.run([*self._command, "kill", f"-{number}", "--all", *jobs], stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        lines = done.stderr.decode(errors="replace").splitlines()
+        failures = [line for line in lines if not line.endswith(" has already ended")]
+        if done.returncode and (failures or not lines):
+            raise _error(done.returncode, "\n".join(failures))
 
     def nodes(self) -> list[str]:
         """Return the names of the VO's nodes that answer."""
