@@ -39,6 +39,7 @@ soak: setup  ## long runs with faults
 	@XOS_SIM_FIRST=$$(date +%y%j)00000 XOS_SIM_FS_SEEDS=40000 XOS_SIM_SEEDS=1000 XOS_SIM_PARTS=100000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t4_simulation
 	@tools/cpython-tests.sh && $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_futures_cpython.py
 	@tools/batch-clients.sh && XOS_CLIENTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_batch_clients.py
+	@XOS_DEMOS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_demos.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
 	@$(PYTHON) bench/soak.py
 	@$(FSGRID) -- $(PYTHON) -m instruments.posix {1} --strict

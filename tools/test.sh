@@ -11,7 +11,7 @@ start() { # start NAME COMMAND...
 	names+=("$1")
 	{ "${@:2}" >"$outputs/$1" 2>&1 || touch "$outputs/$1.failed"; } &
 }
-start ruff .venv/bin/python -m ruff check --quiet src instruments tests tools bench
+start ruff .venv/bin/python -m ruff check --quiet src instruments tests tools bench examples
 start mypy .venv/bin/python -m mypy
 [ $# != 0 ] || start docs .venv/bin/python -m mkdocs build --strict --quiet
 wait
