@@ -16,6 +16,7 @@ nav:
   - Start:
       - Home: index.md
       - Tutorial: tutorial.md
+      - Three demos: use/demos.md
   - Use:
       - Programs: use/programs.md
       - Files: use/files.md
@@ -29,6 +30,7 @@ nav:
       - Shared objects: use/objects.md
       - From a cluster: use/clusters.md
       - SAGA: use/saga.md
+      - BES and GridRPC: use/standards.md
   - Run:
       - Owners of machines: run/owners.md
       - Administrators of a VO: run/vo.md

@@ -53,7 +53,7 @@ _REASONS = {REASON_TIME: State.TIME_LIMIT, REASON_MEMORY: State.MEMORY_LIMIT}
 _OUTCOMES = {"killed": State.CANCELLED, "lost": State.LOST, "rejected": State.REFUSED}
 _CANCELLING = frozenset({1, 2, 9, 15})
 """Signals by which people and programs end jobs; by any other a program ends itself."""
-_LABEL = re.compile(r"sh -s (slurm|pbs|sge|psij|drmaa|saga|python) (-|\d+(?:[-:,]\d+)*) (.+)")
+_LABEL = re.compile(r"sh -s (slurm|pbs|sge|psij|drmaa|saga|bes|python) (-|\d+(?:[-:,]\d+)*) (.+)")
 
 
 def state_of(row: Mapping[str, Any]) -> State:
