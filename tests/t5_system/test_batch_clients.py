@@ -10,7 +10,7 @@ from kits.grid import ROOT
 
 CLIENTS = ROOT / "build" / "clients"
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("XOS_CLIENTS"), reason="ten minutes of other projects' tests: `make soak` runs them"),
+    pytest.mark.skipif(not os.environ.get("XOS_CLIENTS"), reason="a quarter of an hour of other projects' tests: `make soak` runs them"),
     pytest.mark.slow,
     pytest.mark.timeout(900),
 ]
@@ -26,22 +26,15 @@ rule join:
     output: "out.txt"
     shell: "cat {input} > {output}"
 """
-PARSL = """
-import parsl
-from parsl.config import Config
-from parsl.executors import HighThroughputExecutor
-from parsl.launchers import SrunLauncher
-from parsl.providers import SlurmProvider
-
-@parsl.python_app
-def square(x):
-    return x * x
-
-provider = SlurmProvider(walltime="00:10:00", init_blocks=1, max_blocks=1, launcher=SrunLauncher(), scheduler_options="#SBATCH --exclude=n1")
-with parsl.load(Config(executors=[HighThroughputExecutor(max_workers_per_node=1, provider=provider)], strategy="none")):
-    print([future.result(timeout=300) for future in [square(x) for x in range(4)]])
-"""
-
+OURS = ROOT / "tests" / "clients"
+KERNEL = f"""
+export PYTHONPATH=$PYTHONPATH:{ROOT}/src:$PWD JUPYTER_DATA_DIR=$PWD XOS_NODE=n1
+mkdir xtreemos-0.dist-info && printf 'Name: xtreemos\\nVersion: 0\\n' > xtreemos-0.dist-info/METADATA
+echo '[jupyter_client.kernel_provisioners]
+xos = xtreemos.adapters.jupyter.provisioner:GridProvisioner' > xtreemos-0.dist-info/entry_points.txt
+/usr/bin/python3 -m xtreemos.adapters.jupyter --on node==n2 > /dev/null || exit"""
+"""Adds the kernel, by the entry point that the package has where it is installed."""
+RADICAL = f"export PYTHONPATH=$PYTHONPATH:{ROOT}/src; /usr/bin/python3 -m xtreemos.adapters.radical || exit"
 JUPYTER = """
 import os, threading, time
 from jupyter_client.manager import start_new_kernel
@@ -69,9 +62,8 @@ print(manager.is_alive())
 @pytest.fixture(scope="module")
 def home(grid):
     """The clients are in alice's home, as if she had installed them: jobs find them there, too."""
-    grid.out(
-        f"xos fs ahead home-alice on; tar -xf {CLIENTS}/site.tar; mkdir -p bin; ln -sf /usr/bin/python3 bin/python", timeout_s=600
-    )
+    unpack = f"xos fs ahead home-alice on; tar -xf {CLIENTS}/site.tar; mkdir -p bin; ln -sf /usr/bin/python3 bin/python"
+    grid.out(f"set -e; cmp -s {CLIENTS}/stamp site/stamp && exit; {unpack}; cp {CLIENTS}/stamp site", timeout_s=600)
     return grid
 
 
@@ -104,32 +96,48 @@ def test_psij_s_tests_pass(home, system, executor, options, passed):
     )
 
 
-@pytest.mark.parametrize("executor", ["slurm --slurm-init-seconds-before-status-checks 3", "drmaa --drmaa-log-dir logs"])
-def test_snakemake_s_plug_ins_run_a_workflow(home, executor):
-    options = f"--executor {executor} --jobs 2 --default-resources mem_mb=500 runtime=10"
-    assert run(
-        home, "slurm", f"cat > Snakefile <<'E'\n{SNAKEFILE}\nE\n/usr/bin/python3 -m snakemake {options} && cat out.txt"
-    ).endswith("1\n2\n")
+def test_snakemake_s_tests_pass_over_drmaa(home):
+    assert "2 passed" in run(home, "slurm", f"{PYTEST} --noconftest --basetemp work {OURS}/snakemake_on_grid.py")
 
 
-def test_parsl_s_workers_run_in_jobs(home):
-    """Not on the node that asks: a job cannot reach the machine that it runs on."""
-    assert "[0, 1, 4, 9]" in run(home, "slurm", f"/usr/bin/python3 - <<'E'\n{PARSL}\nE")
+def test_snakemake_s_plug_in_for_slurm_runs_a_workflow(home):
+    """Not those of its tests: they ask Slurm for 5 MB and use more, and the grid holds jobs to what they ask for."""
+    options = "--executor slurm --slurm-init-seconds-before-status-checks 3 --jobs 2 --default-resources mem_mb=500 runtime=10"
+    script = f"cat > Snakefile <<'E'\n{SNAKEFILE}\nE\n/usr/bin/python3 -m snakemake {options} && cat out.txt"
+    assert run(home, "slurm", script).endswith("1\n2\n")
+
+
+def test_parsl_s_tests_pass_with_workers_in_jobs(home):
+    """Without those that fetch files from the internet."""
+    tests = " ".join(f"~/site/parsl/tests/test_{name}" for name in ("python_apps", "bash_apps", "error_handling", "staging", "regression"))
+    options = f"--config {OURS}/parsl_on_grid.py -k 'not cleannet' --random-order-bucket=none --basetemp work"
+    assert "128 passed" in run(home, "slurm", f"{PYTEST} {tests} {options}")
+
+
+def test_fsspec_s_tests_pass_on_a_volume(home):
+    assert "137 passed" in run(home, "slurm", f"PYTHONPATH=$PYTHONPATH:{ROOT}/src {PYTEST} --noconftest {OURS}/fsspec_on_grid.py")
+
+
+def test_jupyter_s_tests_for_kernels_pass(home):
+    """But one, which IPython fails without a grid, too."""
+    assert "11 passed" in run(home, "slurm", f"{KERNEL}\n{PYTEST} --noconftest -k 'not history' {OURS}/jupyter_on_grid.py")
 
 
 def test_jupyter_s_client_has_a_kernel_on_another_machine(home):
-    """By the entry point that the package has where it is installed."""
-    files = "xtreemos-0.dist-info/METADATA", "xtreemos-0.dist-info/entry_points.txt"
-    point = "[jupyter_client.kernel_provisioners]\nxos = xtreemos.adapters.jupyter.provisioner:GridProvisioner"
-    lines = run(
-        home,
-        "slurm",
-        f"""
-export PYTHONPATH=$PYTHONPATH:{ROOT}/src:$PWD JUPYTER_DATA_DIR=$PWD XOS_NODE=n1
-mkdir {files[0].partition("/")[0]} && printf 'Name: xtreemos\\nVersion: 0\\n' > {files[0]} && echo '{point}' > {files[1]}
-/usr/bin/python3 -m xtreemos.adapters.jupyter --on node==n2 > /dev/null && /usr/bin/python3 - 2> log <<'E' || {{ cat log; exit 1; }}
+    script = f"""{KERNEL}
+/usr/bin/python3 - 2> log <<'E' || {{ cat log; exit 1; }}
 {JUPYTER}
 E
-until ! xos ps | grep -q Jupyter; do :; done""",
-    ).splitlines()
+until ! xos ps | grep -q Jupyter; do :; done"""
+    lines = run(home, "slurm", script).splitlines()
     assert lines == ["n2 n1", "typed", "image/gif", "KeyboardInterrupt", "20000001", "NameError", "False"]
+
+
+@pytest.mark.parametrize(("example", "printed", "count"), [("localjob", "Job State   : Done", 100), ("localjobcontainer", "'Canceled'", 20)])
+def test_radical_saga_s_examples_run_with_another_url(home, example, printed, count):
+    script = f"{RADICAL}\nsed 's,fork://[a-z]*,xos://demo,' {CLIENTS}/radical/{example}.py | /usr/bin/python3"
+    assert run(home, "slurm", script).count(printed) == count
+
+
+def test_radical_saga_has_output_callbacks_and_errors(home):
+    assert "4 passed" in run(home, "slurm", f"{RADICAL}\n{PYTEST} --noconftest {OURS}/radical_on_grid.py")

@@ -145,7 +145,7 @@ def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch)
 @power_cuts
 @pytest.mark.timeout(900)
 def test_the_picture_is_the_same_when_machines_come_and_go(four, watch):
-    command = f"COLUMNS=80 LINES=24 {RAYS} 1500"
+    command = f"COLUMNS=80 LINES=24 {RAYS}"
     rays = watch(four, command)
     rays.wait_for(r"n2: [1-9]", 3 * WAIT_S)
     four.lab("kill", "n2")
