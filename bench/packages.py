@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import venv
 from pathlib import Path
 
 TOOLS = Path(__file__).resolve().parents[1] / "tools"
@@ -20,6 +21,17 @@ def self_signed(key: Path, certificate: Path) -> None:
     """Make a key and its certificate, which trusts itself, both PEM."""
     made = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-subj", "/CN=bench"]
     subprocess.run([*made, "-keyout", key, "-out", certificate], check=True, capture_output=True, timeout=30)
+
+
+def python_with(package: str) -> str:
+    """Return a Python that has a package of PyPI, in a venv of its own. CalledProcessError: it cannot be had here."""
+    folder = TOOLS.parent / "build" / "bench" / package
+    python = folder / "bin" / "python"
+    if not python.exists():
+        venv.create(folder, with_pip=True)
+    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", package]
+    subprocess.run(install, check=True, capture_output=True, text=True, timeout=600)
+    return str(python)
 
 
 def install_packages(purpose: str = "bench") -> None:

@@ -17,7 +17,7 @@ OURS = "xos"
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """One table: its entries' group key, title, unit ("time", "jobs", "messages", "bytes") and a line on what is measured."""
+    """One table: its entries' group key, title, unit ("time", "bytes", or what is counted) and a line on what is measured."""
 
     key: str
     title: str
@@ -42,7 +42,7 @@ GROUPS = (
     Group("pipe-in", "Throughput, here to there", "bytes", "Zeros into the remote program's standard input."),
     Group("pipe-out", "Throughput, there to here", "bytes", "Zeros from the remote program's standard output."),
     Group("pipe-through", "Throughput, through a remote `cat`", "bytes", "Both ways at once; the figure counts one way."),
-    Group("calls", "Calls of a Python function", "jobs", "By `Executor.map`, two warm workers, until all results are back. Ours are on another node."),
+    Group("calls", "Calls of a Python function", "calls", "By `Executor.map`, two warm workers, until all results are back. Ours are on another node."),
     Group(
         "topics",
         "Small messages, published and read",
@@ -52,8 +52,26 @@ GROUPS = (
     Group(
         "transfers",
         "Transactions on shared objects",
-        "jobs",
-        "50 threads of one process move money between 200 accounts. The server is on another machine, and has each transaction on its disk first. Ours with TLS and log-in, Redis with neither.",
+        "transactions",
+        "50 threads of one process move money between 200 accounts. The server is on another machine, and has each transaction on its disk first. Only ours has TLS and log-in.",
+    ),
+    Group(
+        "transfers-ten",
+        "Transactions over ten groups",
+        "transactions",
+        "The same with ten times 200 accounts, and two processes of 50 threads that both use all of them. A transaction stays within one group.",
+    ),
+    Group(
+        "tickets",
+        "Numbers from a counter that survives its clients",
+        "calls",
+        "8 threads take the next number, each time on the server's disk first. Ours: a replicated object, whose three members carry out each call. etcd: one put, whose revision is the number. Redis: INCR.",
+    ),
+    Group(
+        "handover",
+        "An object of 64 KiB, stored and then read by a worker",
+        "objects",
+        "One after the other. Ours goes by the core node's disk to another machine; Ray's is in the shared memory of one.",
     ),
     Group("kill", "Kill to gone", "time", "Start of the kill command until the foreground client of the job has ended."),
     Group(
@@ -90,6 +108,8 @@ GOALS = (
     Goal("list of 1,000 jobs", lambda medians: medians.get(("ps", "xos ps")), 0.100, True, "s"),
     Goal("kill to process gone", lambda medians: medians.get(("kill", "xos kill")), 0.020, True, "s"),
     Goal("keystroke to echo / ssh", _against("echo", "xos run", "ssh"), 1.5, True, "x"),
+    Goal("small messages a second", lambda medians: medians.get(("topics", "xos topics")), 300_000, False, "/s"),
+    Goal("transactions a second over ten groups", lambda medians: medians.get(("transfers-ten", "xos, shared objects")), 7300, False, "/s"),
 )
 
 
@@ -109,11 +129,11 @@ def goals_rows(entries: list[Entry]) -> list[list[str]]:
     rows = []
     for goal in GOALS:
         value = goal.measured(medians)
-        limit = f"{'<=' if goal.most else '>='} " + (time_text(goal.limit) if goal.unit == "s" else f"{three(goal.limit)} x")
+        limit = f"{'<=' if goal.most else '>='} " + (time_text(goal.limit) if goal.unit == "s" else f"{three(goal.limit)} {goal.unit}")
         if value is None:
             rows.append([goal.text, limit, "not measured", "-"])
             continue
-        shown = time_text(value) if goal.unit == "s" else f"{three(value)} x"
+        shown = time_text(value) if goal.unit == "s" else f"{three(value)} {goal.unit}"
         rows.append([goal.text, limit, shown, "met" if (value <= goal.limit) == goal.most else "not met"])
     return rows
 
@@ -137,10 +157,8 @@ def _row(group: Group, entry: Entry, ours: float | None) -> list[str]:
 
 
 def _figures(group: Group, entry: Entry, summary: Summary) -> list[str]:
-    if group.unit == "jobs":
-        return [f"{three(entry.amount / summary.median)} jobs/s", f"{time_text(summary.median)} for {entry.amount}"]
-    if group.unit == "messages":
-        return [f"{three(entry.amount / summary.median)} messages/s", f"{time_text(summary.median)} for {entry.amount}"]
+    if group.unit not in {"time", "bytes"}:
+        return [f"{three(entry.amount / summary.median)} {group.unit}/s", f"{time_text(summary.median)} for {entry.amount}"]
     if group.unit == "bytes":
         return [f"{three(entry.amount / summary.median / 1e6)} MB/s", f"{three(entry.amount / summary.p95 / 1e6)} MB/s"]
     return [time_text(summary.median), time_text(summary.p95)]
@@ -148,8 +166,8 @@ def _figures(group: Group, entry: Entry, summary: Summary) -> list[str]:
 
 def heads(group: Group) -> list[str]:
     """Column heads of a group's table."""
-    columns = {"jobs": ["rate (median)", "time (median)"], "messages": ["rate (median)", "time (median)"], "bytes": ["median", "slowest 5 %"], "time": ["median", "p95"]}
-    return ["", *columns[group.unit], "n", "ours / this"]
+    columns = {"bytes": ["median", "slowest 5 %"], "time": ["median", "p95"]}
+    return ["", *columns.get(group.unit, ["rate (median)", "time (median)"]), "n", "ours / this"]
 
 
 def daemon_rows(daemons: list[dict[str, Any]]) -> list[list[str]]:

@@ -25,8 +25,10 @@ from driver import Driver, MeasureFailed
 from entry import FULL, QUICK, Contender, Entry, Sizes
 from packages import install_packages
 from peers.crun import Crun, Local
+from peers.etcd import Etcd
 from peers.ours import Ours
 from peers.pools import Pools
+from peers.ray import Ray
 from peers.redis import Redis
 from peers.slurm import Slurm
 from peers.ssh import Ssh
@@ -41,6 +43,8 @@ CONTENDERS: dict[str, Callable[[], Contender]] = {
     "slurm": lambda: Slurm(tuned=True),
     "slurm-plain": lambda: Slurm(tuned=False),
     "redis": Redis,
+    "etcd": Etcd,
+    "ray": Ray,
     "crun": Crun,
     "local": Local,
     "pools": Pools,

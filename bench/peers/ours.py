@@ -11,8 +11,9 @@ from typing import Any
 from driver import Driver
 from entry import Entry, Sizes, listed
 from peers.pools import calls_entry
-from peers.redis import transfers_entry
+from peers.ray import handover_entry
 from peers.ssh import pipe_entries
+from peers.stores import store_entries
 
 LAB = "bench"
 CORE = 1  # nodes that carry the fabric; the others join a server that is already there
@@ -76,7 +77,8 @@ class Ours:
             ),
             Entry("cold", "xos run, after log-in", driver, self._cold(true), size.cold_rounds),
             Entry("topics", "xos topics", self.far, messages(size.messages), size.pipe_rounds, amount=size.messages),
-            transfers_entry("xos, shared objects", self.far, "xos", size),
+            *store_entries("xos, shared objects", self.far, "xos", size, counter="xos, replicated object"),
+            handover_entry("xos, shared objects", self.far, "xos", size),
         ]
         rows.append(Entry("batch-array", "xos sub, array", driver, batch(array, 1), size.batch_rounds, amount=size.jobs))
         rows.append(calls_entry("xos, Grid.map", driver, "xos", size))

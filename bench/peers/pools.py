@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import venv
 from pathlib import Path
 
 from driver import Driver
 from entry import Contender, Entry, Sizes
+from packages import python_with
 
 CALLS = Path(__file__).resolve().parents[1] / "calls.py"
-DASK = Path(__file__).resolve().parents[2] / "build" / "bench" / "dask"
 LABELS = {"processes": "ProcessPoolExecutor", "dask": "dask.distributed"}
 
 
@@ -36,7 +35,7 @@ class Pools(Contender):
         self.sizes = sizes
         self.driver = Driver([])
         try:
-            self.pythons["dask"] = install_dask()
+            self.pythons["dask"] = python_with("distributed")
         except subprocess.CalledProcessError as error:
             self.missing = error.stderr.strip().rpartition("\n")[2]
 
@@ -51,13 +50,3 @@ class Pools(Contender):
     def close(self) -> None:
         if self.driver:
             self.driver.close()
-
-
-def install_dask() -> str:
-    """Return a Python that has dask.distributed. CalledProcessError: it cannot be had here."""
-    python = DASK / "bin" / "python"
-    if not python.exists():
-        venv.create(DASK, with_pip=True)
-    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "distributed"]
-    subprocess.run(install, check=True, capture_output=True, text=True, timeout=600)
-    return str(python)

@@ -4,28 +4,21 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 from box import Box
 from driver import Driver
 from entry import Contender, Entry, Sizes
+from peers.stores import store_entries
 
 SERVER, CLIENT, PORT, SAFE_PORT = "10.78.0.2", "10.78.0.1", 6379, 6380
 SAFE = ["--port", str(SAFE_PORT), "--appendonly", "yes", "--appendfsync", "always"]
-TRANSFERS = Path(__file__).resolve().parents[1] / "transfers.py"
 TEXT = "0123456789abcdef"
 
 
 def command(*words: str) -> str:
     """Write words in Redis's protocol."""
     return f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
-
-
-def transfers_entry(label: str, driver: Driver, where: str, sizes: Sizes) -> Entry:
-    """A row of the table of transactions."""
-    count = sizes.jobs * 10
-    return Entry("transfers", label, driver, {"op": "told", "argv": [sys.executable, str(TRANSFERS), where, str(count)]}, sizes.batch_rounds, amount=count)
 
 
 class Redis(Contender):
@@ -59,7 +52,7 @@ class Redis(Contender):
         }  # fmt: skip
         return [
             Entry("topics", "Redis", self.driver, ask, self.sizes.pipe_rounds, amount=self.sizes.messages),
-            transfers_entry("Redis, appendfsync always", self.driver, f"{SERVER}:{SAFE_PORT}", self.sizes),
+            *store_entries("Redis, appendfsync always", self.driver, f"redis://{SERVER}:{SAFE_PORT}", self.sizes),
         ]
 
     def facts(self) -> list[str]:
