@@ -93,7 +93,7 @@ class Checkpoints:
         async with self._saver.turn(running):
             place = await self._shelf(whose)
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:
-                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids))
+                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids, name=name))
             return await self._store(place, running, name, image), held.stdin
 
     async def _store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
@@ -131,7 +131,7 @@ class Checkpoints:
         found = found or (await self._need(whose, spec.resume) if spec.resume else None)
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
-                began = await self._saver.moments.take(whose, running.job, running.attempt, ())
+                began = await self._saver.moments.take(whose, running.job, running.attempt, (), name=spec.job)
                 await self._store(await self._shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
                 yield None
                 return

@@ -1,0 +1,97 @@
+"""Jobs that move or are restarted, and their files in a home: locks stay theirs, and what they wrote after a checkpoint is not there twice."""
+
+from __future__ import annotations
+
+import pytest
+
+PRELUDE = r"""
+set -e
+mkdir -p moved-files/$$ && cd moved-files/$$
+cat >program
+ready() { until [ -s $1 ]; do sleep 0.05; done; }
+"""
+
+LOCKER = """
+import fcntl, os, sqlite3, struct, time
+bsd, posix, ofd = (open(name, "w") for name in ("bsd", "posix", "ofd"))
+fcntl.flock(bsd, fcntl.LOCK_EX)
+fcntl.lockf(posix, fcntl.LOCK_EX, 10, 5)
+fcntl.fcntl(ofd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+db = sqlite3.connect("db", isolation_level=None)
+db.executescript("pragma journal_mode=wal; create table t(n); insert into t values (1); begin immediate; insert into t values (2)")
+with open("job", "w") as file:
+    file.write(os.environ["XOS_JOB"])
+while not os.path.exists("go"):
+    time.sleep(0.05)
+db.execute("commit")
+print(*db.execute("select sum(n) from t").fetchone())
+"""
+
+TRY = """
+import fcntl, sqlite3
+takes = {"bsd": fcntl.flock, "posix": fcntl.lockf, "ofd": fcntl.lockf, "db": None}
+for name, take in takes.items():
+    try:
+        take(open(name, "a"), fcntl.LOCK_EX | fcntl.LOCK_NB) if take else sqlite3.connect("db", timeout=0).execute("begin immediate")
+        print(name, end=" ")
+    except (BlockingIOError, sqlite3.OperationalError):
+        print("-", end=" ")
+print()
+"""
+
+WRITER = """
+import mmap, os, sqlite3, time
+def wait(name):
+    with open(name, "w") as file:
+        file.write(os.environ["XOS_JOB"])
+    while not os.path.exists(name + ".go"):
+        time.sleep(0.05)
+def turn():
+    os.system("echo x >> log")
+    db.execute("insert into t values (1)")
+    mapped[7] += 1
+db = sqlite3.connect("db", isolation_level=None)
+db.executescript("pragma journal_mode=wal; create table t(n)")
+with open("mapped", "w+b") as file:
+    file.write(bytes(9 << 20))
+with open("mapped", "r+b") as file:
+    mapped = mmap.mmap(file.fileno(), 0)
+turn()
+wait("first")
+os.mkdir("made")
+turn()
+turn()
+print(len(open("log").readlines()), *db.execute("select sum(n) from t").fetchone(), mapped[7], *db.execute("pragma integrity_check").fetchone())
+"""
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+
+
+def test_locks_of_all_sorts_and_a_transaction_of_sqlite_move_with_their_job(grid):
+    script = f"""
+        try() {{ python3 -c '{TRY}'; }}
+        xos run --node n2 -- python3 program >out </dev/null &
+        ready job
+        xos migrate $(cat job) >&2; try
+        xos migrate $(cat job) >&2; xos migrate $(cat job) >&2; try
+        touch go; wait $!; cat out; try
+    """
+    assert grid.out(PRELUDE + script, stdin=LOCKER.encode(), timeout_s=100) == "- - - - \n- - - - \n3\nbsd posix ofd db \n"
+
+
+def test_a_job_that_is_restarted_twice_finds_its_files_as_they_were_and_the_users_others_stay(grid):
+    script = """
+        xos run --node n2 -- python3 program </dev/null &
+        ready first
+        id=$(xos checkpoint --json $(cat first) | python3 -c 'import json, sys; print(json.load(sys.stdin)["id"])')
+        echo mine >thesis; touch first.go; wait $!
+        xos restart $id </dev/null; xos restart $id </dev/null
+        cat thesis
+        xos checkpoint --remove $id >&2
+        ls ~/.snapshots 2>/dev/null | grep -c ^checkpoint- || true
+    """
+    assert grid.out(PRELUDE + script, stdin=WRITER.encode(), timeout_s=100) == "3 3 3 ok\n" * 3 + "mine\n0\n"
