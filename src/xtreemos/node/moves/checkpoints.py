@@ -47,7 +47,7 @@ def new_id() -> str:
 
 def row_of(label: Label) -> dict[str, Any]:
     """Return a checkpoint as listings have it."""
-    return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.bytes}
+    return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.size_bytes}
 
 
 async def _blocking(work: Callable[..., T], *args: Any) -> T:
@@ -101,7 +101,7 @@ class Checkpoints:
         issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo)
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, command=running.name, node=self._jobs.node,
-            made_at=time.time(), bytes=image.size_bytes, moment=image.moment,
+            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
         before = await _blocking(place.record, name)
@@ -159,7 +159,7 @@ class Checkpoints:
         check_signature(statement, shelf.DOMAIN, what="checkpoint", refuse=BadImage)
         if (label.user, label.vo) != (whose.user, whose.vo):
             raise BadImage(f"checkpoint {label.id} is not yours")
-        if label.bytes:  # else nothing of it reaches CRIU
+        if label.size_bytes:  # else nothing of it reaches CRIU
             trust.check(self._jobs.paths, self._jobs.node, signer.name, is_member=signer.name in runtime.nodes)
         return label
 
@@ -185,7 +185,7 @@ class Checkpoints:
 
 
 def _goes_on(label: Label) -> str:
-    if not label.bytes:
+    if not label.size_bytes:
         return "it had not been saved yet, and begins anew"
     age_s = time.time() - label.made_at
     return f"it goes on as it was {span(age_s)} ago" if age_s < 24 * 3600 else f"it goes on as it was on {moment(label.made_at)}"

@@ -45,7 +45,7 @@ class NoCheckpoint(NotFound):
 
 
 class Label(msgspec.Struct, frozen=True, kw_only=True):
-    """What is signed of a checkpoint. `made_at`: seconds since 1970. `bytes` 0: it has only the moment of the files in which its job began."""
+    """What is signed of a checkpoint. `made_at`: seconds since 1970. `size_bytes` 0: it has only the moment of the files in which its job began."""
 
     id: str
     job: str
@@ -55,7 +55,7 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     command: str
     node: str
     made_at: float
-    bytes: int
+    size_bytes: int
     moment: bytes
     sha256: bytes = b""
 
@@ -157,7 +157,7 @@ class Shelf:
                 return data
 
             image = _head(read)
-            if image.size_bytes != label.bytes:
+            if image.size_bytes != label.size_bytes:
                 raise BadImage(f"checkpoint {label.id} is damaged")
             unpacker = members.Unpacker(files, image)
             while piece := read(members.PIECE_BYTES):
