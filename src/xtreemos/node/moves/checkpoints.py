@@ -141,10 +141,8 @@ class Checkpoints:
                 _check_same_streams(image.spec, spec)
                 self._saver.check_fit(running, image)
             notes = await self._saver.moments.go_back(whose, image.moment, running.job, running.attempt)
-            if not image.members:
-                self._saver.note_moment(running, image.moment)
-                await self._saver.moments.follow(whose, image.moment, running.job, running.attempt)
-            running.notes = [_goes_on(label), *notes]
+            self._saver.note_moment(running, image.moment)
+            running.notes.extend([_goes_on(label), *notes])
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 yield restore
 
