@@ -258,7 +258,7 @@ class Admin:
         return {"vo": vo, "told": True, "unwritten": unwritten}
 
     async def _drain(self, vo: str) -> None:
-        moving = self.node.spawn(self.node.moves.handing.clear_for_ever(vo), f"move the programs of {vo} away")
+        moving = self.node.moves.handing.begin_clearing(vo)
         try:
             await self.node.detached[vo].wait_idle()
             await self._wait_ended(vo)

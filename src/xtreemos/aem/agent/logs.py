@@ -147,8 +147,8 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
             params = {"job": row["job"], "follow": not over, "streams": list(streams)}
             moved = await _copy(await pool.open(row["node"], "job.logs", params), windows, write)
             over = over or not (broken or moved)  # else it may have died with its node, and starts elsewhere
-        except RemoteError as error:
-            if error.code != "job-not-here" or over or not row.get("moves"):  # else it is just arriving
+        except RemoteError as refusal:
+            if refusal.code != "job-not-here" or over or not row.get("moves"):  # else it is just arriving
                 raise
         except Unreachable:
             broken = True

@@ -17,6 +17,7 @@ from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import XosError
 from xtreemos.foundation import query
+from xtreemos.foundation.cancelling import Tasks
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.leaving import Leaving
@@ -58,6 +59,7 @@ class Handing:
         """When each job was first seen here, or tried last."""
         self._policy: tuple[str, Policy] = ("", Stay())
         self._clearing = asyncio.Lock()
+        self._beside = Tasks()
 
     @property
     def busy(self) -> float:
@@ -94,8 +96,11 @@ class Handing:
         async with self._clearing:
             return [await self._send_away(one) for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo)]
 
-    async def clear_for_ever(self, vo: str) -> None:
-        """Try again and again: what stands in a job's way may end, and other nodes get room."""
+    def begin_clearing(self, vo: str) -> asyncio.Task[None]:
+        """Try again and again, until the task is cancelled: what stands in a job's way may end, and other nodes get room."""
+        return self._beside.start(self._clear_for_ever(vo), f"move the programs of {vo} away")
+
+    async def _clear_for_ever(self, vo: str) -> None:
         while True:
             await self.clear(vo)
             await asyncio.sleep(CLEAR_AGAIN_S)

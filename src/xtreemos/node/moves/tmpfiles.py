@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import stat
+import stat
 import sys
 import tarfile
 from typing import Any
@@ -32,12 +33,13 @@ def pack(since_at: float, open_files: set[str]) -> None:
     with tarfile.open(fileobj=sys.stdout.buffer, mode="w|", format=tarfile.PAX_FORMAT) as archive:
         for name in [f"{folder}/{entry}" for top in PLACES for folder, folders, files in os.walk(top) for entry in (*folders, *files)]:
             try:
-                status, member = os.lstat(name), archive.gettarinfo(name)
-                file = open(name, "rb") if member is not None and member.isreg() else None  # noqa: SIM115  # closed below
+                status = os.lstat(name)
+                if stat.S_ISSOCK(status.st_mode):
+                    continue  # CRIU makes those of the job
+                member = archive.gettarinfo(name)
+                file = open(name, "rb") if member.isreg() else None  # noqa: SIM115  # closed below
             except (FileNotFoundError, PermissionError):
                 continue  # another program has just removed it, or nobody can read it
-            if member is None:
-                continue  # a socket: CRIU makes those of the job
             if (left := left - member.size) < 0:
                 sys.exit(f"has more than {BYTES_MAX >> 30} GiB in /tmp")
             member.pax_headers = {OWN: "1"} if status.st_ctime >= since_at or shown(name) in open_files else {}
