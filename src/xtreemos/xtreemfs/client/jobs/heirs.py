@@ -46,8 +46,9 @@ class Heirs:
         """The lenders of each job that is being restored."""
         self.sweep = self._roll.sweep
         self._getlk, self._flush = operations.getlk, operations.flush
-        operations.getlk, operations.flush = self.getlk, self.flush  # type: ignore[method-assign, assignment]  # as `table` does
-        operations.locks.lenders_of = self._lenders_of
+        for name in ("getlk", "flush"):
+            setattr(operations, name, getattr(self, name))
+        operations.locks.inherit_by(self._lenders_of)
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""

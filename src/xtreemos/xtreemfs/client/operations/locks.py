@@ -41,8 +41,11 @@ class Locks:
     def __init__(self, handles: Handles, attributes: Attrs) -> None:
         self.client, self.handles = handles.client, handles
         self.attributes = attributes
-        self.lenders_of: Callable[[int], tuple[int, ...] | None] = lambda _thread: None
-        """Whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
+        self._lenders_of: Callable[[int], tuple[int, ...] | None] = lambda _thread: None
+
+    def inherit_by(self, lenders_of: Callable[[int], tuple[int, ...] | None]) -> None:
+        """`lenders_of` tells whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
+        self._lenders_of = lenders_of
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
@@ -115,7 +118,7 @@ class Locks:
         """Ask for a lock; return whether it was got. If that fails or is given up, the owner has what it had, whatever the MRC did."""
         self.client.locks.ask(session.mrc, row, q.fh)
         try:
-            if (lenders := self.lenders_of(q.pid)) is not None:
+            if (lenders := self._lenders_of(q.pid)) is not None:
                 return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, lenders), bool, again=True)
             if q.wait:
                 return await self._wait_for(session, q, row)
