@@ -218,7 +218,7 @@ class Following:
             await segment.within.fetch_stored(await segment.within.inode(ino))
         await _all(session.outbox.settled() for session in self._client.sessions.values())
         user = self._client.identities.name_of("u", segment.followed.uid) or ""
-        await _all(self._sync(inode) for inode in self._client.inodes if self._may_be_its(inode, user))
+        await _all(segment.within.sync(inode) for inode in self._client.inodes if self._may_be_its(inode, user))
         for ino, whole in opened.items():
             inode = await segment.within.inode(ino)
             if inode.data is not None and inode.data.errors > inode.data.told:
@@ -235,16 +235,6 @@ class Following:
             and not record.name.startswith(CHECKPOINTS_PREFIX)
             and (record.kind != "home" or record.owner == user)
         )
-
-    async def _sync(self, inode: Inode) -> None:
-        data = self._client.data_of(inode)
-        try:
-            await data.write_back()
-            await data.sync()
-            await self._client.updates.surely(inode)
-        except FuseError as error:
-            if error.errno != errno.ESTALE:  # else another node has removed it
-                raise
 
     async def _undo(self, call: ServerCall) -> None:
         """Take a process for one of a job as long as this call is open; one EVENT says that it is. `bytes` false: only its names are noted."""

@@ -118,6 +118,26 @@ class Within:
             await self.client.passthrough.tell_stored(session, inode)
         await self._leases.relying(session, inode, inode.read_level, self.asker, work)
 
+    async def sync(self, inode: Inode) -> None:
+        """Bring what programs have written to the disks, unless the file is gone, or out of the user's reach."""
+        data, fh = self.client.data_of(inode), self._handles.next_handle()
+        self._ask_for(inode, fh)
+        try:
+            await data.write_back()
+            await data.sync()
+            await self.client.updates.surely(inode)
+        except FuseError as error:
+            is_own = self.client.session_of(inode.ino).principals.local("u", inode.attr.uid) == self.asker.uid
+            if error.errno != errno.ESTALE and (error.errno != errno.EACCES or is_own):
+                raise
+        finally:
+            inode.opened.disown({fh})
+
+    def _ask_for(self, inode: Inode, fh: int) -> None:
+        """If copies of a file have moved, the MRC is asked on behalf of who has it open. If nobody has, let that be the user."""
+        if not inode.opened.openers:
+            inode.opened.count(fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
+
     async def to_write(self, ino: int) -> Inode:
         """Return a file that is to be written. ESTALE: it was removed."""
         session, inode = self.client.session_of(ino), self.client.inodes.get(ino)
@@ -125,6 +145,7 @@ class Within:
             inode = await self.client.grants.acquire(session, ino, self.asker, Level.WRITE, "w")
         if not inode.attr.nlink:
             raise FuseError(errno.ESTALE)
+        self._ask_for(inode, 0)
         return inode
 
     async def append(self, inode: Inode, data: bytes) -> int:
