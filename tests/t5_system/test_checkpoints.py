@@ -79,3 +79,21 @@ def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repea
     assert grid.out("cd moves/kept; echo $(cat code out log)") == "0" + " 1 2 3 4 5 6 7 8 9" * 2 + "\n"
     assert "it goes on as it was" in grid.out("cat moves/kept/err")
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
+
+
+def test_a_program_moves_saves_and_restarts_its_jobs_by_saga(grid):
+    program = """
+import os, time
+from xtreemos import saga, xosaga
+from xtreemos.jobs import Jobs
+job = saga.job.Service("xos://demo").run_job("sh count")
+while not os.path.exists("job"):
+    time.sleep(0.05)
+job.migrate()
+saved = job.checkpoint()
+job.cancel()
+open("../go", "w").close()
+Jobs().wait([xosaga.restart(saved)])
+"""
+    said = run(grid, f"cat >program.py; {COUNTER} {grid.python} program.py; echo $(cat log)", stdin=program.encode())
+    assert said == "0 1 2 3 4 5\n"

@@ -21,7 +21,7 @@ def test_a_shell_moves_there_and_back_with_its_jobs_its_terminal_and_what_was_ty
     shell = own_shell
     shell.sendline("xos run --node n2 -- env PS1='far''> ' bash --norc --noediting -i 2>&1")
     shell.expect_exact("far> ")
-    shell.sendline("x=42; sleep 1000 & echo JOB=$XOS_JOB PID=$!")
+    shell.sendline("x=42; exec 7</dev/tty; sleep 1000 & echo JOB=$XOS_JOB PID=$!")
     shell.expect(r"JOB=(j\w{12}) PID=(\d+)")
     job, pid = shell.match.groups()
     shell.send("echo half a")

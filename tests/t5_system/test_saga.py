@@ -75,13 +75,13 @@ both.run()
 both.wait()
 (left,) = both.tasks
 print(left.state, left.exit_code)
-for call in (left.rethrow, left.migrate, lambda: service.get_job("[x]-[jnosuch]"), saga.job.Service("xos://nosuch/jobs").list):
+for call in (left.rethrow, left.get_stdin, lambda: service.get_job("[x]-[jnosuch]"), saga.job.Service("xos://nosuch/jobs").list):
     try: call(); print("done")
     except saga.SagaException as error: print(type(error).__name__, error)
 """)
     assert lines[0] == "Failed 3"
     assert lines[1] == "IncorrectState the job failed (failed, exit code 3)"
-    assert lines[2].startswith("NotThere Job.migrate is not there")
+    assert lines[2].startswith("NotThere Job.get_stdin is not there")
     assert lines[3].startswith("DoesNotExist")
     assert lines[4].split()[0] in {"AuthenticationFailed", "BadParameter"}
 

@@ -1,4 +1,4 @@
-"""The commands that the session's agent answers: `run`, `sub`, `ps`, `kill`, `wait`, `logs`, `attach`, `top`, `nodes`, `whoami`.
+"""The commands that the session's agent answers: `run`, `sub`, `ps`, `kill`, `wait`, `logs`, `attach`, `migrate`, `checkpoint`, `restart`, `top`, `nodes`, `whoami`.
 
 Their words are understood by the agent (aem/options.py, aem/agent/commands.py); here they are listed for `xos --help` and handed to
 the ghost.

@@ -104,6 +104,10 @@ class Jobs:
         if done.returncode and (failures or not lines):
             raise _error(done.returncode, "\n".join(failures))
 
+    def restart(self, checkpoint: str) -> str:
+        """Go on from the checkpoint of a job that was submitted; return the id of the new one."""
+        return self._run("restart", [checkpoint]).strip()
+
     def nodes(self) -> list[str]:
         """Return the names of the VO's nodes that answer."""
         return [row["node"] for row in json.loads(self._run("nodes", ["--json"]))]

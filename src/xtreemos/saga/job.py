@@ -225,6 +225,17 @@ class Job(Attributes):
         """Let them go on."""
         self.signal(signal.SIGCONT)
 
+    def checkpoint(self) -> str:
+        """Save it; it goes on. Return the checkpoint's id, for `xosaga.restart`."""
+        with _grid():
+            return str(self.service.jobs.ask("checkpoint", self._begun())["id"])
+
+    def migrate(self, description: Description | None = None) -> None:
+        """Move it to another machine: to the first of the description's `candidate_hosts`, if it has any."""
+        with _grid():
+            self.service.jobs.ask("migrate", self._begun(), *(description.candidate_hosts[:1] if description else ()))
+        self.service.forget()
+
     @property
     def stdout(self) -> bytes:
         """What it has written to standard output so far, if the description names no file for that."""

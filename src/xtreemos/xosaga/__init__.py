@@ -28,6 +28,7 @@ __all__ = [
     "nodes",
     "publish",
     "publish_now",
+    "restart",
     "topic",
     "vos",
     "whoami",
@@ -70,6 +71,11 @@ def why(job: str, vo: str | None = None) -> str:
         raise NotFound(f"there is no job {job} of yours")
     ends = f" with exit code {known.code}" if known.code is not None else f" by signal {known.signal}" if known.signal else ""
     return f"{known.state}{ends}{known.reason and ': ' + known.reason}"
+
+
+def restart(checkpoint: str, vo: str | None = None) -> str:
+    """Go on from what `saga.job.Job.checkpoint` has saved, when that job has ended; return the id of the new one."""
+    return Jobs(vo).restart(checkpoint)
 
 
 def audit(vo: str, *, who: str = "", what: str = "", count: int = 20) -> list[Decision]:

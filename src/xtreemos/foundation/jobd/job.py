@@ -291,6 +291,7 @@ class Job:
             unread=waiting,
             outputs={number: one.stream.unacknowledged() for number, one in self._readers.items() if isinstance(one.stream, OutStream)},
             signals=self._signals,
+            foreground=int(Path(f"/proc/{self.pid}/root/proc/1/stat").read_bytes().rpartition(b")")[2].split()[5]),
         )
 
     def go_on(self) -> None:

@@ -382,7 +382,7 @@ class Saved(msgspec.Struct, frozen=True):
 
     `pipes`: the inodes of the pipes that were its 0, 1 and 2, by which CRIU's images know them. `written`: bytes of standard input that
     it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, see `OutStream.going_on`.
-    `signals`: the number of the last one that it got.
+    `signals`: the number of the last one that it got. `foreground`: the process group that had its terminal, by its number in the job.
     """
 
     past: Past = Past()
@@ -391,6 +391,7 @@ class Saved(msgspec.Struct, frozen=True):
     unread: bytes = b""
     outputs: dict[int, tuple[int, bytes, int]] = {}
     signals: int = 0
+    foreground: int = 0
 
 
 def _parse_left(word: str, rest: list[str]) -> SaidLeft | None:

@@ -1,7 +1,9 @@
-/* Preloaded into CRIU (x86-64), for four things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
+/* Preloaded into CRIU (x86-64), for things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
  *
  * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
- * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it.
+ * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it. The value is the process group in the foreground, which CRIU forgets if the terminal
+ * was opened twice. And CRIU saves an open /dev/tty only of a session leader in the foreground, which
+ * `less` or a shell in a job never is; so it is shown the terminal that /dev/tty stands for.
  *
  * A restore that does not run yet. CRIU_FREEZE_FILE names the job's cgroup.freeze; it is set before CRIU lets go of the first process. So a node
  * can have a job complete before anybody decides that it runs there.
@@ -19,6 +21,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <linux/capability.h>
+#include <linux/major.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -27,8 +30,10 @@
 #include <sys/mman.h>
 #include <sys/ptrace.h>
 #include <sys/resource.h>
+#include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/sysmacros.h>
 #include <unistd.h>
 
 /* ---- limits ---- */
@@ -112,6 +117,38 @@ static void take_terminal(int master)
     close(terminal);
 }
 
+/* Where PID 1 opens the terminal for the job, all process groups are there. */
+static void give_terminal(int terminal)
+{
+    const char *group = getenv("CRIU_TAKE_TERMINAL");
+    if (group && atoi(group) > 0 && getpid() == 1) tcsetpgrp(terminal, atoi(group));
+}
+
+/* If `fd` is /dev/tty, put the terminal itself in its place. Where that fails, CRIU refuses the job. */
+static void name_terminal(int fd, const char *root)
+{
+    char path[PATH_MAX];
+    struct stat status;
+    unsigned device;
+    if (fstat(fd, &status) || !S_ISCHR(status.st_mode) || status.st_rdev != makedev(TTYAUX_MAJOR, 0) || ioctl(fd, TIOCGDEV, &device)) return;
+    snprintf(path, sizeof path, "%s/dev/pts/%u", root, minor(device));
+    int real = major(device) == UNIX98_PTY_SLAVE_MAJOR ? open(path, fcntl(fd, F_GETFL) | O_NOCTTY | O_NOFOLLOW) : -1;
+    if (real < 0) return;
+    dup2(real, fd);
+    close(real);
+}
+
+/* By this CRIU gets the descriptors of the job's processes. */
+ssize_t recvmsg(int line, struct msghdr *message, int flags)
+{
+    const char *root = getenv("CRIU_JOB_ROOT");
+    ssize_t length = syscall(SYS_recvmsg, line, message, flags);
+    struct cmsghdr *head = root && length > 0 ? CMSG_FIRSTHDR(message) : NULL;
+    if (head && head->cmsg_level == SOL_SOCKET && head->cmsg_type == SCM_RIGHTS)
+        for (size_t at = 0; at < (head->cmsg_len - CMSG_LEN(0)) / sizeof(int); at++) name_terminal(((int *)CMSG_DATA(head))[at], root);
+    return length;
+}
+
 static int ends_in(const char *path, const char *end)
 {
     size_t length = strlen(path), wanted = strlen(end);
@@ -124,6 +161,7 @@ static int opened(int folder, const char *path, int flags, va_list rest)
     if (ends_in(path, "fs/nr_open") && !may_raise_limits()) return own_nr_open();
     int fd = (int)syscall(SYS_openat, folder, path, flags, mode);
     if (fd >= 0 && ends_in(path, "ptmx")) take_terminal(fd);
+    if (fd >= 0 && ends_in(path, "dev/pts/0")) give_terminal(fd);
     return fd;
 }
 
