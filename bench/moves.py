@@ -18,7 +18,6 @@ from pathlib import Path
 
 from box import Box
 from peers.crun import Crun
-
 from xtreemos.foundation import tools
 from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.lab import lab

@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import os
 import stat
-import stat
 import sys
 import tarfile
 from typing import Any
