@@ -9,6 +9,7 @@ None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends;
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -116,10 +117,11 @@ class Control:
                 try:
                     await inode.data.sync()
                     await self._client.updates.surely(inode)
-                except FuseError:
-                    failed.append(inode)
-                else:
-                    failed += [inode] if _has_lost(inode) else []
+                except FuseError as error:
+                    if error.errno != errno.ESTALE:  # else it was moved, and its new copies were synced by their makers
+                        failed.append(inode)
+                        continue
+                failed += [inode] if _has_lost(inode) else []
         return self._answer(failed)
 
     async def _part(self, _call: ServerCall) -> dict[str, Any]:

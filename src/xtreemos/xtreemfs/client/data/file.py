@@ -696,7 +696,10 @@ class FileData(FileReader):
                 if failure.errno in LOSSES:
                     self._failed(failure.errno)
                 if failure.errno == errno.ESTALE and not self.inode.placed and not refused:
-                    await self._store.leases.ask_anew(self.inode)  # it may have been moved since the lease was given back
+                    try:  # it may have been moved since the lease was given back
+                        await self._store.leases.ask_anew(self.inode)
+                    except FuseError:  # as when nobody has it open in whose name we could ask
+                        raise FuseError(errno.ESTALE) from failure
                 elif failure.errno != errno.EACCES or refused:
                     raise FuseError(failure.errno) from failure
 
