@@ -707,7 +707,10 @@ class FileData(FileReader):
     async def _has_moved(self, known: Layout | None) -> bool:
         """Whether the file has other copies than we knew: a sync needs no lease, so nobody has told us. New ones were synced when they were made."""
         if self.inode.layout == known and not self.inode.placed:
-            await self._store.leases.ask_anew(self.inode)
+            try:
+                await self._store.leases.ask_anew(self.inode)
+            except FuseError:  # as when nobody has it open in whose name we could ask: the sync's own error is the true one
+                return False
         return self.inode.layout != known
 
     async def learn_size(self) -> None:
