@@ -140,7 +140,14 @@ class Trial:
     def _start_workers(self) -> None:
         for kind in WORKLOADS:
             for number, node in enumerate(NODES):
-                options = {"name": f"w{number}", "seed": self._cut.seed, "seconds": 3 * STEP_S, "slots": SLOTS, "pause_s": PAUSE_S, "sync": True}
+                options = {
+                    "name": f"w{number}",
+                    "seed": self._cut.seed,
+                    "seconds": 3 * STEP_S,
+                    "slots": SLOTS,
+                    "pause_s": PAUSE_S,
+                    "sync": True,
+                }
                 argv = (sys.executable, "-S", str(WORKER), kind, self._cut.folder, "-", json.dumps(options))
                 self._start(kind, node, argv, logs_to_errors=True)
 
@@ -173,7 +180,9 @@ class Trial:
             check.check_appends(logs["append"], (found / "append").read_bytes(), torn=True),
             check.check_locks(logs["locked"], int.from_bytes((found / "counter").read_bytes(), "big"), late=True),
             check_files(logs["files"], found / "files"),
-            "" if all(event.result for event in check.events_of(logs["quiet"]) if event.is_done) else "a file that nobody wrote was read wrong",
+            ""
+            if all(event.result for event in check.events_of(logs["quiet"]) if event.is_done)
+            else "a file that nobody wrote was read wrong",
         )
         outcome.problems += filter(None, wrong)
 

@@ -51,7 +51,17 @@ class Machines:
 
     def inside(self, node: str, *argv: str, user: str = USER) -> list[str]:
         """Return the words that run a program on a machine; `user` "" is its root."""
-        return [sys.executable, "-m", "xtreemos.lab.enter", "--name", self.name, node, *(("--user", user) if user else ()), "--", *argv]
+        return [
+            sys.executable,
+            "-m",
+            "xtreemos.lab.enter",
+            "--name",
+            self.name,
+            node,
+            *(("--user", user) if user else ()),
+            "--",
+            *argv,
+        ]
 
     def sh(self, node: str, script: str, *, user: str = USER, stdin: bytes = b"") -> bytes:
         """Run a script; return what it printed."""

@@ -60,7 +60,9 @@ class Series:
 
 
 def _hashes(folder: Path) -> dict[str, bytes]:
-    return {str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).digest() for path in folder.rglob("*") if path.is_file()}
+    return {
+        str(path.relative_to(folder)): hashlib.sha256(path.read_bytes()).digest() for path in folder.rglob("*") if path.is_file()
+    }
 
 
 def at_random(machines: Machines, count: int, seed: int) -> Iterator[Cut]:
@@ -89,9 +91,13 @@ def line_of(cut: Cut, outcome: Outcome) -> str:
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Exit code 0: nothing went wrong. It ends at the first cut at which something did."""
-    parser = argparse.ArgumentParser(prog="python -m instruments.fspower", description="Power cuts of whole machines under programs.")
+    parser = argparse.ArgumentParser(
+        prog="python -m instruments.fspower", description="Power cuts of whole machines under programs."
+    )
     parser.add_argument("--cuts", type=int, default=10, help="of machines at random")
-    parser.add_argument("--programs", action="store_true", help="first each machine once under tar, git, sqlite, PostgreSQL and make")
+    parser.add_argument(
+        "--programs", action="store_true", help="first each machine once under tar, git, sqlite, PostgreSQL and make"
+    )
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000)
     parser.add_argument("--keep", type=Path, default=Path(tempfile.gettempdir()) / "fspower", help="where logs of a failure stay")
     said = parser.parse_args(argv)
@@ -99,7 +105,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     keep = said.keep / str(said.seed)
     with Machines(f"fspower-{os.getpid()}") as machines:
         series = Series(machines, keep / "cut")
-        cuts = [under_programs(machines, node, programs.installed()) for node in NODES if said.programs] + [*at_random(machines, said.cuts, said.seed)]
+        cuts = [under_programs(machines, node, programs.installed()) for node in NODES if said.programs] + [
+            *at_random(machines, said.cuts, said.seed)
+        ]
         for number, cut in enumerate(cuts, 1):
             try:
                 outcome = series.cut(cut)
@@ -109,7 +117,9 @@ def main(argv: Sequence[str] | None = None) -> int:
             if outcome.problems:
                 for node, logs in machines.logs.items():
                     shutil.copytree(logs, keep / node, dirs_exist_ok=True)
-                print(f"logs are in {keep}; again: {parser.prog} --cuts {said.cuts} --seed {said.seed}{' --programs' * said.programs}")
+                print(
+                    f"logs are in {keep}; again: {parser.prog} --cuts {said.cuts} --seed {said.seed}{' --programs' * said.programs}"
+                )
                 return 1
     shutil.rmtree(keep, ignore_errors=True)
     return 0

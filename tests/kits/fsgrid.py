@@ -34,13 +34,18 @@ def patiently(call: Callable[[], T]) -> T:
     return call()
 
 
-@contextlib.contextmanager
-def power_grid(**settings: Any) -> Iterator[CutGrid]:
-    """A grid whose servers can lose power, and whose MRC has seen its OSDs."""
+def need_loop_devices() -> None:
+    """Skip a test whose disks have to forget, where none can be made."""
     try:
         PowerDisk().close()
     except RuntimeError as error:
         pytest.skip(f"no loop devices: {error}")
+
+
+@contextlib.contextmanager
+def power_grid(**settings: Any) -> Iterator[CutGrid]:
+    """A grid whose servers can lose power, and whose MRC has seen its OSDs."""
+    need_loop_devices()
     with CutGrid(power=True, **settings) as grid:
         status = calls.params(protocol.Status(protocol.Who(0)))
         wait_for(lambda: ask(grid.mrc_socket, "mrc.status", status)["uptime_s"] >= 1, "a look at the OSDs")

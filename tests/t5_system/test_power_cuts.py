@@ -1,47 +1,40 @@
-"""A core node dies whose names others use: they are served by another one, and go back when it is there again."""
+"""Machines of a lab of four lose their power under programs: a core node for a while, another machine with its disk. The long run: `make soak`."""
 
 from __future__ import annotations
 
-import json
 import os
-import time
 
 import pytest
 
-from kits.grid import Grid, until
+from instruments.fspower.cut import Cut
+from instruments.fspower.machines import Machines
+from instruments.fspower.programs import installed
+from instruments.fspower.run import Series, line_of, under_programs
+from kits.fsgrid import need_loop_devices
+from kits.grid import until
 
-pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
-
-
-@pytest.fixture
-def three():
-    one = Grid(f"t5-{os.getpid()}-names")
-    try:
-        one.lab("up", "--nodes", "3", timeout_s=240)
-        yield one
-    finally:
-        one.lab("down")
+pytestmark = pytest.mark.timeout(1800)
 
 
-def served(grid):
-    """Return what `xos status` says of names."""
-    return [line for row in json.loads(grid.out("xos status --json"))["vos"] for line in row["names"]]
+def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(tmp_path, capsys):
+    def names():
+        return [line for row in machines.ask("n1", "status")["vos"] for line in row["names"]]
 
+    def while_n3_is_off():
+        assert any("n3 are served by" in line for line in names())
+        assert b"n3 are served by" in machines.sh("n1", "xos fs volumes 2>&1")
 
-def test_the_names_of_a_dead_core_node_are_served_by_another_one(three):
-    three.out("for v in v1 v2 v3 v4 v5 v6 v7 v8; do xos fs mkvol $v; done")
-    rows = json.loads(three.out("xos fs volumes --json"))
-    volume = next(row["path"] for row in rows if row["mrc"] == "n3")
-    three.out(f"echo before > {volume}/f; sync {volume}/f")
-    until(lambda: not served(three), "all names have standbys", 60)
-
-    three.lab("kill", "n3")
-    begun_s = time.monotonic()
-    until(lambda: three.sh(f"cat {volume}/f && echo late > {volume}/late").stdout == b"before\n", "its names are there", 60)
-    print(f"names of a dead core node were there after {time.monotonic() - begun_s:.1f} s")
-    assert any("n3 are served by" in line for line in served(three))
-    assert "n3 are served by" in three.out("xos fs volumes 2>&1")
-
-    three.lab("start", "n3")
-    until(lambda: not served(three), "n3 has its names again", 150)
-    assert three.out(f"cat {volume}/f {volume}/late") == "before\nlate\n"
+    need_loop_devices()
+    everyday = [program for program in installed() if program.name != "PostgreSQL"]  # its start takes long: in `make soak`
+    with Machines(f"t5-{os.getpid()}-power") as machines:
+        series = Series(machines, tmp_path / "cut")
+        for cut, meanwhile in (
+            (under_programs(machines, "n3", everyday), while_n3_is_off),
+            (Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), lambda: None),
+        ):
+            outcome = series.cut(cut, meanwhile)
+            with capsys.disabled():
+                print(f"\n{line_of(cut, outcome)}")
+            assert outcome.problems == []
+        until(lambda: not names(), "n3 has its names again", 150)
+        assert series.changed("n3") == []

@@ -54,7 +54,9 @@ def _image_of(folder: Path) -> Path:
 
 
 def _mount(folder: Path) -> None:
-    _run("mount", "-o", "loop,discard,noinit_itable", _image_of(folder), folder)  # so the file takes no more room than what is in it
+    _run(
+        "mount", "-o", "loop,discard,noinit_itable", _image_of(folder), folder
+    )  # so the file takes no more room than what is in it
 
 
 def _run(*words: str | Path) -> None:

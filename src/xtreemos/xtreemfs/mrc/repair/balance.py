@@ -49,7 +49,11 @@ class Balance:
 
         Striped files stay, and those of whose past only some copies know.
         """
-        if not size_bytes or len(self.moves) >= MOVES_MAX or any(len(replica.osds) > 1 or replica.past for replica in layout.replicas):
+        if (
+            not size_bytes
+            or len(self.moves) >= MOVES_MAX
+            or any(len(replica.osds) > 1 or replica.past for replica in layout.replicas)
+        ):
             return
         held, cost = [replica.osds[0] for replica in layout.replicas], size_bytes * self._planners
         for source in reversed(held) if self._records.keys() >= set(held) else ():
