@@ -40,13 +40,18 @@ def sync_mount(path: Path) -> None:
     subprocess.run(["sync", "--file-system", path], check=True)
 
 
-@contextlib.contextmanager
-def power_grid(*, osd_module: str = "", **settings: Any) -> Iterator[CutGrid]:
-    """A grid whose servers can lose power, and whose MRC has seen its OSDs. These run `osd_module`, if one is named."""
+def need_loop_devices() -> None:
+    """Skip a test whose disks have to forget, where none can be made."""
     try:
         PowerDisk().close()
     except RuntimeError as error:
         pytest.skip(f"no loop devices: {error}")
+
+
+@contextlib.contextmanager
+def power_grid(*, osd_module: str = "", **settings: Any) -> Iterator[CutGrid]:
+    """A grid whose servers can lose power, and whose MRC has seen its OSDs. These run `osd_module`, if one is named."""
+    need_loop_devices()
     grid = CutGrid(power=True, **settings)
     for osd in grid.osds:
         osd.words[0] = osd_module or osd.words[0]
