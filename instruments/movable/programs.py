@@ -125,7 +125,7 @@ PROGRAMS = (
     _filter("dash, a script", "dash -c 'sum=0; while read n; do sum=$(expr $sum + $n); echo $sum; done'"),
     Program("vim", "vim -u NONE result", ("ione\n", "two\n", f"three{ESCAPE}ggdd", "p:wq\n"), terminal=True, usual=True),
     Program("nano", "nano -I result", ("one\r", "two\r", "three", "\x13\x18"), terminal=True),
-    Program("Emacs", "emacs -Q -nw result", ("one\r", "two\r", "three", "\x18\x13\x18\x03"), terminal=True),
+    Program("Emacs, without lock files", "emacs -Q -nw --eval '(setq create-lockfiles nil)' result", ("one\r", "two\r", "three", "\x18\x13\x18\x03"), terminal=True),
     Program("less", "seq 1000 >text; less text", ("100g", "ma", "G'a", "|.head -n 1 >result\nqq"), terminal=True),
     Program("htop", "htop; echo $? >result", ("t", "M", "t", "q"), terminal=True),
     Program("tmux", "tmux -S /tmp/$$ -f /dev/null new sh", ("n=a\n", "echo $n >result\n", "n=b$n\n", "echo $n >>result; exit\n"), terminal=True),
