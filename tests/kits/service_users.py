@@ -69,6 +69,11 @@ def tell(value):
     print(json.dumps(value), flush=True)
 
 
+def wait_for_the_end():
+    os.read(0, 1)
+    over.set()
+
+
 def rounds():
     return itertools.takewhile(lambda _number: not over.wait(PAUSE_S), itertools.count())
 
@@ -141,5 +146,5 @@ def part():
 
 
 if __name__ == "__main__":
-    threading.Thread(target=lambda: (os.read(0, 1), over.set()), daemon=True).start()
+    threading.Thread(target=wait_for_the_end, daemon=True).start()
     globals()[sys.argv[1]](*sys.argv[2:])
