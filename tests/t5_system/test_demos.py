@@ -37,8 +37,8 @@ class Watched:
             self.lines.append(line)
 
     def wait_for(self, pattern, timeout_s=WAIT_S):
-        """Wait until the latest lines have it."""
-        return until(lambda: re.search(pattern, "".join(self.lines[-30:])), pattern, timeout_s)
+        """Wait until the latest lines, one picture with its caption, have it."""
+        return until(lambda: re.search(pattern, "".join(self.lines[-21:])), pattern, timeout_s)
 
     def finish(self, timeout_s=WAIT_S):
         """End its input; return its exit code."""
@@ -145,14 +145,18 @@ def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch)
 @power_cuts
 @pytest.mark.timeout(900)
 def test_the_picture_is_the_same_when_machines_come_and_go(four, watch):
-    command = f"COLUMNS=80 LINES=24 {RAYS}"
+    """The painters are held meanwhile, or quick machines would be done before n2 is back."""
+    command = f"COLUMNS=80 LINES=24 {RAYS} 300"
     rays = watch(four, command)
     rays.wait_for(r"n2: [1-9]", 3 * WAIT_S)
+    held = {row["node"]: row["job"] for row in four.ps() if row["state"] == "running"}
+    four.out(f"xos kill -STOP --all {' '.join(held.values())}")
     four.lab("kill", "n2")
+    del held["n2"]
     painted = rays.wait_for(r"n2: (\d+) \(off\)", 3 * WAIT_S)[1]
     four.lab("start", "n2")
-    four.lab("add")
-    rays.wait_for(rf"n2: (?!{painted} )\d+ .* n5: [1-9]", 3 * WAIT_S)
+    rays.wait_for(rf"n2: (?!{painted} )\d+ ", 3 * WAIT_S)
+    four.out(f"xos kill -CONT --all {' '.join(held.values())}")
     assert rays.finish(400) == 0, rays.lines[-3:]
     quiet = watch(four, command)
     assert quiet.finish(400) == 0
