@@ -26,15 +26,17 @@ SIZES_MB = (0, 100, 1000)
 TICKER = """
 import os, signal, sys, time
 ballast = os.urandom(int(sys.argv[1]) * 10**6)
-signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+asked = []
+signal.signal(signal.SIGUSR1, lambda *_: asked.append(1))
 while True:
-    print("ready", flush=True)
     longest, last = 0, time.time()
+    print("ready", flush=True)
     while True:
-        asked = signal.sigtimedwait([signal.SIGUSR1], 0.005)
+        is_last = bool(asked) and asked.pop()
+        time.sleep(0.005)
         now = time.time()
         longest, last = max(longest, now - last), now
-        if asked:
+        if is_last:
             break
     print(longest, flush=True)
 """
@@ -47,17 +49,17 @@ with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(
     sys.exit(taker.wait())
 """
 PLAIN = r"""
-set -e; cd {work}; exec 3<&0
+set -e; cd {work}
 flags="--manage-cgroups-mode=ignore --network-lock skip"
 crun() {{ {crun} --root {work}/state "$@"; }}
-crun run -d -b plain c0 </dev/null 2>&1; read go <&3
-for n in $(seq {rounds}); do
+crun run -d -b plain bench-move </dev/null 2>&1; read go
+for round in $(seq {rounds}); do
     mkdir here there
-    LD_PRELOAD={preload} crun checkpoint --image-path $PWD/here $flags c$((n - 1)); {python} copy.py here there
-    LD_PRELOAD={preload} crun restore -d -b plain --image-path $PWD/there $flags c$n </dev/null 2>&1
-    crun kill c$n USR1; rm -r here there; read go <&3
+    LD_PRELOAD={preload} crun checkpoint --image-path $PWD/here $flags bench-move; {python} copy.py here there
+    LD_PRELOAD={preload} crun restore -d -b plain --image-path $PWD/there $flags bench-move </dev/null 2>&1
+    crun kill bench-move USR1; rm -r here there; read go
 done
-crun delete -f c{rounds}
+crun delete -f bench-move
 """
 
 
@@ -68,8 +70,8 @@ def pauses(program: subprocess.Popen[str]) -> Iterator[float]:
     said = program.stdout.readline()
     while said == "ready\n":
         print(file=program.stdin, flush=True)
-        yield float(program.stdout.readline())
-        said = program.stdout.readline()
+        gap_s, said = float(program.stdout.readline()), program.stdout.readline()
+        yield gap_s
     raise RuntimeError(f"the program has said {said!r}")
 
 
@@ -88,6 +90,7 @@ def plain(box: Box, work: Path, size_mb: int, rounds: int) -> list[str]:
     config["process"]["args"] = ["/usr/bin/python3", "-c", TICKER, str(size_mb)]
     config["linux"]["namespaces"] = [one for one in config["linux"]["namespaces"] if one["type"] not in ("network", "cgroup")]
     config["mounts"] = [one for one in config["mounts"] if one["type"] != "cgroup"]
+    config["root"]["readonly"] = False  # CRIU makes a folder in it
     (work / "plain/config.json").write_text(json.dumps(config))
     (work / "copy.py").write_text(COPY)
     script = PLAIN.format(work=work, crun=tools.crun_path(), preload=tools.native(PRELOAD), python=f"{sys.executable} -I", rounds=rounds)
