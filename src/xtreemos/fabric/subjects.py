@@ -15,6 +15,7 @@ Inside a VO's account:
 | `log.<word>.<shard>.<kind>.<group>` | members, on topics; captured by the streams `LOG<shard>` | service, from the stream |
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
+| `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
 | `_INBOX.<kind>.<id>.>` | who answers a request, once per request | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
 
@@ -118,14 +119,19 @@ def question(user: str, method: str) -> str:
     return f"jobs.q.{token(user)}.{token(method)}"
 
 
+GROUPS = "$g"
+"""First word of the topics by which programs reach groups, as `infra.log.names` has it."""
+OTHERS = "$vo"
+"""First word of the topics that other VOs share with one: `$vo.VO.TOPIC`."""
+KEPT_BUCKET = "kept"
 LOG_QUEUE = "log"
 LOG_ASKED_FILTER = "logask.*.*.>"
 IMPORTED_INBOX = "_R_."
 """Where answers to another account's requests go: the servers choose these subjects, nobody else can."""
 LOG_EXPORTS = (("log", "log.*.>", "service"), ("logask", "logask.*.>", "service"), ("logto", "logto.*.>", "stream"))
 """What programs reach of the VO's account from the account of its topics: name, subject, kind."""
-LOG_LOCAL = {"log": "*.$log.>", "logask": "*.$ask.>", "logto": "$1.$to.>"}
-"""What these subjects are there. The first word stays, since rights go by it."""
+LOG_LOCAL = {"log": f"{GROUPS}.*.log.>", "logask": f"{GROUPS}.*.ask.>", "logto": f"{GROUPS}.$1.to.>"}
+"""What these subjects are there. The group's first word stays, since rights go by it."""
 
 
 def log_stream(shard: int) -> str:
@@ -148,9 +154,19 @@ def log_reader(word: str, reader: str) -> str:
     return f"logto.{token(word)}.{check_key(reader)}"
 
 
+def kept(topic: str) -> str:
+    """Where a topic, or a pattern of them, is stored for durable subscriptions."""
+    return f"kept.{check_pattern(topic)}"
+
+
+def kept_stream(word: str) -> str:
+    """Stream of those that begin with a word."""
+    return f"KEPT_{token(word)}"
+
+
 def log_exports() -> list[dict[str, Any]]:
-    """What the token of a VO's account says of logs."""
-    return [{"name": name, "subject": subject, "type": kind} for name, subject, kind in LOG_EXPORTS]
+    """What the token of a VO's account says of logs, and of topics that are kept."""
+    return [{"name": name, "subject": subject, "type": kind} for name, subject, kind in (*LOG_EXPORTS, ("kept", kept(">"), "service"))]
 
 
 def log_imports(account: str) -> list[dict[str, Any]]:
