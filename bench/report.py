@@ -49,6 +49,7 @@ GROUPS = (
         "messages",
         "One process publishes, another one on the same machine reads, the server is on another machine. Ours with TLS and log-in, Redis with neither.",
     ),
+    Group("stream", "Small messages, stored and read", "messages", "250 at a time, on the server's disk before it answers; one durable subscriber."),
     Group(
         "transfers",
         "Transactions on shared objects",

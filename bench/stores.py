@@ -3,6 +3,7 @@
 - `transfers`: threads move money between two of 200 accounts, in transactions; whoever was too late repeats. No money may be lost.
 - `transfers-ten`: the same by two processes, over ten groups of such accounts.
 - `tickets`: threads take the next number of a counter. No number may be missing or come twice.
+- `stream`: one thread stores small messages, BATCH at a time, and a durable subscriber reads them. All must come, in order.
 
 What is timed is from the first operation to the last.
 """
@@ -26,6 +27,7 @@ from typing import Any
 TELLERS = 50
 ACCOUNTS = [f"a{number}" for number in range(200)]
 TAKERS = 8
+BATCH = 250
 
 Move = Callable[[str, str, str], None]
 """Moves 1 in a group, from one account to another."""
@@ -84,9 +86,18 @@ class Xos:
         finally:
             subprocess.run(["xos", "kill", "-9", "--all", *jobs], check=True)
 
+    @contextlib.contextmanager
+    def stream(self) -> Iterator[tuple[Callable[[list[str]], object], Iterator[str]]]:
+        """Yield what stores messages, and those that a durable subscriber gets."""
+        from xtreemos import durable
+
+        with durable.topic("kept.bench", "bench") as heard:
+            yield lambda texts: durable.publish_now("kept.bench", *texts), (message.text for message in heard)
+        durable.drop("kept", "bench")
+
 
 class Redis:
-    """WATCH, MULTI and EXEC; INCR."""
+    """WATCH, MULTI and EXEC; INCR; a stream with a group of consumers."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
@@ -141,6 +152,20 @@ class Redis:
             return lambda: int(say("INCR tickets")[0])
 
         yield taker
+
+    @contextlib.contextmanager
+    def stream(self) -> Iterator[tuple[Callable[[list[str]], object], Iterator[str]]]:
+        say, hear = self.connect(), self.connect()
+
+        def read() -> Iterator[str]:
+            while True:
+                [[[_, entries]]] = hear(f"XREADGROUP GROUP bench me COUNT {BATCH} BLOCK 0 STREAMS kept >")
+                yield from (fields[1].decode() for _, fields in entries)
+                hear("XACK kept bench " + " ".join(name.decode() for name, _ in entries))
+
+        say("XGROUP CREATE kept bench $ MKSTREAM")
+        yield lambda texts: say(*(f"XADD kept * text {text}" for text in texts)), read()
+        say("DEL kept")
 
 
 class Etcd:
@@ -234,10 +259,22 @@ def tickets(url: str, count: int) -> float:
     return took
 
 
+def stream(url: str, count: int) -> float:
+    store, texts = store_at(url), [f"{number:016}" for number in range(count)]
+    assert not isinstance(store, Etcd), "it has no streams"
+    with store.stream() as (publish, heard), ThreadPoolExecutor(1) as thread:
+        began = time.monotonic()
+        storing = thread.submit(lambda: [publish(texts[at : at + BATCH]) for at in range(0, count, BATCH)])
+        assert [next(heard) for _ in texts] == texts
+        storing.result()
+        return time.monotonic() - began
+
+
 LOADS: dict[str, Callable[[str, int], float]] = {
     "transfers": transfers,
     "transfers-ten": lambda url, count: transfers(url, count, 10, 2),
     "tickets": tickets,
+    "stream": stream,
 }
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ from entry import Entry, Sizes, listed
 from peers.pools import calls_entry
 from peers.ray import handover_entry
 from peers.ssh import pipe_entries
-from peers.stores import store_entries
+from peers.stores import store_entries, stream_entry
 
 LAB = "bench"
 CORE = 1  # nodes that carry the fabric; the others join a server that is already there
@@ -77,6 +77,7 @@ class Ours:
             ),
             Entry("cold", "xos run, after log-in", driver, self._cold(true), size.cold_rounds),
             Entry("topics", "xos topics", self.far, messages(size.messages), size.pipe_rounds, amount=size.messages),
+            stream_entry("xos, durable subscription", self.far, "xos", size),
             *store_entries("xos, shared objects", self.far, "xos", size, counter="xos, replicated object"),
             handover_entry("xos, shared objects", self.far, "xos", size),
         ]

@@ -9,7 +9,7 @@ from pathlib import Path
 from box import Box
 from driver import Driver
 from entry import Contender, Entry, Sizes
-from peers.stores import store_entries
+from peers.stores import store_entries, stream_entry
 
 SERVER, CLIENT, PORT, SAFE_PORT = "10.78.0.2", "10.78.0.1", 6379, 6380
 SAFE = ["--port", str(SAFE_PORT), "--appendonly", "yes", "--appendfsync", "always"]
@@ -52,6 +52,7 @@ class Redis(Contender):
         }  # fmt: skip
         return [
             Entry("topics", "Redis", self.driver, ask, self.sizes.pipe_rounds, amount=self.sizes.messages),
+            stream_entry("Redis streams, appendfsync always", self.driver, f"redis://{SERVER}:{SAFE_PORT}", self.sizes),
             *store_entries("Redis, appendfsync always", self.driver, f"redis://{SERVER}:{SAFE_PORT}", self.sizes),
         ]
 

@@ -27,3 +27,10 @@ def store_entries(
         )
         for load, name in labels.items()
     ]
+
+
+def stream_entry(label: str, driver: Driver, url: str, sizes: Sizes) -> Entry:
+    """Return the row of a store that keeps messages."""
+    count = sizes.jobs * 10
+    ask = {"op": "told", "argv": [sys.executable, str(STORES), "stream", url, str(count)]}
+    return Entry("stream", label, driver, ask, sizes.batch_rounds, amount=count)
