@@ -226,6 +226,16 @@ with Grid(2) as grid:
     assert error.count("Traceback") == (number == signal.SIGINT), "the program's own and none of its workers"
 
 
+def test_functions_use_topics_although_the_package_is_not_in_the_home(program):
+    lines = program("""
+from xtreemos.topics import publish_now, topic
+with topic("t5.futures") as heard, Grid(1, where="node==n2") as grid:
+    grid.submit(publish_now, "t5.futures", 21.5).result()
+    print(next(heard).value)
+""")
+    assert lines == ["21.5"]
+
+
 @pytest.mark.parametrize(("text", "printed"), re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", PAGE.read_text(), re.DOTALL))
 def test_examples_of_the_page_print_what_it_says(program, text, printed):
     assert program(text) == printed.splitlines()

@@ -35,6 +35,9 @@ READY, DONE, FAILED, RETURNED, OUTPUT = range(11, 16)
 INLINE = 0xFFFFFFFF
 """In place of a kept function's number: the function comes with the call."""
 
+JOB_MODULES = "/run/xos/app"
+"""Where each job finds topics, replicated and shared objects. Searched last: the user's own package comes first."""
+
 BYTES_MAX = 1 << 30
 """Of one call's arguments, or its result."""
 
@@ -280,7 +283,7 @@ def search(paths: list[str | None]) -> None:
     found = [path for path in paths if path and path not in here and os.path.exists(path)]
     before = [path for path in found if path in paths[:at]]
     after = [path for path in found if path not in before]
-    sys.path[:] = [*before, *library, *after, *(path for path in here if path not in library)]
+    sys.path[:] = [*before, *library, *after, *(path for path in here if path not in library), JOB_MODULES]
 
 
 def failure(error: BaseException) -> bytes:
