@@ -11,7 +11,7 @@ import pytest
 
 from kits.grid import WALL_DOWN, WALL_UP, Grid, until
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300)]
 
 CAROL = "export XOS_AGENT_DIR=/tmp/t5-carol; cd /tmp;"
 
@@ -52,7 +52,7 @@ def both():
     """The lab, with n2 in both VOs."""
     grid = Grid(f"t5-{os.getpid()}-two")
     try:
-        grid.lab("up", "--nodes", "3")
+        grid.lab("up", "--nodes", "3", timeout_s=240)
         invite = json.loads(grid.out("xos vo create chem --admin carol --json", user=None))["invite"]
         grid.out(f"{CAROL} mkdir -m 700 $XOS_AGENT_DIR; p=correct-horse-5; printf '%s\\n%s\\n' $p $p | xos vo accept --password-stdin {invite};"
                  "echo $p | xos login --password-stdin carol@chem", user=None)  # fmt: skip
