@@ -349,7 +349,8 @@ class Client:
         return await self.call("mrc.unlink", protocol.Unlink(self.who, at, name.encode(), time.time_ns(), directory), protocol.Gone)
 
     async def mkvol(self, name: str, kind: str = "shared", policy: dict[str, Any] | None = None) -> VolumeRecord:
-        return await self.call("mrc.mkvol", protocol.MakeVolume(self.who, name, kind, 0o755, policy or {}), VolumeRecord)
+        """Make a volume; its files have one copy unless the test asks for more."""
+        return await self.call("mrc.mkvol", protocol.MakeVolume(self.who, name, kind, 0o755, {"copies": 1, **(policy or {})}), VolumeRecord)
 
     def cut(self) -> None:
         if self._task is not None:
