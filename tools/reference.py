@@ -25,7 +25,7 @@ from xtreemos.errors import RemoteError, XosError
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "docs" / "reference"
-NOT_HERE = ("psij_xos", "jupyter.provisioner")  # need packages that are none of ours, and have no errors of their own
+NOT_HERE = ("radical.adaptor", "psij_xos", "jupyter.provisioner")  # need packages that are none of ours, and have no errors of their own
 AGENT_PARSED = ("run", "sub")  # by argparse, in aem/options.py
 FROM_CODE = "<!-- Written by tools/reference.py out of the code; change it there. -->\n"
 
