@@ -266,8 +266,8 @@ async def _tell_files_here(vos: Iterable[str], until: str) -> bool:
 
 
 async def _look_at_leaving(vo: str | None, *, drain: bool = False) -> tuple[str, bool]:
-    """Return the VO that is to be left, and whether the owner must be asked once more. With `drain` files move away first."""
-    from xtreemos.cli import fs_drain
+    """Return the VO that is to be left, and whether the owner must be asked once more. With `drain` jobs and files move away first."""
+    from xtreemos.cli import fs_drain, owner
     from xtreemos.node.config import carries, load_node
     from xtreemos.node.files import mounts
 
@@ -277,6 +277,8 @@ async def _look_at_leaving(vo: str | None, *, drain: bool = False) -> tuple[str,
             raise UsageError(f"volume {record.volume} of VO {vo} is mounted at {record.place}", f"first: xos fs umount {record.place}")
     if carries(context.node_paths(), load_node(context.node_paths()), vo):
         return vo, False  # a core node cannot leave, and says so itself
+    if drain:
+        await owner.move_away(vo)
     if drain and (context.node_paths().run / "fs" / vo).is_dir():
         await fs_drain.before_leaving(vo)
     return vo, await _tell_files_here([vo], "it is back")

@@ -7,7 +7,7 @@ from typing import Annotated
 import typer
 
 from xtreemos.cli import context
-from xtreemos.errors import UsageError
+from xtreemos.errors import RemoteError, UsageError
 from xtreemos.names import check_node
 
 
@@ -35,9 +35,28 @@ def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] =
     context.need_root()
     rows = context.run(context.admin_call("pause", {"on": not end}, None))
     for row in rows:
-        print(f"job {row['job']} of {row['user']} " + (f"stays: {row['stays']}" if row["stays"] else f"has moved to {row['node']}"))
+        print(_line(row))
     later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
     print("this machine takes jobs again" if end else f"this machine takes no jobs until you say `xos pause --end`{later}")
+
+
+def _line(row: dict[str, str]) -> str:
+    return f"job {row['job']} of {row['user']} " + (f"stays: {row['stays']}" if row["stays"] else f"has moved to {row['node']}")
+
+
+async def move_away(vo: str) -> None:
+    """Have the jobs of a VO move before its files do: what a program reads directly from this disk stays while it is open."""
+    from xtreemos.cli import fs_text
+    from xtreemos.fabric.rpc import NoSuchMethod
+
+    try:
+        lines = [_line(row) for row in await context.admin_call("move_away", {"vo": vo}, None)]
+    except RemoteError as error:
+        if error.code != NoSuchMethod.code:
+            raise
+        lines = ["no job moves: the node still runs an earlier version"]
+    for line in lines:
+        fs_text.note(line)
 
 
 def balance(policy: Annotated[str | None, typer.Argument(metavar="[POLICY]", help="balance, round-robin, pack or stay.")] = None) -> None:

@@ -85,6 +85,7 @@ class Admin:
             "vo.joined": self._vo_joined,
             "leave": self._leave,
             "pause": self._pause,
+            "move_away": self._move_away,
             "audit.noted": self._audit_noted,
             "vo.backup": self._vo_backup,
             "vo.recover": self._vo_recover,
@@ -272,6 +273,10 @@ class Admin:
         for detached in self.node.detached.values():
             detached.wake()  # its manager hears of it at once
         return await self.node.moves.handing.clear() if paused else []
+
+    async def _move_away(self, call: ServerCall) -> Any:
+        """`move_away {vo}` of root: tries once to move each job of a VO to another node. Answers as `pause`."""
+        return await self.node.moves.handing.clear(check_vo(str(call.params.get("vo"))))
 
     async def end_jobs(self, vo: str) -> None:
         """End every job of a VO that runs here."""
