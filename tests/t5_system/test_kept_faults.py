@@ -1,7 +1,8 @@
-"""Nodes lose their power or their cable under programs with `--keep`, also in the middle of a move. `make soak`: XOS_KEEP_ROUNDS times."""
+"""On three nodes, for `make soak`: they lose their power or their cable under programs with `--keep`, XOS_KEEP_ROUNDS times; a user has another number on one."""
 
 from __future__ import annotations
 
+import json
 import os
 import random
 import time
@@ -79,3 +80,32 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     assert grid.out(f"cat {folder}/code") == "0\n", grid.out(f"cat {folder}/err")
     grid.out(f"cd {folder}/work; python3", stdin=CHECK.encode())
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
+
+
+OWNED = r"""
+import os, socket, time
+files, server = [open(path, "w") for path in ("/tmp/x", "/dev/shm/y", "log")], socket.socket(socket.AF_UNIX)
+server.bind("/tmp/sock")
+server.listen()
+before = os.getuid()
+open("job", "w").write(os.environ["XOS_JOB"])
+while not os.path.exists("go"):
+    time.sleep(0.05)
+print("x", file=files[2], flush=True)
+socket.socket(socket.AF_UNIX).connect("/tmp/sock")
+print(os.getuid() != before, {os.stat(path).st_uid for path in ("/tmp/x", "/dev/shm/y", "log", "/tmp/sock")} == {os.getuid()})
+"""
+
+
+@pytest.mark.timeout(600)
+def test_a_program_moves_to_a_machine_on_which_its_user_has_another_number(three):
+    spend = "import sqlite3; d = sqlite3.connect('/var/lib/xtreemos/node/accounts.sqlite'); d.execute(\"insert into account select max(uid) + 9, 'x', 'old' from account\"); d.commit()"
+    three.out("python3 && xos up --restart", stdin=spend.encode(), user=None, node="n2")
+    invite = json.loads(three.out("xos vo invite dora --json"))["invite"]
+    script = f"""
+        set -e; cat >/tmp/owned.py; export XOS_AGENT_DIR=/tmp/dora XOS_CWD=home; mkdir -m 700 $XOS_AGENT_DIR; p=correct-horse-5
+        printf '%s\\n%s\\n' $p $p | xos vo accept --password-stdin {invite} >&2; echo $p | xos login --password-stdin dora@demo >&2
+        job=$(xos sub --node n1 -- python3 -c "$(cat /tmp/owned.py)" </dev/null)
+        xos run -- sh -c 'until [ -s job ]; do sleep 0.05; done'; xos migrate $job n2 >&2; xos run -- touch go; xos wait $job; xos logs $job
+    """
+    assert three.out(script, stdin=OWNED.encode(), user=None) == "True True\n"
