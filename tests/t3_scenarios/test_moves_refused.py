@@ -1,0 +1,85 @@
+"""Who may call a node about moves and checkpoints: users about their own jobs, and nodes of the job's VO that the owner trusts."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from kits.nodejobs import USER, VO, NodeKit
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.criu.fitness import this_machine
+from xtreemos.node.moves import trust
+from xtreemos.node.moves.model import Image
+from xtreemos.node.moves.service import MoveService
+
+JOB = "jaaaaaaaaaaaa"
+SPEC = JobSpec(job=JOB, vo=VO, user=USER, argv=["true"])
+IMAGE = Image(spec=SPEC, sid="s", uid=5000, machine=this_machine(), places=frozenset())
+OF_USERS = ("job.move", "job.follow", "job.save", "checkpoint.list", "checkpoint.read", "checkpoint.remove")
+N2 = Caller("node", vo=VO, name="n2")
+
+
+@pytest.fixture
+def kit(tmp_path):
+    kit = NodeKit(tmp_path)
+    meta = {"user": USER, "vo": VO, "sid": "s", "name": "true", "started_at": 1.0}
+    kit.jobd.known[f"{JOB}.1"] = {"job": f"{JOB}.1", "state": "running", "meta": meta, "exit": None, "started_at": 1.0}
+    yield kit
+    kit.close()
+
+
+def refusal(kit, caller, method, **params):
+    async def ask():
+        async with kit.serving():
+            with pytest.raises(XosError) as refused:
+                await MoveService(kit.jobs, {}, lambda _vo: True).methods()[method](SimpleNamespace(caller=caller, method=method, params=params))
+            return refused.value.code
+
+    return asyncio.run(ask())
+
+
+def take(kit, caller, image=IMAGE):
+    return refusal(kit, caller, "move.take", attempt=2, arrives="word", image=msgspec.msgpack.encode(image))
+
+
+@pytest.mark.parametrize("method", OF_USERS)
+def test_a_node_does_not_speak_for_users(kit, method):
+    assert refusal(kit, N2, method, job=JOB) == "not-for-you"
+
+
+@pytest.mark.parametrize("method", ["move.take", "move.drop"])
+def test_no_user_hands_in_an_image(kit, method):
+    trust.set_trusted(kit.paths, ["all"])
+    assert refusal(kit, Caller("user", vo=VO, name=USER), method) == "not-for-you"
+
+
+@pytest.mark.parametrize("method", OF_USERS[:3])
+def test_a_namesake_in_another_vo_finds_no_job(kit, method):
+    assert refusal(kit, Caller("user", vo="other", name=USER), method, job=JOB) == "job-not-here"
+
+
+@pytest.mark.parametrize("words", [[], ["n3"]])
+def test_a_node_that_the_owner_has_not_named_hands_in_nothing(kit, words):
+    trust.set_trusted(kit.paths, words)
+    assert take(kit, N2) == "not-trusted"
+
+
+def test_a_trusted_node_sends_only_jobs_of_its_vo(kit):
+    trust.set_trusted(kit.paths, ["n2"])
+    assert take(kit, Caller("node", vo="other", name="n2")) == PermissionRefused.code
+
+
+def test_the_owners_rules_hold_for_what_arrives(kit):
+    trust.set_trusted(kit.paths, ["n2"])
+    kit.refusal = XosError("not at night")
+    assert take(kit, N2) == kit.refusal.code
+
+
+def test_an_image_names_no_file_outside_its_folder(kit):
+    trust.set_trusted(kit.paths, ["n2"])
+    assert take(kit, N2, msgspec.structs.replace(IMAGE, members=(("../spec", 1),))) == "bad-image"
