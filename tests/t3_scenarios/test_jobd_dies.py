@@ -10,7 +10,7 @@ import pytest
 from kits.nodejobs import USER, VO, NodeKit, until
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError
-from xtreemos.foundation.jobd.model import REASON_JOBD
+from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.node.jobs import local as module
 from xtreemos.node.jobs.refusals import JobdRestarted, StartUnknown
 

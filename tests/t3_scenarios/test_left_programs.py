@@ -16,7 +16,7 @@ from xtreemos.aem.agent.remote import Placement, RemoteRun
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import Unreachable
 from xtreemos.foundation.frames import Frame, Kind
-from xtreemos.foundation.jobd.model import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 SPEC = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["sleep", "9"])
 

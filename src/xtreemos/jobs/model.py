@@ -13,7 +13,7 @@ from enum import StrEnum
 from typing import Any
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.jobd.model import REASON_MEMORY, REASON_TIME
+from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
 from xtreemos.names import ARRAY_TASKS_MAX, job_number, task_id, task_index
 
 ARRAY_CHARS_MAX = 100

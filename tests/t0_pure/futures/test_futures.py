@@ -328,7 +328,7 @@ def test_modules_are_searched_where_the_caller_does(monkeypatch_paths, paths):
     here = [path for path in paths if path not in {None, "/nosuch"}]
     assert [path for path in found if path in here] == here
     assert (found.index("/usr/lib/python3") < found.index(here[-1])) == (paths.index(None) < paths.index(here[-1])) if here else True
-    assert found[-1] == "/usr/lib/dist-packages"
+    assert found[-2:] == ["/usr/lib/dist-packages", worker.JOB_MODULES]
 
 
 @pytest.fixture(scope="module")

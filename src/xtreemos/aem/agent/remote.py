@@ -28,14 +28,8 @@ from xtreemos.aem.manager.model import moved_to
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
-from xtreemos.foundation.jobd.model import (
-    REASON_FENCED,
-    REASON_JOBD,
-    REASON_NO_FOLDER,
-    REASON_NOT_EXECUTABLE,
-    REASON_NOT_FOUND,
-    Seen,
-)
+from xtreemos.foundation.jobd.model import Seen
+from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
 from xtreemos.foundation.window import ReceiveWindow
 from xtreemos.foundation.words import readable
 

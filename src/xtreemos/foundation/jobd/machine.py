@@ -22,11 +22,6 @@ from typing import Any, ClassVar
 
 from xtreemos.foundation.jobd.model import (
     ENOENT,
-    REASON_MEMORY,
-    REASON_MOVED,
-    REASON_NOT_EXECUTABLE,
-    REASON_NOT_FOUND,
-    REASON_TIME,
     ExitRecord,
     Past,
     SaidContinued,
@@ -38,6 +33,7 @@ from xtreemos.foundation.jobd.model import (
     State,
 )
 from xtreemos.foundation.jobd.reach import Reach
+from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_MOVED, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND, REASON_TIME
 
 TERM_GRACE_S = 5.0
 REST_GRACE_S = 0.2  # as init gives it

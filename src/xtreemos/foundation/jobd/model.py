@@ -11,18 +11,10 @@ import msgspec
 
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation.cgroups import Limits
+from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
 
 JOB_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 STDIN, STDOUT, STDERR = 0, 1, 2
-REASON_TIME = "time limit"
-REASON_MEMORY = "memory limit"
-REASON_JOBD = "jobd died"
-REASON_FENCED = "killed, as its agent was out of reach"
-REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
-REASON_NOT_FOUND = "program not found"
-REASON_NOT_EXECUTABLE = "program not executable"
-REASON_NO_FOLDER = "working folder out of reach"  # nothing ran
-REASON_NO_INPUT = "the file for its standard input out of reach"  # nothing ran
 # What jobd and a bundle must agree on (sandbox.write_bundle makes these):
 FIFO_NAME = "events"  # in the folder `fifo` of the job's folder
 FDS_FROM = 3  # stdio=fds: the caller's descriptors come as 3, 4, 5; crun would change the owner of what it gets as 0, 1, 2

@@ -16,8 +16,9 @@ from typing import Any
 from xtreemos.foundation.cgroups import Cgroups, Group
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.job import persist, read_record
-from xtreemos.foundation.jobd.model import REASON_JOBD, ExitRecord
+from xtreemos.foundation.jobd.model import ExitRecord
 from xtreemos.foundation.jobd.reach import Reach
+from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.jobd.task import JOURNAL, read_journal
 
 BURY_TIMEOUT_MS = 5000

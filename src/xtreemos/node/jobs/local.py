@@ -31,7 +31,8 @@ from xtreemos.foundation import clocks, query, sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Stats, cgroup_path
-from xtreemos.foundation.jobd.model import REASON_JOBD, Restore
+from xtreemos.foundation.jobd.model import Restore
+from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.names import unix_name

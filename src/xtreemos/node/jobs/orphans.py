@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.jobd.model import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
     from xtreemos.node.jobs.local import LocalJobs

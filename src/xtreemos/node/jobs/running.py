@@ -9,7 +9,7 @@ from signal import SIGKILL
 from typing import TYPE_CHECKING, Any
 
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.jobd.model import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall

@@ -12,7 +12,7 @@ from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.nodestore import KEEP_ENDED_MAX, KEEP_ENDED_S, Attempt
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.foundation.jobd.model import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.saving import Saver

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame
 from xtreemos.foundation.jobd import machine as m
-from xtreemos.foundation.jobd import model
+from xtreemos.foundation.jobd import model, reasons
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.spool import SpoolStream
 from xtreemos.foundation.jobd.streams import InStream, OutStream
@@ -148,7 +148,7 @@ def test_input_goes_nowhere_once_the_job_closed_it():
         (b"continued", model.SaidContinued()),
         (b"noexec 2", model.SaidNoExec(2)),
         (b"nofolder 110", model.SaidNoFolder(110)),
-        (b"noinput 2", model.SaidNoFolder(2, model.REASON_NO_INPUT)),
+        (b"noinput 2", model.SaidNoFolder(2, reasons.REASON_NO_INPUT)),
         (b"exit 3 1000 2000 10", model.SaidEnded(3, None, False, 0.001, 0.002, 10240)),
         (b"signal 11 1 0 0 1", model.SaidEnded(None, 11, True, 0.0, 0.0, 1024)),
         (b"left 3 sleep tmux:_server", model.SaidLeft(3, ("sleep", "tmux:_server"), ended=False)),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from xtreemos.foundation.jobd.model import REASON_FENCED
+from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.node.jobs.orphans import signal_due
 from xtreemos.node.jobs.running import Running
 

@@ -1,0 +1,11 @@
+"""The `reason` of an exit record. Needs no package, as programs' own `xtreemos.jobs` reads these words."""
+
+REASON_TIME = "time limit"
+REASON_MEMORY = "memory limit"
+REASON_JOBD = "jobd died"
+REASON_FENCED = "killed, as its agent was out of reach"
+REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
+REASON_NOT_FOUND = "program not found"
+REASON_NOT_EXECUTABLE = "program not executable"
+REASON_NO_FOLDER = "working folder out of reach"  # nothing ran
+REASON_NO_INPUT = "the file for its standard input out of reach"  # nothing ran
