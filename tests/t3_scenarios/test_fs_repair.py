@@ -101,11 +101,11 @@ def snapshot(grid, name):
     asyncio.run(work())
 
 
-def wait_copied(grid, names, *, but=(), count=2):
+def wait_copied(grid, names, *, but=(), count=2, seen_in=None):
     """Wait until all files have so many copies, none on these nodes."""
 
     def are_whole():
-        found = [copies_of(grid.paths[0] / name) for name in names]
+        found = [copies_of((seen_in or grid.paths[0]) / name) for name in names]
         return all(len(copies) == count and not set(copies) & set(but) for copies in found)
 
     wait_for(are_whole, "enough copies of each file", COPIED_S)
@@ -202,7 +202,8 @@ def test_the_metadata_server_is_killed_again_and_again_while_copies_are_made():
             wait_for(lambda count=count: lacking(grid).copied >= count, "some copies", COPIED_S)
             grid.mrc.kill()
             grid.mrc.start()
-        wait_copied(grid, contents, but=["n2"])
+        # The first mount may go on naming an old copy: the server can die between making a new one and telling those who read the file.
+        wait_copied(grid, contents, but=["n2"], seen_in=grid.add_mount().path)
         check_each_copy(grid, contents, grid.osds[0], grid.osds[2])
 
 

@@ -1,4 +1,4 @@
-"""Machines of a lab of four lose their power under programs: a core node for a while, another machine with its disk. The long run: `make soak`."""
+"""Machines of a lab of four lose their power under programs: a core node for a while, another machine with its disk. For `make soak`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from instruments.fspower.run import Series, line_of, under_programs
 from kits.fsgrid import need_loop_devices
 from kits.grid import until
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [pytest.mark.timeout(1800), pytest.mark.skipif("XOS_POWER_CUTS" not in os.environ, reason="minutes of power cuts: `make soak` runs them")]
 
 
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(tmp_path, capsys):

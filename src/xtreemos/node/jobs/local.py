@@ -265,8 +265,10 @@ class LocalJobs:
         """Tell jobd of all that is to be forgotten by now, in one call."""
         while self._forgotten:
             keys, self._forgotten = self._forgotten, []
-            with contextlib.suppress(RemoteError):
+            try:
                 await (await self.jobd()).call("forget", {"jobs": keys}, timeout_s=10)
+            except (RemoteError, Unreachable) as error:  # the next jobd lists what it still knows
+                log.info("jobd was not told to forget %d jobs: %s", len(keys), error)
 
     async def sweep(self) -> None:
         """Delete what ended jobs left on the disk when its time is over, for ever."""

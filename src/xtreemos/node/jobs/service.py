@@ -218,7 +218,8 @@ class JobService:
                 for stream, reader in readers.items():
                     await _send_file(call, stream, reader, acked)
                 if last or not call.params.get("follow"):
-                    return {"moved": "moved" in (self.jobs.store.get(call.caller.vo, job, call.caller.name)[-1].exit or {})}
+                    latest = self.jobs.store.get(call.caller.vo, job, call.caller.name)[-1:]
+                    return {"moved": any("moved" in (one.exit or {}) for one in latest)}
                 await asyncio.sleep(POLL_S)
         finally:
             for reader in readers.values():
