@@ -3,7 +3,7 @@
 A process of its own, shut into the user's disk and with the user's rights: what is in there is the user's, links included. It needs nothing of our package.
 
 The disk is shared by all programs of the user on a node, and nobody knows which file is whose. So all of it goes along. Where the other node has a file of the same
-name, that is replaced only by one that the job has open or may have written.
+name, that is replaced only by one that the job has open, or may have written later: it may be the old copy of a file whose program has moved on.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from typing import Any
 PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the disk, and where programs see them
 BYTES_MAX = 1 << 30
 OWN = "XTREEMOS.own"
+OPEN = "open"
+SAME_S = 1e-5  # an archive rounds times
 
 
 def shown(name: str) -> str:
@@ -41,10 +43,17 @@ def pack(since_at: float, open_files: set[str]) -> None:
                 continue  # another program has just removed it, or nobody can read it
             if (left := left - member.size) < 0:
                 sys.exit(f"has more than {BYTES_MAX >> 30} GiB in /tmp")
-            member.pax_headers = {OWN: "1"} if status.st_ctime >= since_at or shown(name) in open_files else {}
+            member.pax_headers = {OWN: OPEN} if shown(name) in open_files else {OWN: "1"} if status.st_ctime >= since_at else {}
             archive.addfile(member, file)
             if file is not None:
                 file.close()
+
+
+def replaces(member: tarfile.TarInfo, there: os.stat_result) -> bool:
+    """Tell whether what comes takes the place of what is there."""
+    if member.isdir() or stat.S_ISDIR(there.st_mode) or OWN not in member.pax_headers:
+        return False
+    return member.pax_headers[OWN] == OPEN or member.mtime > there.st_mtime + SAME_S
 
 
 def unpack(open_files: set[str]) -> None:
@@ -54,7 +63,7 @@ def unpack(open_files: set[str]) -> None:
         archive.extraction_filter = lambda member, _path: member  # there is no way out of the disk
         for member in archive:
             if os.path.lexists(member.name):
-                if member.isdir() or OWN not in member.pax_headers or stat.S_ISDIR(os.lstat(member.name).st_mode):
+                if not replaces(member, os.lstat(member.name)):
                     continue
                 if shown(member.name) in open_files:
                     sys.exit(f"another program of yours uses {shown(member.name)} there")
