@@ -311,6 +311,8 @@ class Pages:
                         inode.kernel.pages > begin and self._core.kernel is not None
                     ):  # what a mapping has stored there comes to us first
                         await self._drop_spans(self._core.kernel, inode, self._core.node_of(inode.ino), [(begin, WHOLE[1])])
+                    if not inode.size:
+                        return True  # it was emptied meanwhile, and has no last byte
                     begin = inode.kernel.length.nudged = inode.size - 1
                 else:
                     inode.kernel.pages = max(inode.kernel.pages, inode.size)  # at once: an append waits for its turn
