@@ -33,8 +33,9 @@ class Watched:
         self._reading.start()
 
     def _read(self):
-        for line in self.process.stdout:
-            self.lines.append(line)
+        with self.process.stdout:  # closed here: any other thread would wait for this read, for ever if a child has stayed
+            for line in self.process.stdout:
+                self.lines.append(line)
 
     def wait_for(self, pattern, timeout_s=WAIT_S):
         """Wait until the latest lines, one picture with its caption, have it."""
@@ -50,7 +51,6 @@ class Watched:
     def close(self):
         self.process.terminate()
         self.finish()
-        self.process.stdout.close()
 
 
 @pytest.fixture
@@ -99,9 +99,10 @@ def test_the_chat_has_twenty_lines_and_runs_between_machines(two, watch):
 
 
 def test_the_guest_book_is_signed_and_read(two, watch):
-    serve(two, watch)
+    front = serve(two, watch)
     assert two.out(f"{CURL} -d hello; {CURL} -d $'<b>\\n2 x'; {CURL}") == "1 hello\n2002 <b>2 x\n2001 hello\n2 <b>2 x\n200"
     assert two.out(f"{CURL} -d {'x' * 201}") == "send at most 200 bytes\n400"
+    front.finish()  # by its input: a signal in the same moment would end the shell before its trap
     two.out(
         "xos kill -9 $(xos ps | awk '/guestbook|replicated/ {print $1}') && python3 -m xtreemos.replicated --drop demo.guestbook"
     )
