@@ -100,7 +100,7 @@ class Jobs:
             return
         done = subprocess.run([*self._command, "kill", f"-{number}", "--all", *jobs], stdin=subprocess.DEVNULL, capture_output=True, check=False)
         lines = done.stderr.decode(errors="replace").splitlines()
-        failures = [line for line in lines if not line.endswith(" has already ended")]
+        failures = [line for line in lines if not line.endswith((" has already ended", ": it may have ended"))]
         if done.returncode and (failures or not lines):
             raise _error(done.returncode, "\n".join(failures))
 
