@@ -254,7 +254,7 @@ def moving(stage: Stage) -> str:
         for node in (other, first):
             shell.screen.wait(lambda lines, node=node: _counts_on(lines) not in ("", node), "the count")  # type: ignore[misc]
             stage.run(f"xos migrate {row['job']}")
-        stage.run(f"until xos checkpoint | grep '{row['job']}.* {first} '; do sleep 0.3; done", shown_as="xos checkpoint")
+        stage.run(f"until xos checkpoint | grep {row['job']}; do sleep 0.3; done", shown_as="xos checkpoint")
         shell.screen.wait(lambda lines: _counts_on(lines) == first, "the count")
         stage.prompt(f"xos lab kill {first}{_option(stage)}", "root@host#")
         stage.say(f"    {lab.kill(stage.lab, first)}")
