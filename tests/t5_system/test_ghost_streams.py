@@ -134,7 +134,11 @@ def started(env, program: str, **more) -> tuple[subprocess.Popen, int]:
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGCONT])
 def test_a_signal_to_the_ghost_reaches_the_program(env, number):
-    code = f"import signal; signal.signal({int(number)}, lambda *_: print('got', flush=True)); print('set', flush=True)\nwhile 1: signal.pause()"
+    wait = "os.read(wake, 1)"  # signal.pause() would miss a signal that comes just before it
+    code = (
+        "import os, signal; wake, woken = os.pipe2(0); os.set_blocking(woken, False); signal.set_wakeup_fd(woken)\n"
+        f"signal.signal({int(number)}, lambda *_: os.write(1, b'got' + bytes([10]))); print('set', flush=True)\nwhile 1: {wait}"
+    )
     process, pid = started(env, f'exec {sys.executable} -c "{code}"')
     with process:
         assert process.stdout.readline() == b"set\n"

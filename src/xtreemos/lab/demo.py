@@ -311,8 +311,8 @@ class _Shell:
         self.screen.close()
 
     def wait_prompt(self) -> None:
-        """Wait until the last line is an empty prompt."""
-        self.screen.wait(lambda lines: _last(lines) == PROMPT.strip(), "the shell's prompt")
+        """Wait until the last line is an empty prompt. The far terminal's echo of a Ctrl-Z may come only when its program goes on."""
+        self.screen.wait(lambda lines: _last(lines).replace("^Z", "").strip() == PROMPT.strip(), "the shell's prompt")
 
     def type(self, command: str) -> None:
         """Type a command and wait until the shell has ended it."""
