@@ -20,6 +20,7 @@ from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.node.jobs import orphans
+from xtreemos.node.jobs.host import Host
 from xtreemos.node.jobs.refusals import OwnerRefuses
 
 JOB = "jaaaaaaaaaaaa"
@@ -59,7 +60,7 @@ def lines_of(kit):
 
 def slow_home(kit, *errors):
     """Have starts wait for the user's home until the returned event is set; the first ones then fail with `errors`."""
-    there, homes, left = asyncio.Event(), kit.jobs.home, list(errors)
+    there, homes, left = asyncio.Event(), kit.jobs.host.home, list(errors)
 
     async def home(*words):
         await there.wait()
@@ -67,7 +68,7 @@ def slow_home(kit, *errors):
             raise left.pop(0)
         return await homes(*words)
 
-    kit.jobs.home = home
+    kit.jobs.live_in(Host(home=home))
     return there
 
 

@@ -19,8 +19,8 @@ class StreamBroken(XosError):
 class ReceiveWindow:
     """The receiving end of one stream."""
 
-    def __init__(self) -> None:
-        self.offset = 0
+    def __init__(self, offset: int = 0) -> None:
+        self.offset = offset
         self.end: int | None = None
 
     @property

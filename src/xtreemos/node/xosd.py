@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import dataclasses
 import functools
 import logging
 import math
@@ -61,7 +62,8 @@ from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.jobs import orphans, queries
 from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
-from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs, ensure_home
+from xtreemos.node.jobs.host import Host, ensure_home
+from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.scratch import Scratch
@@ -125,15 +127,10 @@ class Xosd:
             give_net=self._give_net,
             allowed=self._allowed,
         )
-        self.jobs.gids = self.guests.gids
-        self.jobs.sandboxes.shown = self.guests.shown
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
-        self.jobs.scratch = self.scratch.binds
-        self.jobs.decided = self._note_program
         self.arrays = Arrays(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
-        self.jobs.save_with(self.moves.checkpoints.origin_of, self.moves.ended)
         self.service = JobService(self.jobs, self.deposits, self.moves)
         self.moving = Moving(self)
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
@@ -144,12 +141,10 @@ class Xosd:
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
         if self.config.files == "grid":
             self.delegate = self.home_rule.delegate
-            self.jobs.home = self.home_rule.home
-            self.jobs.keep_ticket = self.home_rule.keep_of_job
-            self.jobs.shared = SharedVolumes(self.vos).binds
             make_place = place_of
+        self.jobs.live_in(self._host())
         allowed = self.policy.check_ssh
-        self.seats = Seats(self.paths, self.accounts, self.vos, allowed, make_place, self.jobs.home, self.guests.gids)
+        self.seats = Seats(self.paths, self.accounts, self.vos, allowed, make_place, self.jobs.host.home, self.guests.gids)
         self.logins = SshLogins(
             jobs=self.jobs, accounts=self.accounts, vos=self.vos, doors=self.ssh, allowed=allowed, seats=self.seats, make_place=make_place
         )
@@ -161,6 +156,22 @@ class Xosd:
         self._servers: list[Server] = []
         self._stop = asyncio.Event()
         self.grows = growing.noted(self.paths) is not None
+
+    def _host(self) -> Host:
+        host = Host(
+            scratch=self.scratch.binds,
+            gids=self.guests.gids,
+            shown=self.guests.shown,
+            adopt_net=lambda path: None if self.nets is None else self.nets.adopt(path),
+            decided=self._note_program,
+            origin_of=self.moves.checkpoints.origin_of,
+            ended=self.moves.ended,
+            detached_ended=self._detached_ended,
+            jobd_knows=self._jobd_knows,
+        )
+        if self.config.files != "grid":
+            return host
+        return dataclasses.replace(host, home=self.home_rule.home, keep_ticket=self.home_rule.keep_of_job, shared=SharedVolumes(self.vos).binds)
 
     # -- facts -----------------------------------------------------------------------------------------------------------
 
@@ -230,11 +241,8 @@ class Xosd:
     async def _start(self) -> None:
         admin = Admin(self)
         self._servers.append(await rpc.serve_unix(self.paths.admin_socket, admin.methods(), mode=0o600, allowed_uid=0))
-        self.jobs.on_detached_ended = self._detached_ended
-        self.jobs.on_jobd = self._jobd_knows
         if self.config.network != "none":
             self.nets = await self._open_nets()
-            self.jobs.adopt_net = self.nets.adopt
         self.ssh.start()
         await self.moves.saver.look_at_tools(has_files=self.config.files == "grid")
         for_all = {**self.deposits.methods(), **admin.methods_for_all()}
@@ -364,9 +372,11 @@ class Xosd:
         runtime = await VoRuntime.open(node=self.config.name, entry=entry, folder=self.vo_folder(entry.vo), core=core)
         self.vos[entry.vo] = runtime
         self.unserved.pop(entry.vo, None)
-        runtime.on_users = lambda: self._members_changed(runtime)
-        runtime.on_revoked = lambda key, record: self._revoked(runtime, key, record)
-        runtime.on_renewed = lambda: self._present(runtime)
+        runtime.tell(
+            users=functools.partial(self._members_changed, runtime),
+            revoked=functools.partial(self._revoked, runtime),
+            renewed=functools.partial(self._present, runtime),
+        )
         self._present(runtime)
         self.guests.add_vo(entry.vo)
         if self.config.files == "grid":

@@ -26,7 +26,7 @@ ADDRESS_MAX: Final = 64
 
 @dataclass
 class Admission:
-    """The gate of one VO. `trust` is replaced when a newer VO document arrives."""
+    """The gate of one VO."""
 
     trust: Trust
     revoked: RevocationSet
@@ -38,6 +38,10 @@ class Admission:
     def __post_init__(self) -> None:
         """Refusals go into the same audit."""
         self.refuse = Refusals(self.audit, self.trust.vo)
+
+    def go_by(self, trust: Trust) -> None:
+        """Admit by a newer document of the VO."""
+        self.trust = trust
 
     def x509(self, chain: Sequence[bytes], address: str = "") -> Caller:
         """Admit a TLS peer by its certificate chain (DER, leaf first).

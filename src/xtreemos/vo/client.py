@@ -81,6 +81,10 @@ class CdaClient:
         self.endpoints = endpoints
         self._identity = identity
 
+    def go_by(self, endpoints: list[str]) -> None:
+        """Look for the core nodes at these places."""
+        self.endpoints = endpoints
+
     async def connect(self) -> Line:
         """Connect to a core node, tried in random order. If one cannot prove itself, the VO may have a newer document than we know: then with that.
 

@@ -87,6 +87,10 @@ class Desk:
         """Issue by these from now on: the VO has a new document."""
         self.keys, self.issuer = keys, Issuer(keys)
 
+    def go_by(self, endpoints: list[str]) -> None:
+        """Write these places of the VO's core nodes into tokens from now on."""
+        self.endpoints = tuple(endpoints)
+
     def now(self) -> int:
         """Whole seconds since 1970."""
         return int(self.clock())

@@ -27,7 +27,7 @@ async def follow(
     while True:
         event = await receive()
         if isinstance(event, Synced):
-            revoked.synced = True
+            revoked.mark_synced()
             revoked.prune(int(clock()), kept)
         elif isinstance(event, Deleted):
             kept.discard(event.key)

@@ -85,7 +85,8 @@ class Agent:
     async def _serve(self) -> None:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets)
-        self.core.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config)
+        self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config)
+        self.core.offer(self.commands.start)
         handlers = {"cda": self._cda, "files": self._files, "logout": self._logout, "prolong": self._prolong, "sit": self._sit, "whoami": self._whoami}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.core.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
@@ -93,7 +94,7 @@ class Agent:
         if not self._resumed or default_vo(self.directory) is None:
             set_default(self.directory, vo)
         await self.ssh.start()
-        self.session.on_renewed = self._renewed
+        self.session.tell(self._renewed)
         self.session.keep()
         self._beside.start(self.session.renew_for_ever(), "renew")
         ending = Ending(self.session, self.ghosts, is_void=self._is_void, say=self._say, leave=self._leave_vo, end=self._end)
@@ -204,8 +205,7 @@ class Agent:
         return await gather(self.fabric, where, wanted, wait_s)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
-        commands: Commands = self.core.commands
-        return await commands.resume(token, hello)
+        return await self.commands.resume(token, hello)
 
     def whoami(self) -> dict[str, Any]:
         """Say who this session is."""

@@ -13,7 +13,7 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
@@ -59,26 +59,29 @@ COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoa
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
+Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 
 
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(
-        self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, commands: Any = None
-    ) -> None:
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None) -> None:
         """`grid`: the folder of the grid that the session is of."""
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
         self.local = local
-        self.commands = commands
+        self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
         self._trials = itertools.count(1)
         self._beside = Tasks()
 
     # -- words -----------------------------------------------------------------------------------------------------------
+
+    def offer(self, command: Command) -> None:
+        """Have all commands but `run` carried out by this, which gets their name and words."""
+        self._command = command
 
     async def launch(self, hello: Hello) -> Run | Done:
         """Carry out one command line; errors become one line and an exit code."""
@@ -88,10 +91,9 @@ class AgentCore:
                 check_same_grid(self.vo, self.grid, wanted)
             if name == "run":
                 return await self.run(options.parse("run", words), hello)
-            if self.commands is None:
+            if self._command is None:
                 raise UsageError(f"`xos {name}` is not offered here")
-            answer: Run | Done = await self.commands.start(name, words, hello)
-            return answer
+            return await self._command(name, words, hello)
         except options.HelpWanted as wanted:
             return Done(0, str(wanted).encode(), b"")
         except XosError as error:

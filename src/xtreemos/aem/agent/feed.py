@@ -45,6 +45,10 @@ class Feed:
         self._kept += data
         self._drop()
 
+    def close(self) -> None:
+        """Nothing more is put."""
+        self.ended = True
+
     def take(self) -> Iterator[tuple[int, bytes]]:
         """Yield (offset, bytes) of what may be sent now, and count it as sent."""
         while (count := min(CHUNK_BYTES, self.end - self.sent, self.acked + WINDOW_BYTES - self.sent)) > 0:

@@ -210,7 +210,7 @@ class RemoteRun:
 
     async def close_stdin(self) -> None:
         """Standard input ends here."""
-        self._stdin.ended = True
+        self._stdin.close()
         self._send_input()
 
     def _send_input(self) -> None:
@@ -351,7 +351,8 @@ class RemoteRun:
     async def _on_frame(self, frame: Frame) -> bool:
         if frame.kind in (Kind.DATA, Kind.EOF) and frame.stream in self._joining:
             self._joining.discard(frame.stream)
-            self._outputs[frame.stream].offset = self._consumed[frame.stream] = self._told[frame.stream] = frame.offset
+            self._outputs[frame.stream] = ReceiveWindow(frame.offset)
+            self._consumed[frame.stream] = self._told[frame.stream] = frame.offset
         if frame.kind is Kind.DATA:
             window = self._outputs[frame.stream]
             fresh = window.accept(frame.offset, frame.body)
@@ -492,7 +493,8 @@ class RemoteRun:
             self._reset_outputs()
         self._signals.clear()
         self._signal_count = 0
-        self._stdin.ended |= self._stdin_closed.is_set()  # nothing was read for it since
+        if self._stdin_closed.is_set():  # nothing was read for it since
+            self._stdin.close()
         self._tell_again()
         note = "" if is_kept else f"; files that it wrote on {lost} may be unreadable until {lost} is back"
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))

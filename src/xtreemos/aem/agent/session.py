@@ -63,9 +63,18 @@ class Session:
         self.entry = entry
         self.issued = issued
         self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity)
-        self.on_renewed: Callable[[], Awaitable[None]] | None = None
+        self._on_renewed: Callable[[], Awaitable[None]] | None = None
         self._renewing = asyncio.Lock()
         """Each renewal replaces the credentials that the next one shows."""
+
+    def go_by(self, entry: VoEntry) -> None:
+        """Look for the VO's core nodes where this entry says."""
+        self.entry = entry
+        self.cda.go_by(entry.endpoints)
+
+    def tell(self, renewed: Callable[[], Awaitable[None]]) -> None:
+        """Call this after each renewal."""
+        self._on_renewed = renewed
 
     @property
     def identity(self) -> Identity:
@@ -143,8 +152,8 @@ class Session:
 
     async def _take_over(self) -> None:
         self.keep()
-        if self.on_renewed is not None:
-            await self.on_renewed()
+        if self._on_renewed is not None:
+            await self._on_renewed()
 
     async def renew_for_ever(self) -> None:
         """Renew at half of the credentials' life; ends when the session is over or was revoked."""

@@ -43,8 +43,7 @@ def go_by_file(session: Session, fabric: Fabric, grid: Path) -> None:
         log.info("where the VO's core nodes are is not known anew: %s", error)
         return
     if (entry.endpoints, entry.fabric) != (session.entry.endpoints, session.entry.fabric):
-        session.entry = entry
-        session.cda.endpoints = entry.endpoints
+        session.go_by(entry)
         fabric.set_servers(tuple(entry.fabric))
 
 

@@ -18,7 +18,8 @@ from typing import Any
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.files.servers import Files
-from xtreemos.node.jobs.local import LocalJobs, ensure_home
+from xtreemos.node.jobs.host import ensure_home
+from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.xtreemfs.nodeidentities import USER_TICKETS_MAX

@@ -70,8 +70,7 @@ class Arrays:
             raise
         finally:
             running.started.set()
-        if running.exit is None:
-            running.state = "running"
+        running.begins_as("running")
         return running
 
     async def _start(self, spec: JobSpec, array: str, running: Running) -> None:

@@ -40,7 +40,7 @@ async def start(socket: Path, params: dict[str, Any], fds: tuple[int, ...], time
 
 async def open_line(socket: Path, running: Running, params: dict[str, Any]) -> rpc.ClientCall:
     """Return the line that came with a job's start if nobody took it, else another; `params` as for jobd's `attach`."""
-    line, running.line = running.line, None
+    line = running.swap_line(None)
     if line is not None and not line.peer.is_lost:
         if not params["offsets"]:
             return line

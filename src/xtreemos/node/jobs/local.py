@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import signal
 import time
 from collections import deque
@@ -27,7 +26,7 @@ from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.nodestore import AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation import clocks, query, sandbox
+from xtreemos.foundation import query, sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Stats, cgroup_path
@@ -35,12 +34,12 @@ from xtreemos.foundation.jobd.model import Restore
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
-from xtreemos.names import unix_name
 from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import history
 from xtreemos.node.jobs import line as jobs_line
+from xtreemos.node.jobs.host import Host
 from xtreemos.node.jobs.origin import Origin
-from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, NotMatching, OwnerRefuses, StartUnknown
+from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, NotMatching, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
 
@@ -55,10 +54,6 @@ FIND_OUT_S = 10.0  # a jobd that went away in the midst of a start is back after
 SLOTS_PER_CPU = 16
 VOID_MAX = 10_000
 SWEEP_S = 120.0
-
-
-DetachedEnded = Callable[[str, int, dict[str, Any], Cause], Awaitable[None]]
-JobdKnows = Callable[[dict[tuple[str, int], float | None], str], Awaitable[Any]]
 
 
 class LocalJobs:
@@ -92,22 +87,11 @@ class LocalJobs:
         self.allowed = allowed
         self.live: dict[str, Running] = {}
         self.life = ""
-        self.on_detached_ended: DetachedEnded | None = None
-        self.on_jobd: JobdKnows | None = None
-        self.home: Callable[[str, str, int], Awaitable[Path]] = _folder_home
-        self.keep_ticket: Callable[[str, str, bytes], Awaitable[None]] = _no_ticket
-        self.shared: Callable[[str], Awaitable[tuple[sandbox.Bind, ...]]] = _nothing_shared
-        self.scratch: Callable[[str, str, int], Awaitable[tuple[sandbox.Bind, ...]]] = _no_scratch
-        self.gids: Callable[[str, str], tuple[int, ...]] = lambda _user, _vo: ()
-        self.adopt_net: Callable[[str | None], str | None] = lambda _path: None
-        self.decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
-        """Told of each program in the foreground that is taken, or refused with an error."""
-        self._origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
-        self._on_ended: Callable[[Running], None] = lambda _running: None
+        self.host = Host()
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
         self._jobd: rpc.Peer | None = None
-        self.sandboxes = Sandboxes(paths, node)
+        self.sandboxes = Sandboxes(paths, node, lambda user, vo: self.host.shown(user, vo))  # noqa: PLW0108  # the host comes later
         self._changed = asyncio.Condition()
         self._alive = asyncio.Event()
         self._beside = Tasks()
@@ -115,9 +99,9 @@ class LocalJobs:
         self._forgetting: asyncio.Task[None] | None = None
         self._void: deque[tuple[str, str, str, int, int]] = deque(maxlen=VOID_MAX)
 
-    def save_with(self, origin_of: Callable[[JobSpec], Origin | None], on_ended: Callable[[Running], None]) -> None:
-        """Ask where each job comes from that is to start, and tell of each attempt's end."""
-        self._origin_of, self._on_ended = origin_of, on_ended
+    def live_in(self, host: Host) -> None:
+        """Go by what the rest of the node does for jobs."""
+        self.host = host
 
     async def wait_life(self) -> None:
         """Wait until jobd was asked what it has, so that store and jobd agree."""
@@ -160,14 +144,14 @@ class LocalJobs:
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:
-                self.live[row["job"]] = running_of(row, *key, self.adopt_net)
-            elif known_here.state == "starting" and known_here.started.is_set():  # its start was not answered
-                known_here.state = str(row["state"])
+                self.live[row["job"]] = running_of(row, *key, self.host.adopt_net)
+            elif known_here.started.is_set():  # its start may not have been answered
+                known_here.begins_as(str(row["state"]))
         for running in [one for one in self.live.values() if one.started.is_set() and split_key(one.key) not in known]:
             self.let_go(running)
         await self._go_on_with_held()
-        if self.on_jobd is not None:
-            await self.on_jobd({key: row.get("started_at") for key, row in known.items()}, life)
+        if self.host.jobd_knows is not None:
+            await self.host.jobd_knows({key: row.get("started_at") for key, row in known.items()}, life)
         self._alive.set()
         plan = plan_recovery(self.store.live("run"), known, life)
         for row in known.values():
@@ -204,8 +188,7 @@ class LocalJobs:
         self._free_net(running)
 
     def _free_net(self, running: Running) -> None:
-        netns, running.netns = running.netns, None
-        if netns:
+        if netns := running.swap_net(None):
             self.give_net(netns, running.vo)
 
     async def _on_jobd_event(self, body: dict[str, Any]) -> None:
@@ -214,33 +197,31 @@ class LocalJobs:
             return
         state = str(body.get("state", running.state))
         if body.get("exit") is not None and running.exit is None:
-            running.exit = body["exit"]
+            running.hears_of_end(body["exit"])
             self._beside.start(self._end_at_once(running, body["exit"]), f"end {running.key}")  # ends that come together share a commit
         elif state in ("running", "stopped"):
-            running.state, running.keeper = state, body.get("pid")
-            running.left = " ".join(body.get("left") or ())
+            running.changes(state, body)
 
     async def _end_at_once(self, running: Running, record: dict[str, Any]) -> None:
         try:
             await self._ended(running, record)
         except XosError as error:
             log.warning("the end of %s could not be noted: %s; asking jobd again", running.key, error)
-            running.exit = None
+            running.hears_of_end(None)
             await self.tell_jobd_again()
 
     async def _ended(self, running: Running, record: dict[str, Any]) -> None:
-        running.exit, running.state = record, "exited"
-        running.left_s = clocks.boot_clock_s()
+        running.ends(record)
         cause = Cause.LOST if record.get("reason") == REASON_JOBD else Cause.EXITED
         if running.attempt == SANDBOX or running.arrives:
             pass  # no attempt of a job: the store does not know it
-        elif running.detached and self.on_detached_ended is not None:
-            await self.on_detached_ended(running.job, running.attempt, record, cause)
+        elif running.detached and self.host.detached_ended is not None:
+            await self.host.detached_ended(running.job, running.attempt, record, cause)
         else:
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record)
             await self.commit.do(self.store.ended, [end], time.time())
         self._free_net(running)
-        self._on_ended(running)
+        self.host.ended(running)
         await self._tell()
         if running.detached or running.arrives:
             await self.forget(running)
@@ -358,7 +339,7 @@ class LocalJobs:
         await self._make_way(spec, attempt)
         self._check_free(spec, attempt)
         refusal = self.refusal(spec)
-        self.decided(spec, refusal)
+        self.host.decided(spec, refusal)
         if refusal is not None:
             raise refusal
         offer = _offer(spec, attempt)
@@ -429,16 +410,16 @@ class LocalJobs:
     ) -> Running:
         """Make the sandbox and hand the recorded attempt to jobd. `stdio` "tasks" makes the sandbox of an array (see `arrays`)."""
         await self._make_way(spec, attempt)
-        origin = origin or self._origin_of(spec)
+        origin = origin or self.host.origin_of(spec)
         running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
         uid = self.accounts.uid_for(spec.user, spec.vo)
         home: asyncio.Future[Path] | None = None
         try:
             if spec.files:
-                await self.keep_ticket(spec.user, spec.vo, spec.files)
-            home = asyncio.ensure_future(self.home(spec.user, spec.vo, uid))
-            running.netns = None if netns else await self.take_net(spec.vo)
-            work = (*await self.shared(spec.vo), *await self.scratch(spec.user, spec.vo, uid))
+                await self.host.keep_ticket(spec.user, spec.vo, spec.files)
+            home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid))
+            running.swap_net(None if netns else await self.take_net(spec.vo))
+            work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
@@ -463,8 +444,7 @@ class LocalJobs:
             running.started.set()
             if home is not None:
                 home.cancel()
-        if running.state == "starting":
-            running.state = "running"
+        running.begins_as("running")
         return running
 
     async def _restore(self, running: Running, params: dict[str, Any], origin: Origin) -> None:
@@ -475,7 +455,7 @@ class LocalJobs:
         except OSError as error:
             raise CannotRestore(f"node {self.node} cannot lay out the saved job: {error}") from error
         if restore is not None and running.exit is None:
-            running.state = "held"
+            running.hold()
             if not running.arrives:
                 await self.go(running)
 
@@ -515,7 +495,7 @@ class LocalJobs:
             if restore is not None:  # takes as long as the job is large; jobd has a limit for that
                 await (await self.jobd()).call("restore", {**params, "restore": restore})
             elif follow:
-                running.line = await jobs_line.start(self.paths.jobd_socket, params, fds, START_S)
+                running.swap_line(await jobs_line.start(self.paths.jobd_socket, params, fds, START_S))
             else:
                 await (await self.jobd()).call("start", params, timeout_s=START_S, fds=fds)
         except rpc.NoConnection as error:
@@ -550,7 +530,7 @@ class LocalJobs:
         row = next((row for row in rows if row["job"] == asked.key), None)
         if row is None:
             return asked  # it ended meanwhile, and the watch told
-        running = self.live[asked.key] = running_of(row, asked.job, asked.attempt, self.adopt_net)
+        running = self.live[asked.key] = running_of(row, asked.job, asked.attempt, self.host.adopt_net)
         if row.get("exit") is not None:
             await self._ended(running, row["exit"])
         return running
@@ -577,7 +557,7 @@ class LocalJobs:
             spec,
             folder,
             uid=uid,
-            groups=self.gids(spec.user, spec.vo),
+            groups=self.host.gids(spec.user, spec.vo),
             cgroup=group,
             netns=netns,
             work=work,
@@ -716,32 +696,3 @@ class LocalJobs:
 def _offer(spec: JobSpec, attempt: int) -> Offer:
     record = msgspec.msgpack.encode(spec)
     return Offer(spec.job, attempt, spec.vo, spec.user, short_name(spec.argv), record, origin="run", leased=spec.retry > 0)
-
-
-async def _no_ticket(_user: str, _vo: str, _ticket: bytes) -> None:
-    """Files are local here: there is nothing to hand a user's word to."""
-
-
-async def _nothing_shared(_vo: str) -> tuple[sandbox.Bind, ...]:
-    return ()
-
-
-async def _no_scratch(_user: str, _vo: str, _uid: int) -> tuple[sandbox.Bind, ...]:
-    """Say that a job's /tmp is its own, in memory."""
-    return ()
-
-
-async def _folder_home(user: str, vo: str, uid: int) -> Path:
-    return ensure_home(user, vo, uid)
-
-
-def ensure_home(user: str, vo: str, uid: int) -> Path:
-    """Make sure that the user's home exists on this node, 0700 and the user's; never through a link somebody laid."""
-    home = Path("/home") / unix_name(user, vo)
-    with contextlib.suppress(FileExistsError):
-        home.mkdir(mode=0o700)
-        os.chown(home, uid, uid)
-    status = home.lstat()
-    if not os.path.isdir(home) or home.is_symlink() or status.st_uid != uid:
-        raise OwnerRefuses(f"{home} is not the home of {user}", "the node's owner must move it away")
-    return home

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
     from xtreemos.node.jobs.local import LocalJobs
@@ -53,7 +52,7 @@ async def reap(jobs: LocalJobs) -> None:
                         await jobs.forget(running)
                 elif number := signal_due(running.leased, away_s):
                     log.info("%s: no agent for %.0f s; ending it", running.key, away_s)
-                    running.why = running.why or (REASON_FENCED if running.leased else "")
+                    running.abandoned()
                     await jobs.signal(running, number, tree=True)
             except XosError as error:
                 log.warning("%s: %s", running.key, error)

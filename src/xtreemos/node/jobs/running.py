@@ -68,10 +68,45 @@ class Running:
         """It has ended here, and goes on elsewhere."""
         return self.exit is not None and "moved" in self.exit
 
-    def attach(self, call: ServerCall) -> None:
-        """Somebody has its streams from now on."""
+    def begins_as(self, state: str) -> None:
+        """Its start is over, unless jobd has told more since."""
+        if self.state == "starting":
+            self.state = state
+
+    def hold(self) -> None:
+        """It is restored, and does not run yet."""
+        self.state = "held"
+
+    def changes(self, state: str, event: dict[str, Any]) -> None:
+        """Jobd tells that it runs or is stopped."""
+        self.state, self.keeper, self.left = state, event.get("pid"), " ".join(event.get("left") or ())
+
+    def hears_of_end(self, record: dict[str, Any] | None) -> None:
+        """Its end is being written down; None: that failed, and jobd has to tell it again."""
+        self.exit = record
+
+    def ends(self, record: dict[str, Any]) -> None:
+        """It has ended so."""
+        self.exit, self.state, self.left_s = record, "exited", boot_clock_s()
+
+    def abandoned(self) -> None:
+        """It has to end because its agent stays away."""
+        self.why = self.why or (REASON_FENCED if self.leased else "")
+
+    def swap_net(self, netns: str | None) -> str | None:
+        """Give it a network, or none; return the one that it had."""
+        before, self.netns = self.netns, netns
+        return before
+
+    def swap_line(self, line: ClientCall | None) -> ClientCall | None:
+        """Give it a line, or none; return the one that it had."""
+        before, self.line = self.line, line
+        return before
+
+    def attach(self, call: ServerCall, *, streams: bool = True) -> None:
+        """Somebody waits for it from now on, and has its `streams`."""
         self.attached += 1
-        self.follower = call
+        self.follower = call if streams else self.follower
 
     def detach(self, call: ServerCall) -> None:
         """That call has ended."""

@@ -70,14 +70,14 @@ def keep_input(folder: Path, data: bytes, uid: int) -> Bind:
 class Sandboxes:
     """Describes the sandboxes of one node's jobs."""
 
-    def __init__(self, paths: NodePaths, node: str) -> None:
+    def __init__(self, paths: NodePaths, node: str, shown: Callable[[str, str], str]) -> None:
+        """`shown`: what a member of a VO is called in jobs on this machine."""
         self._paths = paths
         self._node = node
         self._system = sandbox.probe_system()
         self._init = str(native("init"))
         self._roots: set[int] = set()
-        self.shown: Callable[[str, str], str] = lambda user, _vo: user
-        """What a member of a VO is called in jobs on this machine."""
+        self._shown = shown
 
     def describe(
         self,
@@ -150,7 +150,7 @@ class Sandboxes:
 
     def environment(self, spec: JobSpec, home: str) -> dict[str, str]:
         """Return the variables that the program finds: its caller's, but for what is this node's to say; and whatever was named by `--env`."""
-        name = self.shown(spec.user, spec.vo)
+        name = self._shown(spec.user, spec.vo)
         ours = {
             "HOME": home,
             "USER": name,

@@ -53,7 +53,7 @@ class Arriving:
         if about.spec.vo != call.caller.vo or attempt < 2 or not word:
             raise PermissionRefused(f"{call.caller} cannot send attempt {attempt} of a job of VO {about.spec.vo}")
         refusal = self._jobs.refusal(about.spec) or (None if self._jobs.free else NodeFull(f"node {self._jobs.node} is full"))
-        self._jobs.decided(about.spec, refusal)
+        self._jobs.host.decided(about.spec, refusal)
         if refusal is not None:
             raise refusal
         restoring = asyncio.Event()

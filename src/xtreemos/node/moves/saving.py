@@ -73,7 +73,7 @@ class Saver:
 
     def whose(self, user: str, vo: str) -> Whose:
         """Return a member with the numbers that they have here."""
-        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.gids(user, vo))
+        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.host.gids(user, vo))
 
     def folder(self, running: Running) -> Path:
         """Return where the files of a job's image are while somebody has its turn."""

@@ -23,11 +23,11 @@ from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
-from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
-from xtreemos.node.jobs.local import LocalJobs, ensure_home
+from xtreemos.node.jobs.host import ensure_home
+from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import NotForYou
@@ -111,7 +111,7 @@ class SshLogins:
         """For `ssh -X` sshd writes into the home before it starts our front. What keeps a home away is told when the program starts."""
         try:
             async with asyncio.timeout(HOME_S):
-                await self._jobs.home(caller.name, caller.vo, uid)
+                await self._jobs.host.home(caller.name, caller.vo, uid)
         except (XosError, TimeoutError) as error:
             log.info("ssh: no home yet for %s: %s", caller, error)
 
@@ -240,15 +240,14 @@ class SshLogins:
 
     async def _wait(self, running: Running, call: ServerCall) -> Any:
         """Wait for the end of a program that has the session's own descriptors; signals come as events."""
-        running.attached += 1
+        running.attach(call, streams=False)
         signals = asyncio.create_task(self._signals(running, call), name=f"signals {running.key}")
         try:
             while running.exit is None:
                 await self._jobs.wait_change()
         finally:
             signals.cancel()
-            running.attached -= 1
-            running.left_s = boot_clock_s()
+            running.detach(call)
         await self._jobs.forget(running)
         return {"exit": running.exit}
 

@@ -127,9 +127,9 @@ class VoRuntime:
         self.first_account_jwt = ""
         self.manager: ManagerDriver | None = None
         self._managing: list[asyncio.Task[Any]] = []
-        self.on_users: Callable[[], None] | None = None
-        self.on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
-        self.on_renewed: Callable[[], None] | None = None
+        self._on_users: Callable[[], None] | None = None
+        self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
+        self._on_renewed: Callable[[], None] | None = None
         self.public: dict[str, bytes] = {}
         """The whole public bucket, for the directory service of XtreemFS."""
         self.watchers: set[Callable[[str, bytes | None], None]] = set()
@@ -151,12 +151,16 @@ class VoRuntime:
                 runtime.take_secrets(msgspec.structs.replace(secrets, document=issued.trust.signed))
         return runtime
 
+    def tell(self, *, users: Callable[[], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
+        """Call these when users or nodes change, when something is revoked, and when this node has new credentials."""
+        self._on_users, self._on_revoked, self._on_renewed = users, revoked, renewed
+
     def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
         """Look for the VO's core nodes at these places."""
         self.entry = msgspec.structs.replace(self.entry, endpoints=endpoints, fabric=fabric)
         self.fabric.set_servers(tuple(fabric))
         if self.cda is not None:
-            self.cda.desk.endpoints = tuple(endpoints)
+            self.cda.desk.go_by(endpoints)
 
     def _trust_fabric(self, ca_pem: str) -> None:
         """Accept the fabric's servers by this certificate of its CA, too."""
@@ -282,8 +286,8 @@ class VoRuntime:
                 await asyncio.sleep(random.uniform(0.5, 1.5))
 
     async def _was_revoked(self, key: str, record: Revocation) -> None:
-        if self.on_revoked is not None:
-            await self.on_revoked(key, record)
+        if self._on_revoked is not None:
+            await self._on_revoked(key, record)
 
     async def _follow_public(self, pub: Bucket, revocations: asyncio.Queue[WatchEvent]) -> None:
         """Keep users and nodes in memory; told on when the whole state was seen and after each change. Revocations are handed on.
@@ -299,8 +303,8 @@ class VoRuntime:
                 self.synced.set()
             elif isinstance(event, (Entry, Deleted)):
                 self._apply(event)
-            if synced and self.on_users is not None:
-                self.on_users()
+            if synced and self._on_users is not None:
+                self._on_users()
 
     def hear_time(self, now_at: float, boot_s: float) -> None:
         """Take what time it is by the clocks of most nodes; the file system's processes here go by it."""
@@ -383,12 +387,12 @@ class VoRuntime:
             save_credential(self.folder, issued)
         except OSError as error:  # a full disk: those that are there are good for as long again
             log.warning("VO %s: this node's new credentials cannot be written down: %s", self.vo, error)
-        self.admission.trust = issued.trust
+        self.admission.go_by(issued.trust)
         self._trust_fabric(issued.trust.document.fabric_ca)
         if self.secrets is not None and self.secrets.document != issued.trust.signed:
             self.take_secrets(msgspec.structs.replace(self.secrets, document=issued.trust.signed))
-        if self.on_renewed is not None:
-            self.on_renewed()
+        if self._on_renewed is not None:
+            self._on_renewed()
 
     def take_secrets(self, secrets: VoSecrets) -> None:
         """On a core node: issue by these keys from now on, unless the VO's document in them has others."""
