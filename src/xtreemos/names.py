@@ -21,6 +21,7 @@ _CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 ARRAY_TASKS_MAX = 10_000
+KEEP_S_MIN = 1.0
 LOST_AFTER_S = (30.0, 30 * 86400.0)
 """Bounds of how long a machine may be silent before its jobs count as lost."""
 RESERVED_USERS = frozenset({"root", "nobody", "daemon", "bin", "sys", "admin", "system"})

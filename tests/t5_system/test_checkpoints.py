@@ -81,6 +81,17 @@ def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repea
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
 
 
+def test_a_job_whose_user_names_no_time_is_saved_as_often_as_its_vo_says(grid):
+    assert grid.out("xos vo keep 1s").startswith("jobs with --keep are saved every 1")
+    try:
+        job = grid.out("xos sub --keep -- sleep 1000").strip()
+        until(lambda: job in grid.out("xos checkpoint"), "a checkpoint, long before the node would make one")
+        grid.out(f"xos kill {job}")
+    finally:
+        assert "as their machine chooses" in grid.out("xos vo keep auto")
+    until(lambda: job not in grid.out("xos checkpoint"), "its checkpoint has gone with it")
+
+
 def test_a_program_moves_saves_and_restarts_its_jobs_by_saga(grid):
     program = """
 import os, time

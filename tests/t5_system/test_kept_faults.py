@@ -1,4 +1,4 @@
-"""On three nodes, for `make soak`: they lose their power or their cable under programs with `--keep`, XOS_KEEP_ROUNDS times; a user has another number on one."""
+"""On three nodes, for `make soak`: they lose their power or their cable under programs with `--keep`, XOS_KEEP_ROUNDS times; a user has another number on one; load balances itself."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
         grid.out(f"xos migrate {job} >/dev/null 2>&1 &")
     time.sleep(random.Random(seed).uniform(0, 2))  # the random moment
     grid.lab(fault.split()[0], victim)
+    hit_s = time.monotonic()
     until(lambda: runs_on(grid, left) and [grid.row(job).get(name) for name in ("node", "state")] == [left, "running"], "it goes on", BACK_S)
+    print(f"{fault}: goes on after {time.monotonic() - hit_s:.1f} s")
     assert fault != "cut" or not runs_on(grid, victim), "it runs twice"
     grid.lab("heal" if fault == "cut" else "start", victim)
     until(lambda: victim in grid.out("xos nodes"), "the node is back", BACK_S)
@@ -109,3 +111,22 @@ def test_a_program_moves_to_a_machine_on_which_its_user_has_another_number(three
         xos run -- sh -c 'until [ -s job ]; do sleep 0.05; done'; xos migrate $job n2 >&2; xos run -- touch go; xos wait $job; xos logs $job
     """
     assert three.out(script, stdin=OWNED.encode(), user=None) == "True True\n"
+
+
+@pytest.mark.timeout(600)
+def test_a_machine_with_more_to_do_than_cores_hands_a_job_over_by_itself(three):
+    def nodes() -> list[str]:
+        return [row["node"] for row in json.loads(three.out("xos ps --json"))]
+
+    count = 2 * (os.cpu_count() or 1)
+    for node in ("n1", "n3"):
+        three.out("xos pause", user=None, node=node)
+    try:
+        three.out(f"for n in $(seq {count}); do nice -19 xos sub --cpus 0.05 -- sh -c 'while :; do :; done'; done")
+        until(lambda: nodes() == ["n2"] * count, "all run on one machine")
+    finally:
+        for node in ("n1", "n3"):
+            three.out("xos pause --end", user=None, node=node)
+    until(lambda: nodes().count("n2") < count, "one has moved", 200)
+    assert len(nodes()) == count
+    three.kill_all()

@@ -54,6 +54,18 @@ def test_a_pipeline_loses_and_repeats_no_byte_also_of_unread_input(grid):
     assert said == "n1\n"
 
 
+def test_two_jobs_of_a_pipeline_change_places_at_once_and_no_byte_between_them_is_lost_or_repeated(grid):
+    script = r"""
+        xos run --retry --node n1 -- sh -c 'echo $XOS_JOB >job; n=0; until [ -e end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >last' </dev/null |
+            xos run --node n2 -- sh -c 'echo $XOS_JOB >second; cat' >out &
+        first=$(job_of); until [ -s second ]; do sleep 0.05; done
+        xos migrate $first n2 >&2 & one=$!
+        xos migrate $(cat second) n1 >&2; wait $one
+        touch end; wait; seq $(cat last) | cmp - out && echo same
+    """
+    assert run(grid, script) == "same\n"
+
+
 def test_a_detached_job_takes_its_output_its_files_and_its_limits_along(grid):
     program = r"""
 import os, socket, sys, time

@@ -16,6 +16,7 @@ from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import (
     ARRAY_TASKS_MAX,
+    KEEP_S_MIN,
     LOST_AFTER_S,
     check_checkpoint,
     check_job,
@@ -31,7 +32,6 @@ ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 CPUS_MAX = 4096.0
 RETRY_MAX = 100
-KEEP_S_MIN = 1.0
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.

@@ -354,6 +354,22 @@ def lost_after(
 
 
 @app.command()
+def keep(
+    time: Annotated[str | None, typer.Argument(metavar="TIME", help="Such as 10m; `auto`: each machine chooses. Administrators of the VO set it.")] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set how often jobs with `--keep` are saved, if their users name no time."""
+
+    def work() -> None:
+        wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
+        keep_s = (_cda("settings", {}, vo) if time is None else _cda("set_settings", wanted, vo)).get("keep_s")
+        _print({"keep_s": keep_s}, as_json, f"jobs with --keep are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
+
+    context.guarded(work)
+
+
+@app.command()
 def policy(
     file: Annotated[
         typer.FileText | None,

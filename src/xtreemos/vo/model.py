@@ -150,9 +150,11 @@ class JobSettings(Record, frozen=True, kw_only=True):
     """What administrators set for all jobs of the VO, key `settings.vo` in bucket `pub`.
 
     `lost_after_s`: a detached job whose node is silent for so long ends as lost, unless its user said otherwise; None: as the software has it.
+    `keep_s`: a job with `--keep` and no time is saved so often; None: its node chooses.
     """
 
     lost_after_s: float | None = None
+    keep_s: float | None = None
 
 
 class TopicsVoid(Record, frozen=True, kw_only=True):

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.fabric.caller import Caller
-from xtreemos.names import LOST_AFTER_S
+from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed
 from xtreemos.vo.model import JobSettings, Rules
@@ -24,9 +24,10 @@ class RulesParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
-    """All settings from now on, see `model.JobSettings`."""
+    """The settings that change, see `model.JobSettings`."""
 
-    lost_after_s: float | None = None
+    lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
 
 
 def table(desk: Desk) -> dict[str, Method]:
@@ -50,14 +51,17 @@ def table(desk: Desk) -> dict[str, Method]:
     async def settings(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer what is set, nil where the software's own value holds."""
         held = await desk.registry.settings.get("vo")
-        return {"lost_after_s": held.record.lost_after_s if held else None}
+        return msgspec.structs.asdict(held.record if held else JobSettings())
 
-    async def set_settings(_caller: Caller, params: SettingsParams) -> dict[str, Any]:
+    async def set_settings(caller: Caller, params: SettingsParams) -> dict[str, Any]:
         """Take new settings; answers as `settings`."""
-        if params.lost_after_s is not None and not LOST_AFTER_S[0] <= params.lost_after_s <= LOST_AFTER_S[1]:
+        wanted = JobSettings(**await settings(caller, NoParams()) | msgspec.to_builtins(params))
+        if wanted.lost_after_s is not None and not LOST_AFTER_S[0] <= wanted.lost_after_s <= LOST_AFTER_S[1]:
             raise NotAllowed("a job counts as lost after 30 seconds at least and 30 days at most")
-        await desk.registry.settings.put("vo", JobSettings(lost_after_s=params.lost_after_s))
-        return {"lost_after_s": params.lost_after_s}
+        if wanted.keep_s is not None and not wanted.keep_s >= KEEP_S_MIN:
+            raise NotAllowed("a job is saved once a second at most")
+        await desk.registry.settings.put("vo", wanted)
+        return msgspec.structs.asdict(wanted)
 
     return {
         "settings": Method(kinds("user", "node", "local"), NoParams, settings, audited=False),

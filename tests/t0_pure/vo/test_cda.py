@@ -693,19 +693,22 @@ def test_administrators_write_the_rules_of_the_vo_and_everybody_reads_them(world
     assert applied(State(), "rules.vo", world.pub.items["rules.vo"].value).rules == text
 
 
-def test_administrators_set_when_jobs_of_silent_machines_are_lost(world):
+def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(world):
     async def scene():
         await world.member()
         alice = world.caller(await world.login())
-        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None}
+        assert await world.cda.call("settings", alice, {}) == {"lost_after_s": None, "keep_s": None}
         with pytest.raises(NotAllowed):
             await world.cda.call("set_settings", alice, {"lost_after_s": 900.0})
         with pytest.raises(NotAllowed):
             await world.cda.call("set_settings", ROOT, {"lost_after_s": 1.0})
         await world.cda.call("set_settings", ROOT, {"lost_after_s": 900.0})
+        with pytest.raises(NotAllowed):
+            await world.cda.call("set_settings", ROOT, {"keep_s": 0.0})
+        await world.cda.call("set_settings", ROOT, {"keep_s": 60.0})
         return await world.cda.call("settings", alice, {})
 
-    assert run(scene()) == {"lost_after_s": 900.0}
+    assert run(scene()) == {"lost_after_s": 900.0, "keep_s": 60.0}
 
 
 def test_every_decision_is_in_the_audit_without_secrets(world):

@@ -496,7 +496,7 @@ class RemoteRun:
         if self._stdin_closed.is_set():  # nothing was read for it since
             self._stdin.close()
         self._tell_again()
-        note = "" if is_kept else f"; files that it wrote on {lost} may be unreadable until {lost} is back"
+        note = "" if is_kept else f"; a file whose only copy is on {lost} is unreadable until that is back"
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from xtreemos.aem.manager.model import Cause
@@ -50,7 +50,9 @@ class _Kept:
 class Keeping:
     """Of one node. What it knows is lost with the daemon; the next one begins with a new interval."""
 
-    def __init__(self, saver: Saver, checkpoints: Checkpoints) -> None:
+    def __init__(self, saver: Saver, checkpoints: Checkpoints, usual_s: Callable[[str], float | None]) -> None:
+        """`usual_s`: how often a VO wants jobs saved whose users do not say."""
+        self._usual_s = usual_s
         self._saver = saver
         self._jobs = saver.jobs
         self._checkpoints = checkpoints
@@ -66,17 +68,20 @@ class Keeping:
         """Begin the checkpoints that are due, the most overdue first."""
         now_s = time.monotonic()
         wanted = {key: one for key, one in self._jobs.live.items() if one.keep_s is not None and one.state in ("running", "stopped")}
-        self._kept = {key: self._kept.get(key) or _Kept(now_s + (one.keep_s or FIRST_S)) for key, one in wanted.items()}
+        self._kept = {key: self._kept.get(key) or _Kept(now_s + (self._wanted_s(one) or FIRST_S)) for key, one in wanted.items()}
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].due_s):
             if kept.due_s <= now_s and len(self._saving) < AT_ONCE_MAX:
                 kept.due_s = math.inf
                 self._saving.start(self._save(wanted[key], kept), f"save {key}")
 
+    def _wanted_s(self, running: Running) -> float | None:
+        return running.keep_s or self._usual_s(running.vo)
+
     async def _save(self, running: Running, kept: _Kept) -> None:
-        began_s, next_s = time.monotonic(), min(running.keep_s or AGAIN_S, AGAIN_S)
+        began_s, next_s = time.monotonic(), min(self._wanted_s(running) or AGAIN_S, AGAIN_S)
         try:
             _label, stdin = await self._checkpoints.save(running, running.job)
-            next_s = running.keep_s or await self._interval_s(running.vo, time.monotonic() - began_s)
+            next_s = self._wanted_s(running) or await self._interval_s(running.vo, time.monotonic() - began_s)
         except (XosError, OSError) as error:
             self._failed(running, kept, error.line() if isinstance(error, XosError) else str(error))
         else:

@@ -38,7 +38,7 @@ class MoveService:
         self.leaving = Leaving(self.saver, vos, manager_follows)
         self.handing = Handing(self.saver, self.leaving)
         self._arriving = Arriving(self.saver)
-        self._keeping = Keeping(self.saver, self.checkpoints)
+        self._keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
 
     def facts(self) -> dict[str, Any]:
         """Return what this node says of itself about moves."""

@@ -358,10 +358,14 @@ class VoRuntime:
         held = self.public.get("rules.vo")
         return Rules.from_bytes(held).text if held is not None else ""
 
+    def settings(self) -> JobSettings:
+        """Return what the VO's administrators have set for all its jobs."""
+        held = self.public.get("settings.vo")
+        return JobSettings() if held is None else JobSettings.from_bytes(held)
+
     def lost_after_s(self) -> float:
         """Return after which silence of its node a job of this VO ends as lost, if its user says nothing of that."""
-        held = self.public.get("settings.vo")
-        return (JobSettings.from_bytes(held).lost_after_s if held is not None else None) or GONE_S
+        return self.settings().lost_after_s or GONE_S
 
     def core(self) -> CdaClient:
         """Return the way to the VO's core nodes, as this node and with what it knows of them now."""

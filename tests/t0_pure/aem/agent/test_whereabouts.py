@@ -40,7 +40,9 @@ def session(told):
         assert method == "grid.facts"
         return {"endpoints": told.endpoints, "fabric": told.fabric}
 
-    return SimpleNamespace(entry=entry("10.0.0.1"), cda=SimpleNamespace(endpoints=[], ask=ask))
+    one = Session(entry("10.0.0.1"), SimpleNamespace(trust=None))
+    one.cda.ask = ask
+    return one
 
 
 @pytest.mark.parametrize("is_node", [True, False])
