@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kits.virtualtime import run_virtual
+from xtreemos.aem.agent.session import Session
 from xtreemos.aem.agent.whereabouts import follow
 from xtreemos.vo.grid import GridFile, VoEntry, load_grid, save_grid
 
