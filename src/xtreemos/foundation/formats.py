@@ -1,7 +1,7 @@
 """Which format a file has that this machine keeps, and how one of a newer version is refused: one rule for all of them.
 
 JSON says it in `format`, a database in a place of its own; what says none is of format 1. Other files have it by
-their name: whoever changes what is in them gives them another one. `docs/protocols/formats.md` lists them all, and how a migration is added.
+their name: whoever changes what is in them gives them another one. `docs/protocols/formats.md` lists them all; CONTRIBUTING.md says how to add one.
 
 A format is for what an older program would misread. A new setting that it may leave out needs none: whoever reads passes over what they do not know.
 """

@@ -7,7 +7,7 @@
  * What it does: for the few subcommands that the session's agent answers, it hands the whole command line, environment and
  * the non-terminal standard descriptors to the agent, and from then on behaves as the job does: same stop, same exit code,
  * death by the same signal. Anything else is executed as `python -m xtreemos.cli`.
- * What it must not know: options of the subcommands, nodes, VOs, jobs. The agent parses; see docs/protocols/jobs.md,
+ * What it must not know: options of the subcommands, nodes, VOs, jobs. The agent parses; see README.md,
  * "Ghost and agent", and aem/agent/ghostwire.py for every message. aem/ghost_fallback.py is the same thing in Python.
  *
  * Dangers, each of which was a real failure once:

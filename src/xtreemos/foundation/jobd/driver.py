@@ -1,4 +1,4 @@
-"""jobd's socket and methods: `hello, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (docs/protocols/jobs.md, "jobd")."""
+"""jobd's socket and methods: `hello, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ A client with the WRITE lease of a directory makes, links, renames and removes n
 reserved for it, and tells the MRC a little later, many in one message; likewise attributes, under the WRITE lease of their inode. One message is under
 way at a time and is sent until it is answered, so what was done later is never there without what was done before. Nobody else sees these inodes
 meanwhile: a look at one recalls the lease, and first everything is told. What is not answered when the lease is lost is void. `outbox` tells it, and
-`ahead_rules` says what may be changed so; docs/protocols/leases.md, "Changing ahead", tells both sides together.
+`ahead_rules` says what may be changed so; docs/protocols/leases.md, "Asynchronous changes", tells both sides together.
 """
 
 from __future__ import annotations
