@@ -190,6 +190,11 @@ class LocalRun:
             os.close(self._stdin)
             self._stdin = -1
 
+    stdin_read = 0
+
+    async def stdin_emptied(self) -> None:
+        """It cannot be told."""
+
     async def stdin_closed(self) -> None:
         await self._stdin_closed.wait()
 

@@ -205,3 +205,16 @@ def test_a_socket_as_input_is_no_way_into_the_network_of_the_node(grid):
     words = grid.inside("n1", "/usr/bin/python3", "-c", HAND_OVER, DIAL_ANEW, user="alice")
     done = subprocess.run(words, env=grid.env, capture_output=True, text=True, check=False, timeout=60)
     assert done.stdout.splitlines()[1:] == ["kept out"], done
+
+
+@pytest.mark.parametrize(
+    ("program", "printed"),
+    [("true", "1 2 3 4 5 6"), ("sh -c 'read line'", "1 3 5"), ("sh -c 'cat >/dev/null'", "1"), ("sh -c 'exec <&-; sleep 0.1'", "1 2 3 4 5 6")],
+)
+def test_a_program_in_a_loop_takes_from_a_pipe_what_it_reads_and_no_more(grid, program, printed):
+    assert grid.out(f"echo $(seq 6 | while read n; do echo $n; r -- {program}; done)") == f"{printed}\n"
+
+
+def test_two_programs_that_read_one_pipe_get_each_line_once(grid):
+    script = "seq 1000 | { r -- sh -c 'until [ -e lent ]; do sleep 0.05; done; cat' <&0 & r -- sh -c 'touch lent; cat'; wait; rm lent; } | sort -n"
+    assert grid.out(script) == "".join(f"{n + 1}\n" for n in range(1000))

@@ -84,6 +84,7 @@ class CommandRun:
 
     wants_tty = False
     program_words = 0
+    stdin_read = 0
 
     def __init__(self, token: str, work: Callable[[Out], Awaitable[int]], hello: Hello) -> None:
         self.token = token
@@ -116,6 +117,9 @@ class CommandRun:
         """Commands read nothing."""
 
     async def close_stdin(self) -> None:
+        """Commands read nothing."""
+
+    async def stdin_emptied(self) -> None:
         """Commands read nothing."""
 
     async def stdin_closed(self) -> None:

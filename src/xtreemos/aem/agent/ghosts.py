@@ -27,6 +27,7 @@ from typing import Any
 
 from xtreemos.aem.agent import ghostmachine as gm
 from xtreemos.aem.agent import ghostwire as wire
+from xtreemos.aem.agent.loan import Loan
 from xtreemos.aem.agent.ports import (
     Chooser,
     Done,
@@ -42,7 +43,7 @@ from xtreemos.aem.agent.ports import (
     RunEvent,
     Terminal,
 )
-from xtreemos.aem.agent.pumps import OutPump, Port, put_back, same_file
+from xtreemos.aem.agent.pumps import Kind, OutPump, Port, put_back, same_file
 from xtreemos.errors import NotFound, XosError
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.files import unlink_own
@@ -166,6 +167,7 @@ class _Answered:
     token = ""
     program_words = 0
     wants_tty = False
+    stdin_read = 0
 
     def __init__(self, done: Done) -> None:
         parts: list[RunEvent] = [
@@ -179,6 +181,7 @@ class _Answered:
         return self._events.popleft()
 
     async def stdin_closed(self) -> None: ...
+    async def stdin_emptied(self) -> None: ...
     async def write_stdin(self, data: bytes) -> None: ...
     async def close_stdin(self) -> None: ...
     async def signal(self, number: int, *, group: bool = False) -> None: ...
@@ -203,6 +206,7 @@ class _Ghost:
         self._hello = Hello(argv=(b"xos",))
         self._run: Run | None = None
         self._stdin: Port | None = None
+        self.loan: Loan | None = None
         self._pumps: dict[int, OutPump] = {}
         self._own: tuple[int, int, int] | None = None
         self._terminal_fd = -1
@@ -384,6 +388,7 @@ class _Ghost:
 
     async def _close_descriptors(self) -> None:
         self._close_own()
+        self.loan = None
         for pump in self._pumps.values():
             await pump.drop()
         if self._stdin is not None:
@@ -471,7 +476,26 @@ class _Ghost:
         if self._run is not None:
             self._child(self._run.output_broken(stream))
 
+    async def _lend_stdin(self, run: Run, port: Port) -> bool:
+        """Give the program the first bytes of a pipe, and take them out only when it has read them (see `loan`). Tell whether they were all."""
+        loan = self.loan = Loan(port)
+        for other in self._server.ghosts:
+            if other is not self and other.loan is not None and other.loan.pipe == loan.pipe:
+                other.loan.share()
+                loan.share()
+        if not (first := await loan.lend()):
+            return False
+        await run.write_stdin(first)
+        if is_all := loan.is_all:
+            await run.close_stdin()
+        await run.stdin_emptied()
+        if (rest := loan.take()) and not is_all:
+            await run.write_stdin(rest)
+        return is_all
+
     async def _pump_stdin(self, run: Run, port: Port) -> None:
+        if port.kind is Kind.PIPE and await self._lend_stdin(run, port):
+            return
         while True:
             try:
                 data = await port.read()
@@ -503,6 +527,9 @@ class _Ghost:
         if self._input_task is not None:
             self._input_task.cancel()
             await asyncio.wait([self._input_task])
+        loan, self.loan = self.loan, None
+        if loan is not None and self._run is not None:
+            loan.take(self._run.stdin_read)
 
     async def _make_calls(self, run: Run) -> None:
         """Carry out calls on the run one after the other: the order of signals is kept."""

@@ -106,7 +106,9 @@ class RemoteRun:
         """`joined`: attached to a job that ran before; its streams go on where they are, not at 0. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
         self.spec = spec
         self.token = spec.job
-        self.wants_tty = spec.tty is not None
+        self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
+        self.stdin_read = 0
+        self.exit: dict[str, Any] = {}
         self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
         self._placed = asyncio.Event()
@@ -130,6 +132,7 @@ class RemoteRun:
         self._room = asyncio.Event()
         self._meet: Callable[[dict[str, Any]], None] | None = self._begin_input if joined or spec.resume else None
         """No input is sent until the node has said how much it has; this takes that word."""
+        self._stdin_emptied = asyncio.Event()
         self._stdin_closed = asyncio.Event()
         if no_stdin:
             self._stdin_closed.set()
@@ -231,6 +234,10 @@ class RemoteRun:
 
     def _replay_input(self, said: dict[str, Any]) -> None:
         self._stdin.go_back(int(said.get("stdin", 0)))
+
+    async def stdin_emptied(self) -> None:
+        """Wait until the program has read its first input, if its node tells that."""
+        await self._stdin_emptied.wait()
 
     async def stdin_closed(self) -> None:
         """Wait until the program no longer reads its standard input."""
@@ -385,7 +392,10 @@ class RemoteRun:
             self._introduce(self.spec.job, self.node, str(body.get("node")))
         elif kind == "kept":
             self._stdin.on_saved(int(body.get("stdin", 0)))
+        elif kind == "stdin-emptied":
+            self._stdin_emptied.set()
         elif kind == "stdin-closed":
+            self.stdin_read = int(body.get("read") or 0)
             self._stdin_closed.set()
             self._room.set()
         elif kind == "left" and (body.get("ended") or not self._told_left):
@@ -396,6 +406,8 @@ class RemoteRun:
 
     def _on_attached(self, said: dict[str, Any]) -> None:
         self._signal_count = max(self._signal_count, int(said.get("signals", 0)))
+        if not said.get("tells_emptied"):
+            self._stdin_emptied.set()
         meet, self._meet = self._meet, None
         if meet is not None:
             meet(said)
@@ -413,6 +425,7 @@ class RemoteRun:
         if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED):
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
+        self.exit, self.stdin_read = record, int(record.get("stdin_consumed") or 0)
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
         if self._times:

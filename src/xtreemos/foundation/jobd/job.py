@@ -73,6 +73,7 @@ RESTORE_TIMEOUT_S = 1800.0  # a terabyte from a fast disk
 DRAIN_TIMEOUT_S = 1.0
 REMOVE_RETRY_S = 0.05
 PERSIST_RETRY_S = 1.0
+EMPTIED_LOOK_S = (0.001, 0.25)  # the kernel does not tell that a pipe was read: first and longest pause between looks
 ACK_BYTES = WINDOW_BYTES // 8
 ACK_DELAY_S = 0.05  # an answer to each keystroke costs as much as its echo: told when much was taken, at the end, or after this
 
@@ -127,6 +128,7 @@ class Job:
         self._settled = False  # the exit record is on disk
         self._attachment: Attachment | None = None
         self._ack_waits = False
+        self._looked_for: Attachment | None = None  # it hears, or has heard, that the job has read its first input
         self.tasks: Tasks | None = None
         self._signals = 0  # number of the last signal taken from an attachment that numbers them
         self._saved = Saved()  # what it was restored from
@@ -448,7 +450,8 @@ class Job:
         self._attachment = attachment
         attachment.connection.channels[attachment.channel] = self
         accepted, written = (self._writer.stream.accepted, self._writer.stream.written) if self._writer else (0, 0)
-        attachment.event(type="attached", stdin=accepted, written=written, signals=self._signals)
+        attachment.event(type="attached", stdin=accepted, written=written, signals=self._signals, tells_emptied=self.request.stdio is Stdio.PIPES)
+        self._look_for_emptied()
         if self._writer is None or self._writer.stream.broken:
             self._on_input_broken()
         if self.machine.state is not State.EXITED:
@@ -480,12 +483,28 @@ class Job:
     def _on_input_moved(self) -> None:
         if not self._attachment or not self._writer:
             return
+        self._look_for_emptied()
         stream = self._writer.stream
         if stream.unacknowledged >= ACK_BYTES or stream.final is not None or stream.broken:
             self._attachment.acknowledge_input(stream)
         elif stream.unacknowledged and not self._ack_waits:
             self._ack_waits = True
             self._loop.call_later(ACK_DELAY_S, self._acknowledge_late)
+
+    def _look_for_emptied(self) -> None:
+        """Have each attachment told once that the job has read all input that it was given: until then its sender has only lent it."""
+        attachment = self._attachment
+        if attachment and attachment is not self._looked_for and self._writer and self._writer.stream.written and self.request.stdio is Stdio.PIPES:
+            self._looked_for = attachment
+            self._tell_if_emptied(attachment, EMPTIED_LOOK_S[0])
+
+    def _tell_if_emptied(self, attachment: Attachment, pause_s: float) -> None:
+        if attachment is not self._attachment or not self._writer or self._writer.stream.broken:
+            return
+        if self._writer.read_by_job() == self._writer.stream.written:
+            attachment.event(type="stdin-emptied")
+        else:
+            self._loop.call_later(pause_s, partial(self._tell_if_emptied, attachment, min(1.5 * pause_s, EMPTIED_LOOK_S[1])))
 
     def _acknowledge_late(self) -> None:
         self._ack_waits = False
@@ -494,7 +513,7 @@ class Job:
 
     def _on_input_broken(self) -> None:
         if self._attachment and not self.machine.has_moved:
-            self._attachment.event(type="stdin-closed")
+            self._attachment.event(type="stdin-closed", read=self._writer.read_by_job() if self._writer else None)
 
     def on_writable(self) -> None:
         """The attachment's connection takes more."""
