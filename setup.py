@@ -53,7 +53,8 @@ class Modules(build_py):
             for name in ("init", "sshfront"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
-            build("preload/criu", Path(self.build_lib) / "xtreemos/native/libxoscriu.so", "-shared", "-fPIC")
+            for name in ("criu", "catch", "view"):
+                build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
 
 
 class Commands(Distribution().get_command_class("build_scripts")):

@@ -87,7 +87,7 @@ def pytest_collection_modifyitems(items):
     # Within a tier the order is pytest's; of the last one the long files come first, or the end would be one worker's alone.
     items.sort(key=lambda item: (_tier(item), -longest[item.path]))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order. Each worker has a shared grid of its own
-        item.add_marker(pytest.mark.xdist_group(f"{_tier(item)}-{item.path.stem}"))
+        item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else _tier(item)}-{item.path.stem}"))
     if os.geteuid() != 0:
         for item in items:
             if _tier(item).startswith("t5") or item.get_closest_marker("root"):

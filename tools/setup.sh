@@ -93,9 +93,12 @@ build_native() {
 	source=src/xtreemos/native/drmaa/drmaa.c
 	[ build/bin/libdrmaa.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-soname,libdrmaa.so.1.0 \
 		$source -o build/bin/libdrmaa.so || die "cannot compile $source"
-	source=src/xtreemos/native/preload/criu.c
-	[ build/bin/libxoscriu.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC $source -o build/bin/libxoscriu.so ||
-		die "cannot compile $source"
+	for source in src/xtreemos/native/preload/*.c; do
+		name=build/bin/libxos$(basename "$source" .c).so
+		[ "$name" -nt "$source" ] && [ "$name" -nt "${source%/*}/shell.h" ] && continue
+		gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC "$source" -o "$name.new" || die "cannot compile $source"
+		mv -f "$name.new" "$name"
+	done
 }
 install_command() {
 	ln -sfn ../../build/bin/xos .venv/bin/xos

@@ -1,7 +1,7 @@
 """Which worker of pytest-xdist gets which file.
 
 Scenarios (t3) wait for most of their time, for a lease to end or a frozen server to be given up; the other tiers compute far more.
-So scenarios have workers of their own, which fill the gaps that the others leave on the processors. tools/test.sh starts them.
+So scenarios, and files with the mark `waits`, have workers of their own, which fill the gaps that the others leave on the processors. tools/test.sh starts them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from xdist.scheduler import LoadGroupScheduling  # type: ignore[import-untyped]
 from xdist.workermanage import WorkerController  # type: ignore[import-untyped]
 
-SCENARIOS = "t3-"  # how their groups begin: tests/conftest.py makes one of each file
+SCENARIOS = ("t3-", "waits-")  # how their groups begin: tests/conftest.py makes one of each file
 
 
 def is_for_scenarios(node: WorkerController) -> bool:

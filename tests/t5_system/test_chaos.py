@@ -11,6 +11,8 @@ import pytest
 
 SOAK = Path(__file__).parents[2] / "bench/soak.py"
 
+pytestmark = pytest.mark.waits
+
 
 @pytest.mark.timeout(600)
 def test_programs_and_jobs_end_right_while_daemons_die_and_a_core_node_is_cut_off():

@@ -9,7 +9,7 @@ import pytest
 
 from kits.grid import LABS, Grid, until
 
-pytestmark = [pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
+pytestmark = [pytest.mark.waits, pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
 
 @pytest.fixture

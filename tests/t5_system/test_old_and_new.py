@@ -30,6 +30,8 @@ rm -f to from; echo $here >to
 [ "$(cat from)" = $there ] || fail a file written there
 """
 
+pytestmark = pytest.mark.waits
+
 
 SHOW = """
 import ctypes, os, sys

@@ -25,6 +25,8 @@ SHORT = {
 }
 """What lives for hours, months and years lives for minutes."""
 
+pytestmark = pytest.mark.waits
+
 
 @pytest.fixture
 def old_grid():

@@ -32,6 +32,8 @@ ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 CPUS_MAX = 4096.0
 RETRY_MAX = 100
+DISPLAY = "localhost:63.0"
+DISPLAY_PORT = 6063
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
@@ -115,6 +117,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It is saved so often, and a later attempt goes on from there; 0: its node chooses how often. Such a job has `retry`, and `where` asks for `checkpoints`."""
     drop_connections: bool = False
     """It may be saved and moved though it has connections to others, which end then."""
+    display: bool = False
+    """Its X11 display is its agent's, see `node.jobs.displays`."""
     resume: str = ""
     """The checkpoint from which it goes on, in place of a start."""
     seen: Seen | None = None

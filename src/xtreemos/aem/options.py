@@ -97,6 +97,10 @@ class RunOptions:
     """`argv` are names of jobs, of which those that failed run once more."""
     keep_s: float | None = None
     drop_connections: bool = False
+    display: bool | None = None
+    """None: if the program is one with windows."""
+    needs: str | None = None
+    """A query beside `where` that no user has typed."""
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -141,6 +145,8 @@ def _parser(name: str) -> Parser:
             help="a terminal on the far side even if only one side is one",
         )
         parser.add_argument("-T", "--no-tty", dest="tty", action="store_false", help="no terminal on the far side")
+        parser.add_argument("-X", dest="display", action="store_true", default=None, help="its windows open on your X11 display, all of which it can see")
+        parser.add_argument("-x", dest="display", action="store_false", help="it does not get your display, though it is a program with windows")
         parser.add_argument(
             "--times",
             action="store_true",
@@ -253,6 +259,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         retry=found.retry,
         no_stdin=bool(found.no_stdin),
         force_tty=getattr(found, "tty", None),
+        display=getattr(found, "display", None),
         times=bool(getattr(found, "times", False)),
         count=count,
         array=asked is not None,

@@ -31,7 +31,7 @@ import typer
 from typer.exceptions import TyperException
 
 from xtreemos import __version__, urls
-from xtreemos.cli import agent_commands, context, fs, node, owner, session
+from xtreemos.cli import agent_commands, context, fs, node, owner, session, shell
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -87,7 +87,7 @@ app.command()(owner.pause)
 app.command()(owner.balance)
 app.command()(session.login)
 app.command()(session.logout)
-app.command()(session.shell)
+app.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})(shell.shell)
 app.command(context_settings={"ignore_unknown_options": True})(topic_commands.pub)  # -5 is a value
 app.command()(topic_commands.topic)
 app.command(add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})(batch_commands.batch)
@@ -120,6 +120,8 @@ def _with_paths(words: list[str]) -> list[str]:
 def run() -> None:
     """Entry point: one line for an error, never a traceback for what a user did."""
     words = sys.argv[1:]
+    if words[:1] == ["far"]:  # the grid shell's link of that name, without an agent
+        words[0] = "run"
     if agent_commands.is_agent_command(words):
         agent_commands.run(["xos", *words])
     try:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from typing import Annotated
 
@@ -38,16 +37,6 @@ def login(
             print(f"commands go to VO {vo} from now on; to {others[0]} with --vo {others[0]}, or for good: xos vo default {others[0]}")
         if problem := answer.get("home_problem"):
             print(f"xos: your home is not mounted on this machine: {problem}", file=sys.stderr)
-
-    context.guarded(work)
-
-
-def shell() -> None:
-    """Open a shell as the grid's user on this machine: in your home there, with the session. For those with another account on it."""
-
-    def work() -> None:
-        account = context.run(context.agent_call("sit"))["account"]
-        os.execvp("su", ["su", "-", account])  # noqa: S606  # no shell wanted: `su` starts one
 
     context.guarded(work)
 

@@ -348,7 +348,7 @@ def lost_after(
 
     def work() -> None:
         answer = _cda("settings", {}, vo) if time is None else _cda("set_settings", {"lost_after_s": _duration_s(time)}, vo)
-        _print(answer, as_json, f"jobs end as lost when their machine was silent for {span(answer['lost_after_s'] or GONE_S)}")
+        _print({"lost_after_s": answer["lost_after_s"]}, as_json, f"jobs end as lost when their machine was silent for {span(answer['lost_after_s'] or GONE_S)}")
 
     context.guarded(work)
 
@@ -365,6 +365,30 @@ def keep(
         wanted = {"keep_s": None if time in (None, "auto") else _duration_s(time)}
         keep_s = (_cda("settings", {}, vo) if time is None else _cda("set_settings", wanted, vo)).get("keep_s")
         _print({"keep_s": keep_s}, as_json, f"jobs with --keep are saved {f'every {span(keep_s)}' if keep_s else 'as often as their machine chooses'}")
+
+    context.guarded(work)
+
+
+@app.command()
+def catalogue(
+    file: Annotated[
+        typer.FileText | None,
+        typer.Option("--set", metavar="FILE", errors="replace", help="Lines `far NAME... [OPTIONS]` and `near NAME...` (administrators)."),
+    ] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set which programs of the VO's grid shells run in the grid."""
+
+    def work() -> None:
+        from xtreemos.aem.shell.catalogue import TEXT_BYTES_MAX, parse
+
+        if file is None:
+            text = _cda("settings", {}, vo).get("catalogue", "")
+        else:
+            parse(text := file.read(TEXT_BYTES_MAX + 1), file.name)
+            _cda("set_settings", {"catalogue": text}, vo)
+        _print({"catalogue": text}, as_json, text.rstrip() or "the VO has no catalogue of its own")
 
     context.guarded(work)
 

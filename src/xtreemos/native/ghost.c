@@ -84,6 +84,7 @@ static char socket_path[PATH_MAX];
 static char **given_argv;            /* not to be read any more after be_called_as_program */
 static char called_as_program;       /* by a link with its name: our words are the program's already */
 static char starts_program;          /* the command is `run` or `sub` */
+static char is_caught;               /* by the grid shell: our words are `xos caught FOLDER PATH` and the program's */
 
 /* ---- small things ---- */
 
@@ -160,6 +161,12 @@ static int connect_agent(const char *path)
     return s;
 }
 
+static int is_private(const char *folder)
+{
+    struct stat st;
+    return lstat(folder, &st) == 0 && S_ISDIR(st.st_mode) && st.st_uid == geteuid() && !(st.st_mode & 077);
+}
+
 /* Folder of the agent's sockets; 0 if it is not ours alone (then nobody there is trusted). */
 static int find_agent_folder(char *folder, size_t n)
 {
@@ -176,7 +183,7 @@ static int find_agent_folder(char *folder, size_t n)
         if (stat(folder, &st) || !S_ISDIR(st.st_mode))
             snprintf(folder, n, "/tmp/xtreemos-%u", (unsigned)getuid());
     }
-    return lstat(folder, &st) == 0 && S_ISDIR(st.st_mode) && st.st_uid == geteuid() && !(st.st_mode & 077);
+    return is_private(folder);
 }
 
 /* ---- hello: MessagePack by hand ---- */
@@ -628,9 +635,23 @@ static void read_signals(void)
 
 /* ---- fall back to the whole command, in Python ---- */
 
+/* Become a program of this machine. */
+static void exec_near(const char *name, char **argv)
+{
+    if (dying_signal)
+        die_by(dying_signal, 0);
+    sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
+    execvp(name, argv);
+    int is_missing = errno == ENOENT;
+    dprintf(2, "xos: %s: %s\n", name, is_missing ? "command not found" : strerror(errno));
+    _exit(is_missing ? 127 : 126);
+}
+
 static void exec_python(char **argv)
 {
     char self[PATH_MAX], python[PATH_MAX + 32];
+    if (is_caught) /* the grid does not take it: it runs as it would without us */
+        exec_near(argv[3], argv + 4);
     ssize_t n = readlink("/proc/self/exe", self, sizeof self - 1);
     self[n > 0 ? n : 0] = 0;
     char *slash = strrchr(self, '/');
@@ -772,6 +793,8 @@ static void reconnect(void)
     close(agent);
     agent = -1;
     leave_raw();
+    if (!accepted && is_caught)
+        exec_python(given_argv);
     if (!accepted) {
         say("the session's agent ended before the program was started; try again");
         _exit(EXIT_TRY_LATER);
@@ -888,6 +911,13 @@ static int is_fast(char **argv)
     return 0;
 }
 
+/* Tell whether a word is the grid shell's: `caught`, or `far` for its link of that name. */
+static int is_of_shell(char **argv)
+{
+    is_caught = argv[1] && !strcmp(argv[1], "caught") && argv[2] && argv[3] && argv[4];
+    return starts_program = is_caught || (argv[1] && !strcmp(argv[1], "far"));
+}
+
 /* `xsub x` is `xos sub x`; reached under any other name (a link called gcc) it is `xos run -- gcc ...`. */
 static char **whole_command(int argc, char **argv)
 {
@@ -900,7 +930,13 @@ static char **whole_command(int argc, char **argv)
     if (!out)
         _exit(1);
     out[n++] = "xos";
-    if (!strcmp(base, "xsub") || !strcmp(base, "xps") || !strcmp(base, "xkill") || !strcmp(base, "xwait")) {
+    if (!strcmp(base, "near") && getenv("XOS_SHELL")) { /* we are static, so nothing below us is caught */
+        if (argc < 2)
+            say("near: no program given; write: near PROGRAM ARGUMENTS"), _exit(EXIT_USAGE_);
+        exec_near(argv[1], argv + 1);
+    } else if (!strcmp(base, "far") && getenv("XOS_SHELL")) {
+        out[n++] = "far";
+    } else if (!strcmp(base, "xsub") || !strcmp(base, "xps") || !strcmp(base, "xkill") || !strcmp(base, "xwait")) {
         out[n++] = (char *)base + 1;
     } else {
         out[n++] = "run";
@@ -955,7 +991,11 @@ int main(int argc, char **argv)
     called_as_program = given_argv != argv;
     if (called_as_program && !strcmp(given_argv[1], "run") && getenv("XOS_JOB"))
         become_program(argv);
-    if (!is_fast(given_argv) || !find_agent_folder(folder, sizeof folder))
+    if (!is_of_shell(given_argv) && !is_fast(given_argv))
+        exec_python(given_argv);
+    if (is_caught)
+        snprintf(folder, sizeof folder, "%s", given_argv[2]);
+    if (is_caught ? !is_private(folder) : !find_agent_folder(folder, sizeof folder))
         exec_python(given_argv);
     look_at_descriptors();
     snprintf(socket_path, sizeof socket_path, "%s/ghost.sock", folder);

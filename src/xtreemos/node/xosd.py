@@ -62,9 +62,11 @@ from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.jobs import orphans, queries
 from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
+from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.host import Host, ensure_home
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
+from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService, guarded
@@ -128,6 +130,7 @@ class Xosd:
             allowed=self._allowed,
         )
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
+        self.displays = Displays(self.jobs)
         self.arrays = Arrays(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
@@ -163,6 +166,7 @@ class Xosd:
             gids=self.guests.gids,
             shown=self.guests.shown,
             adopt_net=lambda path: None if self.nets is None else self.nets.adopt(path),
+            open_display=self.displays.open,
             decided=self._note_program,
             origin_of=self.moves.checkpoints.origin_of,
             ended=self.moves.ended,
@@ -212,6 +216,7 @@ class Xosd:
         return None if self.nets is None else (await self.nets.take(vo)).path
 
     def _give_net(self, path: str, vo: str) -> None:
+        self.displays.close(path)
         if self.nets is not None:
             self.nets.give_back(path, vo)
 
@@ -525,7 +530,7 @@ class Xosd:
             "files.leave": guarded(user, self.home_rule.leave),
             "seat.take": guarded(user, self.seats.take),
         }
-        return {**table, **self.service.methods(), **self.moves.methods(), **own}
+        return {**table, **self.service.methods(), **self.moves.methods(), **Processes(self.jobs).methods(), **self.displays.methods(), **own}
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

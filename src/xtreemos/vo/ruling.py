@@ -5,7 +5,7 @@ Its rules are Cedar policies that nodes ask beside their owners' own, and metada
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
@@ -28,6 +28,7 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
 
     lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
+    catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
 
 
 def table(desk: Desk) -> dict[str, Method]:

@@ -22,11 +22,15 @@ from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.ending import Ending, relieve
 from xtreemos.aem.agent.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.local import LocalNode
-from xtreemos.aem.agent.nodes import NodePool, gather
-from xtreemos.aem.agent.ports import Hello, Run
+from xtreemos.aem.agent.nodes import GATHER_S, Candidate, NodePool, candidate, gather
+from xtreemos.aem.agent.ports import GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
 from xtreemos.aem.agent.tickets import Tickets
+from xtreemos.aem.shell.desk import Desk
+from xtreemos.aem.shell.folder import Folder
+from xtreemos.aem.shell.learning import Learning
+from xtreemos.aem.shell.view import View
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.connection import Fabric
@@ -48,6 +52,7 @@ log = logging.getLogger("xtreemos.aem.agent")
 
 TICKET_S = 3.0  # an ssh log-in waits no longer for the node's answer
 SIT_S = 50.0
+SURVEYED_MAX = 256  # nodes that a grid shell knows
 HOME_AGAIN_S = 1.0
 HOME_AGAIN_S_MAX = 8.0
 REFUSED = "Authorization Violation"  # the server's own words
@@ -66,7 +71,8 @@ class Agent:
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, self.tickets.give)
         self.local = local
         self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local)
-        self.ghosts = GhostServer(chooser=lambda hello: choose(hello.words, session.entry.vo), resumer=self._resume)
+        self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
+        self.shells = self._desk()
         self._named = True
         self.home_problem = ""
         self.ssh = SshAgent(session, directory, self._before_ssh)
@@ -88,7 +94,8 @@ class Agent:
         self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config)
         self.core.offer(self.commands.start)
         handlers = {"cda": self._cda, "files": self._files, "logout": self._logout, "prolong": self._prolong, "sit": self._sit, "whoami": self._whoami}
-        self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.core.launch)  # first: it refuses beside a living agent
+        handlers["shell"] = lambda _call: self.shells.open()
+        self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")
         if not self._resumed or default_vo(self.directory) is None:
@@ -105,7 +112,20 @@ class Agent:
             self.home_problem = await self._mount_home(self.local.name)
             self._beside.start(self._keep_home(self.local.name), "home")
         self._beside.start(self.pool.warm(), "warm")
+        self._beside.start(self.shells.take_over(), "open shells")
         self._beside.start(whereabouts.follow(self.session, self.fabric, self.core.grid), "where core nodes are")
+
+    def _desk(self) -> Desk:
+        async def survey(fact: str) -> list[Candidate]:
+            return [candidate(one) for one in await gather(self.fabric, "", SURVEYED_MAX, GATHER_S, (fact,))]
+
+        folder, user = Folder(self.directory, self.core.vo), self.core.user
+        learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.cda.call("settings", {}))
+        view = View(folder.proc, self.pool, user, self.ghosts.pids)
+        return Desk(self.core, folder, learning, view, survey, lambda: self.fabric.state.connected and not self._is_void())
+
+    def _choose(self, hello: Hello) -> GoTo | NotMine | None:
+        return self.shells.choose(hello) if self.shells.is_mine(hello) else choose(hello.words, self.core.vo)
 
     def _topics(self) -> Keeper:
         """Return who keeps the door by which programs of ours outside of jobs reach the VO's topics."""
@@ -283,6 +303,7 @@ class Agent:
 
     def _end(self) -> None:
         self.session.forget()
+        self.shells.close()
         self._leave_sockets()  # at once: a command typed behind the log-out must not find a session that ends
         leave_default(self.directory, self.session.entry.vo)
         asyncio.get_running_loop().call_later(0.1, self._stop.set)

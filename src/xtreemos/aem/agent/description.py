@@ -22,6 +22,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         env["XOS_INDEX"] = "0"  # of more tasks than one each gets its own
     terminal = bool(hello.tty and hello.tty.raw_allowed) if chosen.force_tty is None else chosen.force_tty
     size = Winsize(hello.tty.rows, hello.tty.cols) if hello.tty else Winsize(24, 80)
+    where = both(chosen.where, chosen.needs) if chosen.needs else chosen.where
     kept = chosen.keep_s is not None
     return JobSpec(
         job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
@@ -38,7 +39,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         cpus=chosen.cpus,
         memory_bytes=chosen.memory_bytes,
         wall_s=chosen.wall_s,
-        where=both(chosen.where, "checkpoints") if kept else chosen.where,
+        where=both(where, "checkpoints") if kept else where,
         node=chosen.node,
         tty=size if terminal and not detached else None,
         merged=hello.merged and not terminal and not detached,

@@ -111,6 +111,10 @@ class GhostServer:
             unlink_own(self._path, self._inode)
         await self._beside.close()
 
+    def pids(self) -> dict[str, int]:
+        """Return the process of each ghost by the token of its run."""
+        return dict(filter(None, (ghost.standing_for() for ghost in self.ghosts)))
+
     def _accept(self) -> None:
         assert self._listener is not None
         while True:
@@ -671,6 +675,10 @@ class _Ghost:
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
 
     # -- the ghost's process and terminal --------------------------------------------------------------------------------
+
+    def standing_for(self) -> tuple[str, int] | None:
+        """Return the token of its run and its process, if it has both."""
+        return (self._run.token, self._pid) if self._run is not None and self._pid > 0 else None
 
     def look(self) -> None:
         """Read the ghost's state and niceness from the kernel and tell the machine."""

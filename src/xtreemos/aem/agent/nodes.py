@@ -91,14 +91,14 @@ async def _nothing(_node: str, _peer: Peer) -> None:
     return
 
 
-async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float) -> list[dict[str, Any]]:
-    """Ask the nodes; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`."""
+async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: tuple[str, ...] = ()) -> list[dict[str, Any]]:
+    """Ask the nodes, also for `more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`."""
     end = time.monotonic() + wait_s
     inbox = f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
     heard = await fabric.listen(inbox)
     found: list[dict[str, Any]] = []
     try:
-        await fabric.publish(subjects.nodes("query"), msgspec.msgpack.encode({"where": where, "all": True}), reply=inbox)
+        await fabric.publish(subjects.nodes("query"), msgspec.msgpack.encode({"where": where, "all": True, "more": more}), reply=inbox)
         missing = wanted
         while missing > 0:
             message = await heard.next(max(0.0, end - time.monotonic()))

@@ -154,6 +154,10 @@ class RemoteRun:
         """The node's name, or "" while it is not placed."""
         return self._placement.node if self._placement else ""
 
+    async def wait_placed(self) -> None:
+        """Wait until it runs, or never will."""
+        await self._placed.wait()
+
     def on_done(self, hook: Callable[[], Any]) -> None:
         """Call `hook` when the job has ended here or was detached."""
         self._task.add_done_callback(lambda _task: hook())

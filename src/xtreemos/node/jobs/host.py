@@ -59,6 +59,7 @@ class Host:
     shown: Callable[[str, str], str] = lambda user, _vo: user
     """What a member of a VO is called in jobs on this machine."""
     adopt_net: Callable[[str | None], str | None] = lambda _path: None
+    open_display: Callable[[str], object] = lambda _netns: None
     decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
     """Told of each program in the foreground that is taken, or refused with an error."""
     origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None

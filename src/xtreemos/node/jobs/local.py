@@ -26,7 +26,7 @@ from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.nodestore import AttemptState, NodeStore, Offer, plan_recovery
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation import query, sandbox
+from xtreemos.foundation import sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Stats, cgroup_path
@@ -35,7 +35,7 @@ from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.node.jobs import folders as jobs_folders
-from xtreemos.node.jobs import history
+from xtreemos.node.jobs import history, queries
 from xtreemos.node.jobs import line as jobs_line
 from xtreemos.node.jobs.host import Host
 from xtreemos.node.jobs.origin import Origin
@@ -293,7 +293,7 @@ class LocalJobs:
         if spec.node is not None and spec.node != self.node:
             raise NotMatching(f"this is node {self.node}, not {spec.node}")
         facts = self.facts(spec.vo)
-        if not query.parse(spec.where).matches(facts):
+        if not queries.matches(spec.where, facts):
             raise NotMatching(f"node {self.node} does not match {spec.where!r}", "see `xos nodes --where ...`")
         if spec.cpus is not None and spec.cpus > float(facts["cpus"]):
             raise NotMatching(f"node {self.node} has {facts['cpus']} cores, {spec.cpus:g} are wanted")
@@ -391,6 +391,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
+            has_display=spec.display,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -419,6 +420,8 @@ class LocalJobs:
                 await self.host.keep_ticket(spec.user, spec.vo, spec.files)
             home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid))
             running.swap_net(None if netns else await self.take_net(spec.vo))
+            if spec.display and running.netns:
+                self.host.open_display(running.netns)
             work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)

@@ -2,27 +2,38 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import os
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
 
-from xtreemos.foundation import query
+from xtreemos.foundation import attributes, programs, query
+
+MORE: dict[str, Callable[[], object]] = {"programs": programs.installed, "loads": os.getloadavg}
+"""Facts that are told only if they are asked for."""
+
+
+def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bool] = lambda name: name in programs.installed()) -> bool:
+    """Tell whether a node with these facts, and the programs that it `has`, matches a query. Raises BadQuery."""
+    asked = query.parse(where)
+    wanted = [test.value for test in attributes.tests(asked) if test.name == "programs"]
+    return asked.matches({**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
 def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int) -> bytes | None:
-    """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match. Pure.
+    """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match.
 
-    Who asks for `all` is answered also then, without a candidate.
+    A question with `all` is answered also then, without a candidate. `more` names facts of MORE.
     """
     asked = msgspec.msgpack.decode(question)
     found: dict[str, Any] = {"members": max(1, members)}
     try:
-        matches = query.parse(asked.get("where")).matches(facts)
+        is_match = matches(asked.get("where"), facts)
     except query.BadQuery:
         return None
-    if matches:
-        found["candidate"] = {**me, "facts": facts}
+    if is_match:
+        found["candidate"] = {**me, "facts": {**facts, **{name: tell() for name, tell in MORE.items() if name in (asked.get("more") or ())}}}
     elif not asked.get("all"):
         return None
     return msgspec.msgpack.encode(found)

@@ -54,6 +54,7 @@ class Running:
 
     own_streams: bool = False
     """It has its caller's very descriptors."""
+    has_display: bool = False
     follower: ServerCall | None = None
     """The call of who has its streams."""
     keep_s: float | None = None
@@ -174,6 +175,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
+        "display": running.has_display,
     }  # fmt: skip
 
 
@@ -197,6 +199,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         keeper=row.get("pid"),
         left=" ".join(row.get("left") or ()),
         own_streams=row.get("stdio") == "fds",
+        has_display=bool(meta.get("display")),
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

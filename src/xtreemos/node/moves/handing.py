@@ -16,8 +16,8 @@ from typing import Any
 from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import XosError
-from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.running import SANDBOX, Running
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.leaving import Leaving
@@ -145,7 +145,7 @@ class Handing:
         return chosen is not None
 
     def _work(self, running: Running, spec: JobSpec, others: Iterable[Candidate]) -> Work:
-        wanted = query.parse(spec.where)
-        fits = frozenset(one.node for one in others if spec.node != self._jobs.node and wanted.matches(one.facts))
+        # which programs the other node has is for it to say
+        fits = frozenset(one.node for one in others if spec.node != self._jobs.node and queries.matches(spec.where, one.facts, lambda _name: True))
         memory_bytes = self._jobs.usage(running)["memory_bytes"]
         return Work(running.key, time.time() - running.started_at, self._busy.get(running.key, 0.0), memory_bytes, fits)

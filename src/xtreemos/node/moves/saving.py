@@ -96,6 +96,8 @@ class Saver:
             return f"node {self.jobs.node} cannot save programs: {self.trouble}"
         if running.array:
             return "shares its sandbox with other tasks of its array"
+        if running.has_display:
+            return "has its user's display"
         if running.own_streams:
             return "reads and writes its caller's own descriptors"
         return obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""

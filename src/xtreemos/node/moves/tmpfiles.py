@@ -8,6 +8,8 @@ name, that is replaced only by one that the job has open, or may have written la
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import json
 import os
 import stat
@@ -19,6 +21,7 @@ PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the 
 BYTES_MAX = 1 << 30
 OWN = "XTREEMOS.own"
 OPEN = "open"
+COMING = "/.xos-coming-"
 SAME_S = 1e-5  # an archive rounds times
 
 
@@ -35,8 +38,8 @@ def pack(since_at: float, open_files: set[str]) -> None:
         for name in [f"{folder}/{entry}" for top in PLACES for folder, folders, files in os.walk(top) for entry in (*folders, *files)]:
             try:
                 status = os.lstat(name)
-                if stat.S_ISSOCK(status.st_mode):
-                    continue  # CRIU makes those of the job
+                if stat.S_ISSOCK(status.st_mode) or COMING in name:
+                    continue  # CRIU makes the job's sockets
                 member = archive.gettarinfo(name)
                 file = open(name, "rb") if member.isreg() else None  # noqa: SIM115  # closed below
             except (FileNotFoundError, PermissionError):
@@ -56,22 +59,43 @@ def replaces(member: tarfile.TarInfo, there: os.stat_result) -> bool:
     return member.pax_headers[OWN] == OPEN or member.mtime > there.st_mtime + SAME_S
 
 
+def _status(name: str) -> os.stat_result | None:
+    try:
+        return os.lstat(name)
+    except FileNotFoundError:
+        return None
+
+
+def _place(archive: tarfile.TarFile, member: tarfile.TarInfo, open_files: set[str]) -> bool:
+    """Bring one file, whole or not at all, unless one that is there stays; tell which. Other programs make and remove files meanwhile."""
+    there = _status(member.name)
+    if there is not None and not replaces(member, there):
+        return False
+    if there is not None and shown(member.name) in open_files:
+        sys.exit(f"another program of yours uses {shown(member.name)} there")
+    if member.isdir():
+        archive.extract(member, set_attrs=False)
+        return True
+    coming = copy.copy(member)
+    coming.name = f"{member.name.partition('/')[0]}{COMING}{os.getpid()}"
+    archive.extract(coming)
+    there = _status(member.name)
+    if there is not None and not replaces(member, there):
+        os.unlink(coming.name)
+        return False
+    os.makedirs(os.path.dirname(member.name), exist_ok=True)
+    os.rename(coming.name, member.name)
+    return True
+
+
 def unpack(open_files: set[str]) -> None:
     """Add what comes to what is there. `open_files`: what other programs of the user have open here."""
-    folders: list[tarfile.TarInfo] = []
     with tarfile.open(fileobj=sys.stdin.buffer, mode="r|") as archive:
         archive.extraction_filter = lambda member, _path: member  # there is no way out of the disk
-        for member in archive:
-            if os.path.lexists(member.name):
-                if not replaces(member, os.lstat(member.name)):
-                    continue
-                if shown(member.name) in open_files:
-                    sys.exit(f"another program of yours uses {shown(member.name)} there")
-                os.unlink(member.name)
-            archive.extract(member, set_attrs=not member.isdir())
-            folders += [member] if member.isdir() else []
+        folders = [member for member in archive if _place(archive, member, open_files) and member.isdir()]
         for member in reversed(folders):  # only now: some may not be written
-            archive.chmod(member, member.name)
+            with contextlib.suppress(FileNotFoundError):  # another program has removed it
+                os.chmod(member.name, member.mode)
 
 
 def main() -> None:

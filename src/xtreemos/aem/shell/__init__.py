@@ -1,0 +1,1 @@
+"""The grid shell: an ordinary shell whose programs run in the grid. See README.md."""

@@ -1,0 +1,204 @@
+"""The agent's side of grid shells: answers their caught programs, `far`, and the questions of their libraries. For the log-in's own uid only."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import errno
+import logging
+import os
+import posixpath
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from xtreemos.aem import options
+from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.ports import Done, Hello, NotMine, Run
+from xtreemos.aem.agent.remote import RemoteRun
+from xtreemos.aem.shell import procfiles, rules
+from xtreemos.aem.shell.folder import Folder
+from xtreemos.aem.shell.learning import Learning, Survey
+from xtreemos.aem.shell.view import View, replace
+from xtreemos.errors import UsageError, XosError
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.words import bytes_of, text_of
+
+log = logging.getLogger(__name__)
+
+KNOWN_S = 60.0  # then catalogues and nodes are asked again, behind the next program
+QUESTION_S = 5.0
+CAUGHT_WORDS = 4  # xos caught FOLDER PATH
+PASSED = ("LD_LIBRARY_PATH",)
+
+
+class Desk:
+    """Of one log-in. `is_up` tells whether the VO can be reached."""
+
+    def __init__(self, core: AgentCore, folder: Folder, learning: Learning, view: View, survey: Survey, is_up: Callable[[], bool]) -> None:
+        self._core = core
+        self._folder = folder
+        self._learning = learning
+        self._view = view
+        self._survey = survey
+        self._is_up = is_up
+        self._server: asyncio.Server | None = None
+        self._opening = asyncio.Lock()
+        self._read_s = 0.0
+        self._beside = Tasks()
+
+    async def open(self) -> dict[str, object]:
+        """Get ready for one more shell; return `{folder, notes}`, with lines for its user."""
+        async with self._opening:
+            if self._server is None:
+                self._folder.make()
+                self._server = await asyncio.start_unix_server(self._attend, self._folder.path / "ask", limit=1024)
+        notes = await self._read()
+        if not self._learning.has_files:
+            notes.append("the grid's files are not on this machine, so programs stay here unless you write `far PROGRAM`")
+        return {"folder": str(self._folder.path), "notes": notes}
+
+    async def take_over(self) -> None:
+        """Serve the shells of an agent that died, if it had any."""
+        if self._folder.path.exists():
+            try:
+                await self.open()
+            except XosError as error:
+                log.warning("open grid shells run their programs near: %s", error.line())
+
+    def close(self) -> None:
+        """The log-in ends: open shells go on as ordinary ones."""
+        self._beside.cancel()
+        if self._server is not None:
+            self._server.close()
+            self._server = None
+            self._folder.remove()
+
+    async def _read(self) -> list[str]:
+        self._read_s = time.monotonic()
+        self._folder.sweep()
+        return await self._learning.read()
+
+    # -- ghosts ----------------------------------------------------------------------------------------------------------
+
+    @staticmethod
+    def is_mine(hello: Hello) -> bool:
+        """Tell whether a command line is the shell's."""
+        return hello.argv[1:2] in ((b"caught",), (b"far",))
+
+    def choose(self, hello: Hello) -> NotMine | None:
+        """Send a caught program back that is to run near."""
+        if hello.argv[1] == b"far":
+            return None
+        if self._server is not None and time.monotonic() - self._read_s > KNOWN_S:
+            self._read_s = time.monotonic()
+            self._beside.start(self._read(), "what the grid shell knows")
+        return NotMine() if len(hello.argv) <= CAUGHT_WORDS or isinstance(self._decide(_caught(hello)), rules.Near) else None
+
+    def _decide(self, command: rules.Command) -> rules.Near | rules.Far:
+        return rules.decide(command, self._learning.known) if self._is_up() else rules.Near("the VO cannot be reached")
+
+    async def launch(self, hello: Hello) -> Run | Done:
+        """Carry out any command line as `AgentCore.launch` does, and the shell's own."""
+        if not self.is_mine(hello):
+            return self._counted(await self._core.launch(hello), hello)
+        try:
+            if hello.argv[1] == b"far":
+                return await self._far(hello.words[2:], hello)
+            command = _caught(hello)
+            far = rules.decide(command, self._learning.known)
+            if isinstance(far, rules.Near):
+                raise UsageError(f"the catalogue has just changed for {command.argv[0]}", "try again")
+            return await self._run(far, command, hello)
+        except options.HelpWanted as text:
+            return Done(0, f"far [OPTIONS] PROGRAM: as `xos run`. far --why PROGRAM ARGUMENTS: say where it would run.\n\n{text}".encode())
+        except XosError as error:
+            return Done(error.exit_code, b"", bytes_of(f"xos: {error.line()}\n"))
+
+    async def _run(self, far: rules.Far, command: rules.Command, hello: Hello) -> Run | Done:
+        chosen = options.parse("run", [*far.options, "--", far.program, *command.argv[1:]])
+        reads_nothing = chosen.no_stdin and hello.isatty[0] and len(command.argv) > 1 and not {"-", "/dev/stdin"} & set(command.argv)
+        chosen = dataclasses.replace(chosen, env=list(PASSED), cwd=command.cwd, no_stdin=reads_nothing, needs=far.where)
+        if not self._learning.known.is_shared(command.cwd):
+            chosen = dataclasses.replace(chosen, cwd=None)  # as `xos run` has it
+        run = await self._core.run(chosen, hello)
+        if far.is_taught and isinstance(run, RemoteRun):
+            run.on_done(lambda: self._judge(posixpath.basename(command.path), run))
+        return self._counted(run, hello)
+
+    def _judge(self, name: str, run: RemoteRun) -> None:
+        """Take back what was taught of a program that was quick after all; one that fails there is quick, too."""
+        if run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S:
+            self._beside.start(self._learning.teach(name[: rules.NAME_BYTES], goes=False), "take a lesson back")
+
+    async def _far(self, words: list[str], hello: Hello) -> Run | Done:
+        if words[:1] == ["--why"] and words[1:]:
+            return await self._why(words[1:], hello)
+        chosen = options.parse("run", words)
+        if chosen.argv[0] in self._learning.anywhere:
+            chosen = dataclasses.replace(chosen, needs=rules.having(chosen.argv[0]))
+        return self._counted(await self._core.run(chosen, hello), hello)
+
+    async def _why(self, argv: list[str], hello: Hello) -> Done:
+        cwd = text_of(hello.cwd)
+        path = argv[0] if "/" in argv[0] else await asyncio.to_thread(shutil.which, argv[0], path=hello.environment.get("PATH"))
+        if path is None:
+            return Done(127, b"", bytes_of(f"xos: neither this machine nor a node has a program {argv[0]}\n"))
+        verdict = self._decide(rules.Command(posixpath.normpath(posixpath.join(cwd, path)), argv, cwd))
+        return Done(0, bytes_of(f"{'near' if isinstance(verdict, rules.Near) else 'far'}: {verdict.why}\n"))
+
+    def _counted(self, run: Run | Done, hello: Hello) -> Run | Done:
+        """Have `time` hear what a program of a grid shell has used, before its ghost ends."""
+
+        def ended(job: RemoteRun) -> None:
+            self._view.forget(hello.pid)
+            if job.exit and self._server is not None:
+                with contextlib.suppress(OSError):  # a full disk: the time is not counted
+                    self._folder.account(hello.pid, *_used(job))
+
+        if self._server is not None and isinstance(run, RemoteRun):
+            is_ours = self.is_mine(hello) or "XOS_SHELL" in hello.environment
+            run.on_done(lambda: ended(run) if is_ours else self._view.forget(hello.pid))
+        return run
+
+    # -- libraries -------------------------------------------------------------------------------------------------------
+
+    async def _attend(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer one line by one byte, an errno. Only this uid can enter the socket's folder."""
+        try:
+            async with asyncio.timeout(QUESTION_S):
+                writer.write(bytes([await self._answer(text_of(await reader.readline()).rstrip("\n").split(" ", 3))]))
+        except (XosError, OSError, ValueError) as error:  # TimeoutError is an OSError
+            log.info("a question of the grid shell is not answered: %r", error)
+        finally:
+            writer.close()
+
+    async def _answer(self, words: list[str]) -> int:
+        match words:
+            case ["processes"]:
+                await self._view.refresh()
+            case ["sums"]:
+                facts = [one.facts for one in await self._survey("loads")]
+                for name, data in procfiles.sums(facts, Path("/proc/loadavg").read_bytes()).items():
+                    replace(self._folder.proc / name, data)
+            case ["kill", pid, number]:
+                return await self._view.kill(int(pid), int(number))
+            case ["ran", user_ticks, start_ticks, name]:
+                ticks = os.sysconf("SC_CLK_TCK")
+                if rules.is_lesson(name, int(user_ticks) / ticks, boot_clock_s() - int(start_ticks) / ticks, self._learning.known.catalogue):
+                    await self._learning.teach(name, goes=True)
+            case _:
+                return errno.EINVAL
+        return 0
+
+
+def _caught(hello: Hello) -> rules.Command:
+    words, cwd = hello.words, text_of(hello.cwd)
+    return rules.Command(posixpath.normpath(posixpath.join(cwd, words[CAUGHT_WORDS - 1])), words[CAUGHT_WORDS:], cwd)
+
+
+def _used(run: RemoteRun) -> tuple[float, float]:
+    return float(run.exit.get("user_s") or 0), float(run.exit.get("system_s") or 0)

@@ -1,0 +1,113 @@
+"""What a grid shell goes by, and where it comes from: the catalogues, what earlier runs taught, and which programs nodes have."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import platform
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+from xtreemos.aem.agent.nodes import Candidate
+from xtreemos.aem.jobspec import is_everywhere
+from xtreemos.aem.shell import catalogue, rules
+from xtreemos.aem.shell.folder import Folder
+from xtreemos.errors import XosError
+from xtreemos.foundation import programs
+from xtreemos.foundation.facts import os_name
+from xtreemos.foundation.mountinfo import uppermost
+from xtreemos.names import unix_name
+
+log = logging.getLogger(__name__)
+
+TAUGHT_MAX = 1000
+LINKS_MAX = 20_000
+Survey = Callable[[str], Awaitable[list[Candidate]]]
+"""Returns nodes with the one more fact that is named."""
+
+
+class Learning:
+    """Of one log-in. `settings` are the VO's."""
+
+    def __init__(self, folder: Folder, user: str, vo: str, survey: Survey, settings: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+        self._folder = folder
+        self._user, self._vo = user, vo
+        self._survey = survey
+        self._settings = settings
+        self._own = Path.home() / ".config" / "xtreemos"
+        self._system = os_name(), platform.machine()
+        self._usual = catalogue.parse(catalogue.USUAL, "the usual catalogue")
+        self._of_vo: dict[str, catalogue.Entry] = {}
+        self._of_user: dict[str, catalogue.Entry] = {}
+        self._taught: dict[str, None] = {}
+        self._alike: set[str] = set()
+        self._lacking: set[str] = set()
+        self.anywhere: set[str] = set()
+        """Programs of any node."""
+        self.has_files = False
+        """The grid's files are on this machine."""
+        self.known = self._put_together()
+
+    async def read(self) -> list[str]:
+        """Read all sources anew; return what is wrong with them. What cannot be read stays as it was."""
+        home = uppermost(f"/home/{unix_name(self._user, self._vo)}")
+        self.has_files = home is not None and home.kind == "fuse.xtreemfs"
+        results = await asyncio.gather(self._read_own(), self._read_vo(), self._read_nodes(), return_exceptions=True)
+        for result in results:
+            if isinstance(result, BaseException) and not isinstance(result, XosError | OSError):
+                raise result
+        self._show()
+        return [result.line() if isinstance(result, XosError) else str(result) for result in results if result is not None]
+
+    async def _read_own(self) -> None:
+        own, taught = await asyncio.to_thread(lambda: [_text(self._own / name) for name in ("catalogue", "taught")])
+        self._taught = dict.fromkeys(filter(catalogue.NAME.fullmatch, taught.split()))
+        self._of_user = catalogue.parse(own, "~/.config/xtreemos/catalogue")
+
+    async def _read_vo(self) -> None:
+        self._of_vo = catalogue.parse((await self._settings()).get("catalogue") or "", f"the catalogue of VO {self._vo}")
+
+    async def _read_nodes(self) -> None:
+        theirs = [(one.facts, {str(name) for name in one.facts.get("programs", ())}) for one in await self._survey("programs")]
+        self._alike = {name for facts, names in theirs if (facts.get("os"), facts.get("arch")) == self._system for name in names}
+        self.anywhere = {name for _facts, names in theirs for name in names if catalogue.NAME.fullmatch(name)}
+        self._lacking = set(sorted(self.anywhere.difference(programs.installed(), ("near", "far")))[:LINKS_MAX])
+
+    def _put_together(self) -> rules.Knowledge:
+        return rules.Knowledge(
+            self._usual | self._of_vo | self._of_user,
+            self._taught,
+            self._alike,
+            "os=='{}' and arch=='{}'".format(*self._system),
+            str(self._folder.links),
+            lambda path: self.has_files and is_everywhere(path, self._user, self._vo),
+        )
+
+    def _show(self) -> None:
+        self.known = self._put_together()
+        far = [name for name, entry in self.known.catalogue.items() if entry.is_far]
+        self._folder.show({name[: rules.NAME_BYTES] for name in (*far, *self._taught, *self._lacking)}, self._lacking)
+
+    async def teach(self, name: str, *, goes: bool) -> None:
+        """Remember, also for later log-ins, that a program is worth its way, or is not."""
+        if (name in self._taught) == goes:
+            return
+        self._taught = dict.fromkeys([*(one for one in self._taught if one != name), *([name] if goes else [])][-TAUGHT_MAX:])
+        self._show()
+        try:
+            await asyncio.to_thread(self._write, "".join(f"{one}\n" for one in self._taught))
+        except OSError as error:
+            log.info("what was taught is not written down: %s", error)
+
+    def _write(self, text: str) -> None:
+        self._own.mkdir(parents=True, exist_ok=True)
+        (self._own / "taught").write_text(text, encoding="utf-8")
+
+
+def _text(path: Path) -> str:
+    try:
+        with path.open(encoding="utf-8", errors="replace") as file:
+            return file.read(catalogue.TEXT_BYTES_MAX + 1)
+    except FileNotFoundError:
+        return ""

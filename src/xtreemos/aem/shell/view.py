@@ -1,0 +1,126 @@
+"""The folder that `ps` and `top` of the grid shell see over /proc: written when they look, from what nodes say."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import itertools
+import logging
+import os
+import shutil
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+
+import msgspec
+
+from xtreemos.aem.agent.nodes import ALL_NODES, NodePool
+from xtreemos.aem.shell import procfiles
+from xtreemos.errors import XosError
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.processes import Process
+
+log = logging.getLogger(__name__)
+
+ASK_S = 0.6
+Key = tuple[str, str, int, int]
+"""Node, job, and the process's number and start there."""
+
+
+def replace(path: Path, data: bytes) -> None:
+    """Write a file that may be being read. Not durably: it is in memory."""
+    fresh = path.with_name(".new")
+    fresh.write_bytes(data)
+    fresh.rename(path)
+
+
+def _ghost_fields(pid: int) -> list[bytes] | None:
+    try:
+        return Path(f"/proc/{pid}/stat").read_bytes().rpartition(b") ")[2].split() or None
+    except (FileNotFoundError, ProcessLookupError):
+        return None
+
+
+class View:
+    """Of one log-in. `ghosts` tells the process of each job that has a ghost here."""
+
+    def __init__(self, folder: Path, pool: NodePool, user: str, ghosts: Callable[[], Mapping[str, int]]) -> None:
+        self._folder = folder
+        self._pool = pool
+        self._user = user
+        self._ghosts = ghosts
+        self._numbers = itertools.chain.from_iterable(itertools.repeat(procfiles.FAR_PIDS))
+        self._pids: dict[Key, int] = {}
+        self._written: dict[int, dict[str, bytes]] = {}
+        self._looking = asyncio.Lock()
+
+    async def refresh(self) -> None:
+        """Ask the nodes on which the user has jobs. Where one does not answer, its ghosts are shown as they are."""
+        async with self._looking:
+            nodes = [one.node for one in await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S)]
+            answers = await asyncio.gather(*map(self._ask, nodes))
+            here = procfiles.Here(os.getuid(), os.getgid(), boot_clock_s(), os.sysconf("SC_PAGESIZE"))
+            ghosts, before, self._pids = self._ghosts(), self._pids, {}
+            shown: dict[int, dict[str, bytes]] = {}
+            for node, jobs in zip(nodes, answers, strict=True):
+                for job, processes in jobs.items():
+                    shown.update(self._files((node, job), processes, ghosts.get(job, 0), before, here))
+            for pid in self._written.keys() - shown.keys():
+                self.forget(pid)
+            for pid, files in shown.items():
+                self._write(pid, files)
+
+    async def _ask(self, node: str) -> dict[str, list[Process]]:
+        try:
+            async with asyncio.timeout(2 * ASK_S):
+                return msgspec.convert((await self._pool.call(node, "job.processes"))["jobs"], dict[str, list[Process]])
+        except (XosError, TimeoutError, msgspec.ValidationError) as error:
+            log.info("the processes on node %s are not shown: %s", node, error)
+            return {}
+
+    def _files(
+        self, job: tuple[str, str], processes: list[Process], ghost_pid: int, before: Mapping[Key, int], here: procfiles.Here
+    ) -> Iterator[tuple[int, dict[str, bytes]]]:
+        ghost = _ghost_fields(ghost_pid) if ghost_pid else None
+        ours: dict[int, int] = {}
+        for one in processes:
+            key = (*job, one.pid, one.start)
+            is_main = ghost is not None and not ours
+            pid = ghost_pid if is_main else before.get(key) or next(self._numbers)
+            if not is_main:
+                self._pids[key] = pid
+            yield pid, procfiles.files(one, pid, 0 if is_main else ours.get(one.parent, ghost_pid if ghost else 1), ghost, here)
+            ours[one.pid] = pid
+
+    def _write(self, pid: int, files: dict[str, bytes]) -> None:
+        folder, known = self._folder / str(pid), self._written.get(pid)
+        if known is None:
+            folder = self._folder / ".folder"
+            (folder / "task" / str(pid)).mkdir(parents=True)
+            for name in files:
+                (folder / "task" / str(pid) / name).symlink_to(f"../../{name}")
+        for name, data in files.items():
+            if known is None:
+                (folder / name).write_bytes(data)
+            elif known[name] != data:
+                replace(folder / name, data)
+        if known is None:
+            folder.rename(self._folder / str(pid))
+        self._written[pid] = files
+
+    def forget(self, pid: int) -> None:
+        """Show a process no more."""
+        if self._written.pop(pid, None) is not None:
+            with contextlib.suppress(FileNotFoundError):
+                shutil.rmtree(self._folder / str(pid))
+
+    async def kill(self, pid: int, number: int) -> int:
+        """Send a signal to a process that is shown under this number; return an errno, or 0."""
+        for (node, job, far_pid, _start), shown in self._pids.items():
+            if shown == pid:
+                try:
+                    await self._pool.call(node, "job.signal_one", {"job": job, "pid": far_pid, "signal": number})
+                except XosError as error:
+                    return errno.ESRCH if error.code == "job-not-here" else errno.EINVAL if error.fault == "caller" else errno.EHOSTUNREACH
+                return 0
+        return errno.ESRCH

@@ -1,0 +1,18 @@
+"""Names of the programs that this machine has in its usual folders."""
+
+from __future__ import annotations
+
+import functools
+import os
+
+FOLDERS = ("/usr/local/bin", "/usr/bin", "/bin")
+
+
+def installed() -> list[str]:
+    """Return them sorted. The folders are read again only if they have changed."""
+    return _listed(tuple((folder, os.stat(folder).st_mtime_ns) for folder in FOLDERS if os.path.isdir(folder)))
+
+
+@functools.lru_cache(1)
+def _listed(folders: tuple[tuple[str, int], ...]) -> list[str]:
+    return sorted({name for folder, _changed in folders for name in os.listdir(folder) if name.isascii() and os.access(f"{folder}/{name}", os.X_OK)})
