@@ -34,12 +34,14 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py
 	@$(PYTHON) bench/fs.py
 	@$(PYTHON) bench/moves.py
+	@$(PYTHON) bench/shell.py
 
 soak: setup  ## long runs with faults
 	@XOS_EXPLORE=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t0_pure tests/t1_wire tests/t2_conformance
 	@XOS_SIM_FIRST=$$(date +%y%j)00000 XOS_SIM_FS_SEEDS=40000 XOS_SIM_SEEDS=1000 XOS_SIM_PARTS=100000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t4_simulation
 	@tools/cpython-tests.sh && $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_futures_cpython.py
 	@tools/batch-clients.sh && XOS_CLIENTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_batch_clients.py
+	@XOS_STORY=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_shell_story.py
 	@XOS_DEMOS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_demos.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
 	@XOS_ALL_PROGRAMS=1 XOS_KEEP_ROUNDS=200 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_moved_programs.py tests/t5_system/test_kept_faults.py

@@ -54,8 +54,8 @@ def test_a_build_gives_the_same_bytes_and_its_compilers_are_jobs(grid):
         set -e; cd $(mktemp -dp .); for n in 1 2 3 4; do echo "int f$n(void) { return $n; }" >f$n.c; done; echo 'int main(void) { return 0; }' >main.c
         printf 'main: main.o f1.o f2.o f3.o f4.o\n' >Makefile
         near make -s CC=/usr/bin/cc; cat main *.o | md5sum; rm main *.o
-        before=$(xos ps -a --json | grep -c /usr/bin/cc || true); make -sj4 CC=/usr/bin/cc; cat main *.o | md5sum
-        echo $(($(xos ps -a --json | grep -c '"command": "\(/usr/bin/\)\?cc') - before)); rm -r $PWD
+        before=$(xos ps -a --json | grep -c '"job"' || true); make -sj4 CC=/usr/bin/cc; cat main *.o | md5sum
+        echo $(($(xos ps -a --json | grep -c '"job"') - before)); rm -r $PWD
     """
     near, far, jobs = in_shell(grid, script).splitlines()
     assert (far, jobs) == (near, "6")

@@ -66,6 +66,13 @@ def _status(name: str) -> os.stat_result | None:
         return None
 
 
+def _called(name: str, member: tarfile.TarInfo) -> tarfile.TarInfo:
+    """Return the member under another name. `TarInfo.replace` needs Python 3.11.4."""
+    other = copy.copy(member)
+    other.name = name
+    return other
+
+
 def _place(archive: tarfile.TarFile, member: tarfile.TarInfo, open_files: set[str]) -> bool:
     """Bring one file, whole or not at all, unless one that is there stays; tell which. Other programs make and remove files meanwhile."""
     there = _status(member.name)
@@ -76,15 +83,14 @@ def _place(archive: tarfile.TarFile, member: tarfile.TarInfo, open_files: set[st
     if member.isdir():
         archive.extract(member, set_attrs=False)
         return True
-    coming = copy.copy(member)
-    coming.name = f"{member.name.partition('/')[0]}{COMING}{os.getpid()}"
-    archive.extract(coming)
+    coming = f"{member.name.partition('/')[0]}{COMING}{os.getpid()}"
+    archive.extract(_called(coming, member))
     there = _status(member.name)
     if there is not None and not replaces(member, there):
-        os.unlink(coming.name)
+        os.unlink(coming)
         return False
     os.makedirs(os.path.dirname(member.name), exist_ok=True)
-    os.rename(coming.name, member.name)
+    os.rename(coming, member.name)
     return True
 
 
