@@ -258,3 +258,8 @@ class Grid:
     def kill_all(self, user: str = USER) -> None:
         """End whatever a test left running or waiting."""
         self.sh("for j in $(xos ps | awk 'NR>1 {print $1}'); do xos kill -9 $j; done", user=user)
+
+    def calls_out(self, node: str, *, allowed: bool) -> None:
+        """Set, as its owner, whether a node that nobody reaches lets members come by a relay; it holds from its next start."""
+        path = self.file(node, "/var/lib/xtreemos/node/node.json")
+        path.write_text(json.dumps({**json.loads(path.read_text()), "calls_out": allowed}))

@@ -152,7 +152,7 @@ def test_who_joins_behind_a_firewall_hears_at_once_that_others_cannot_reach_the_
     finally:
         both.out(WALL_DOWN, user=None, node="n2")
     assert (done.returncode, done.stdout) == (0, b"node n2 is a resource of VO chem\n")
-    assert b": open the port; until then no program comes here\n" in done.stderr
+    assert b"others cannot reach this machine, so it calls out" in done.stderr
     until(lambda: both.sh(f"{CAROL} xos run --node n2 -- true", user=None).returncode == 0, "n2 takes programs")
 
 

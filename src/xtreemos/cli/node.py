@@ -157,10 +157,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         if row.get("out"):  # which is told above; an older xosd does not
             continue
         print(f"VO {row['vo']}: {_fabric(row)}{'; manages its jobs' if row.get('manager') else ''}")
-        if row.get("shut"):
-            from xtreemos.node.vo.joining import shut_line
-
-            print(f"VO {row['vo']}: {shut_line(row['shut'])}")
+        for said in _ways(row):
+            print(f"VO {row['vo']}: {said}")
     for row in found["unserved"]:
         print(f"VO {row['vo']}: not served: {row['reason']}")
     for vo in found.get("opening", ()):  # an older xosd does not tell
@@ -175,6 +173,19 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print(f"not running: {', '.join(stopped)} (`xos up` starts it)")
     if not any(found.get(which) for which in ("vos", "unserved", "opening")):
         print("in no VO yet: xos vo create NAME --admin USER, or xos join TOKEN")
+
+
+def _ways(row: Mapping[str, Any]) -> list[str]:
+    """Say how others reach the node, if not at its address, and what its relay carries. An older xosd tells none of it."""
+    said = [
+        f"relays for {one['node']}: {one['connections']} connections, {one['bytes'] >> 20} MiB so far, at most {one['bytes_per_s_max'] / 2**20:g} MiB/s"
+        for one in row.get("relayed", ())
+    ]
+    if row.get("shut") or row.get("relays"):
+        from xtreemos.node.vo.joining import RELAYED_LINE, shut_line
+
+        said.append(shut_line(row["shut"]) if row["shut"] else RELAYED_LINE)
+    return said
 
 
 def _fabric(row: Mapping[str, Any]) -> str:

@@ -30,7 +30,7 @@ import msgspec
 from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpclink import Buffer, Link
-from xtreemos.fabric.rpcsockets import FDS_MAX, StreamLink, UnixLink, reached
+from xtreemos.fabric.rpcsockets import FDS_MAX, StreamLink, UnixLink, first_byte, reached
 from xtreemos.foundation import frames
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import unlink_own
@@ -645,6 +645,8 @@ class Server:
         self.peers: set[Peer] = set()
         self._kin: dict[tuple[object, ...], set[Peer]] = {}
         self._close: Callable[[], None] = lambda: None
+        self.take: Callable[[socket.socket, str], None] = lambda sock, _address: sock.close()
+        """Of TLS: serves a connection that came another way, from that address."""
 
     def _check_room(self, caller: Caller) -> None:
         """TooManyConnections, unless the caller may have another connection."""
@@ -782,17 +784,17 @@ async def serve_tls(
     handlers: Mapping[str, Method],
     identify: Identify,
     failed: Callable[[ssl.SSLError, str], None],
+    others: Mapping[bytes, Callable[[socket.socket], Awaitable[None]]] | None = None,
 ) -> Server:
     """Listen with TLS; `identify(ssl_object, peer_address)` returns the caller or raises to refuse the connection.
 
-    `failed(error, peer_address)` hears of handshakes that OpenSSL refused by itself.
+    `failed(error, peer_address)` hears of handshakes that OpenSSL refused by itself. `others` get the connections that begin with a certain byte.
     """
     server = Server()
     loop = asyncio.get_running_loop()
     greeting: dict[asyncio.Task[None], str] = {}
 
-    def make_peer(transport: asyncio.Transport) -> Peer:
-        address = str((transport.get_extra_info("peername") or ("?",))[0])
+    def make_peer(address: str, transport: asyncio.Transport) -> Peer:
         try:
             caller = identify(transport.get_extra_info("ssl_object"), address)
             server._check_room(caller)
@@ -810,29 +812,44 @@ async def serve_tls(
 
     async def greet(sock: socket.socket, address: str) -> None:
         try:
-            await loop.connect_accepted_socket(lambda: StreamLink(make_peer), sock, ssl=context, ssl_handshake_timeout=HANDSHAKE_S)
+            if not (others and await _give_away(sock, others)):
+                link = functools.partial(StreamLink, functools.partial(make_peer, address))
+                await loop.connect_accepted_socket(link, sock, ssl=context, ssl_handshake_timeout=HANDSHAKE_S)
         except ssl.SSLError as error:
             failed(error, address)
         except OSError as error:
             log.info("connection from %s ended before it was one: %s", address, error)
 
-    def taken(sock: socket.socket, address: tuple[str, int]) -> None:
-        if sum(host == address[0] for host in greeting.values()) >= HANDSHAKES_EACH_MAX:
+    def taken(sock: socket.socket, address: str) -> None:
+        if sum(host == address for host in greeting.values()) >= HANDSHAKES_EACH_MAX:
             sock.close()
             return
-        task = loop.create_task(greet(sock, address[0]), name=f"handshake with {address[0]}")
-        greeting[task] = address[0]
+        task = loop.create_task(greet(sock, address), name=f"handshake with {address}")
+        greeting[task] = address
         task.add_done_callback(greeting.pop)
 
-    stop = accept_each(socket.create_server((host, port), backlog=512), taken)
+    stop = accept_each(socket.create_server((host, port), backlog=512), lambda sock, address: taken(sock, address[0]))
 
     def close() -> None:
         stop()
         for task in greeting:
             task.cancel()
 
-    server._close = close
+    server._close, server.take = close, taken
     return server
+
+
+async def _give_away(sock: socket.socket, others: Mapping[bytes, Callable[[socket.socket], Awaitable[None]]]) -> bool:
+    """Hand a connection to the one that its first byte names, if any. It is closed if that fails."""
+    try:
+        sock.setblocking(False)
+        async with asyncio.timeout(HANDSHAKE_S):
+            if (other := others.get(await first_byte(sock))) is not None:
+                await other(sock)
+    except BaseException:
+        sock.close()
+        raise
+    return other is not None
 
 
 async def connect_tls(
@@ -846,8 +863,10 @@ async def connect_tls(
     timeout_s: float = 5.0,
     reach_s: float = 5.0,
     who: str = "",
+    way: Callable[[], Awaitable[socket.socket]] | None = None,
 ) -> Peer:
     """Connect with TLS. `identify` checks the server's certificate (after OpenSSL did) and names it. `who`: as errors call it; else by address.
+    `way` makes the connection in place of TCP to that address.
 
     Raises:
         NoConnection: no connection within `timeout_s`, or by TCP alone within `reach_s`; or the other side is not who it should be. Definite.
@@ -860,7 +879,7 @@ async def connect_tls(
 
     try:
         async with asyncio.timeout(timeout_s):
-            sock = await reached(host, port, reach_s)
+            sock = await (way() if way else reached(host, port, reach_s))
             _transport, protocol = await asyncio.get_running_loop().create_connection(
                 lambda: StreamLink(make_peer), sock=sock, ssl=context, server_hostname=server_hostname
             )

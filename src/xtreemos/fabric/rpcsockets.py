@@ -42,6 +42,27 @@ class Receiver(Protocol):
 P = TypeVar("P", bound=Receiver)
 
 
+def keep_alive(sock: socket.socket) -> None:
+    """Have a TCP connection send at once, and end when its other end has been silent for 10 s."""
+    with contextlib.suppress(OSError):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)  # else who only listens hears after 2 hours that the other is gone
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+
+
+async def first_byte(sock: socket.socket) -> bytes:
+    """Wait for the first byte of a connection, and leave it there; b"" if it has ended. Raises OSError."""
+    loop, there = asyncio.get_running_loop(), asyncio.Event()
+    loop.add_reader(sock.fileno(), there.set)
+    try:
+        await there.wait()
+    finally:
+        loop.remove_reader(sock.fileno())
+    return sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
+
+
 async def reached(host: str, port: int, within_s: float) -> socket.socket:
     """Connect by TCP alone, which the other kernel answers however busy its programs are. OSError, TimeoutError."""
     loop = asyncio.get_running_loop()
@@ -81,12 +102,7 @@ class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
         transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         sock = transport.get_extra_info("socket")
         if sock is not None:
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)  # else who only listens hears after 2 hours that the other is gone
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+            keep_alive(sock)
         try:
             peer = self._make_peer(transport)
         except XosError as error:

@@ -22,6 +22,9 @@ UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk")
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
 FORGETFUL = "forgetful-disk"
 """A power cut takes what was not synced, and the machine has another boot id then. It goes with all of UNKIND but the small disk."""
+ROUTERS = "routers"
+"""From n3 on, each machine that is no core node is behind a router of its own, at the same private address. Every other router is symmetric."""
+PRIVATE_ADDRESS = "192.168.1.2"
 RECORD_VERSION = 1
 _LAB_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
 _USERS_OF_A_LAB = ("alice", "bob")
@@ -105,6 +108,10 @@ class Lab:
                 return node
         raise NoSuchNode(f"lab {self.name} has no node {name!r}", f"its nodes are {', '.join(n.name for n in self.nodes)}")
 
+    def has_router(self, node: Node) -> bool:
+        """Tell whether a machine can only call out."""
+        return ROUTERS in self.unkind and not node.core and node.index > 2
+
     def with_node(self, node: Node) -> Lab:
         """Return the lab with `node` in place of its namesake, or added."""
         others = [other for other in self.nodes if other.index != node.index]
@@ -152,11 +159,11 @@ def check_lab_name(text: str) -> str:
 
 
 def check_unkind(words: Iterable[str]) -> tuple[str, ...]:
-    """Return `words` if each is one of UNKIND, or FORGETFUL."""
+    """Return `words` if each is one of UNKIND, FORGETFUL or ROUTERS."""
     wanted = tuple(words)
     for word in wanted:
-        if word not in (*UNKIND, FORGETFUL):
-            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}")
+        if word not in (*UNKIND, FORGETFUL, ROUTERS):
+            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}, {ROUTERS}")
     return wanted
 
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 from xtreemos.lab import groups, linux
 from xtreemos.lab.launch import is_alive, launch
-from xtreemos.lab.model import Lab, LabError, Node, Running
+from xtreemos.lab.model import PRIVATE_ADDRESS, Lab, LabError, Node, Running
 
 SWITCH = "switch"
 _PREFIX = 24
@@ -28,6 +28,14 @@ table bridge lab {
 }
 """
 
+_ROUTER = "192.168.1.1"
+_ROUTING = """
+table ip router {
+  chain input { type filter hook input priority 0; policy drop; }
+  chain forward { type filter hook forward priority 0; policy drop; iifname lan accept; ct state established,related accept; }
+  chain leaving { type nat hook postrouting priority 100; oifname eth0 masquerade %s; }
+}
+"""
 _BAR_FORWARDING = """
 table inet firewall {
   chain forward { type filter hook forward priority 0; policy drop; ct state established,related accept; }
@@ -56,18 +64,31 @@ def make_switch(lab: Lab) -> Running:
 
 def plug_in(lab: Lab, node: Node, pid: int) -> None:
     """Lay the cable from the switch to the network namespace of process `pid` and bring the node's network up."""
-    port = node.name
+    own = f"/proc/{pid}/ns/net"
+    outer = _make_router(pid) if lab.has_router(node) else own
     _in_switch(lab, _BATCH, "\n".join([
-        f"link add {port} type veth peer name eth0 address {_card(node.address)} netns {pid}",
-        f"link set {port} master s{node.site}",
-        f"link set {port} up",
+        f"link add {node.name} type veth peer name eth0 address {_card(node.address)} netns {outer}",
+        f"link set {node.name} master s{node.site}",
+        f"link set {node.name} up",
     ]))  # fmt: skip
-    _run(["nsenter", f"--net=/proc/{pid}/ns/net", *_BATCH], "\n".join([
-        "link set lo up",
-        f"addr add {node.address}/{_PREFIX} dev eth0",
-        "link set eth0 up",
-        f"route add default via 10.78.{node.site}.1",
-    ]))  # fmt: skip
+    _bring_up(outer, node.address, f"10.78.{node.site}.1")
+    if outer != own:
+        cable = f"link add lan type veth peer name eth0 netns {own}\naddr add {_ROUTER}/{_PREFIX} dev lan\nlink set lan up"
+        _run(["nsenter", f"--net={outer}", *_BATCH], cable)
+        _run(["nsenter", f"--net={outer}", "nft", "-f", "-"], _ROUTING % ("" if node.index % 2 else "fully-random"))
+        _run(["nsenter", f"--net={outer}", "sh", "-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"])
+        _bring_up(own, PRIVATE_ADDRESS, _ROUTER)
+
+
+def _bring_up(network: str, address: str, gateway: str) -> None:
+    lines = ["link set lo up", f"addr add {address}/{_PREFIX} dev eth0", "link set eth0 up", f"route add default via {gateway}"]
+    _run(["nsenter", f"--net={network}", *_BATCH], "\n".join(lines))
+
+
+def _make_router(pid: int) -> str:
+    """Return the path of a new network, which is held by a mount in the machine of process `pid`, and goes with its power."""
+    _run(["nsenter", f"--mount=/proc/{pid}/ns/mnt", f"--pid=/proc/{pid}/ns/pid", "sh", "-c", "touch /run/router && unshare --net=/run/router true"])
+    return f"/proc/{pid}/root/run/router"
 
 
 def bar_forwarding(pid: int) -> None:

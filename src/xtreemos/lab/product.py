@@ -63,8 +63,8 @@ def invite_node(lab: Lab, node: Node, admin: str, *, core: bool) -> str:
 
 def join(lab: Lab, node: Node, token: str) -> None:
     """Start the machine's software and make it a resource of the VO; its owner consents. The token is no word of `ps`."""
-    core = ["--core"] if node.core else []
-    _xos(lab, node, ["join", "-", "--name", node.name, "--address", node.address, *core, "--yes", "--files", lab.files], stdin=token + "\n")
+    core, address = ["--core"] if node.core else [], [] if lab.has_router(node) else ["--address", node.address]
+    _xos(lab, node, ["join", "-", "--name", node.name, *address, *core, "--yes", "--files", lab.files], stdin=token + "\n")
     _trust(lab, node)
 
 

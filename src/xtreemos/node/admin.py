@@ -19,7 +19,9 @@ from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
 from xtreemos.node.address import moving, reaching
+from xtreemos.node.address.calling import Calling
 from xtreemos.node.address.moving import Moving
+from xtreemos.node.address.relay import Relay
 from xtreemos.node.config import load_node
 from xtreemos.node.core import growing, replacing
 from xtreemos.node.core.disk import FabricDisk
@@ -64,6 +66,8 @@ class Daemon(moving.Daemon, Protocol):
     dir: DirService
     moving: Moving
     moves: MoveService
+    calling: dict[str, Calling]
+    relay: Relay
 
     def vo_folder(self, vo: str) -> Path: ...
     async def open_vo(self, entry: VoEntry) -> VoRuntime: ...
@@ -118,7 +122,8 @@ class Admin:
             rows.append({
                 "vo": vo, "connected": state.connected, "server": state.server, "reason": state.reason, "cut_s": round(runtime.fabric.cut_s(), 1),
                 "members": len(runtime.users), "nodes": len(runtime.nodes), "cda": runtime.cda is not None,
-                "manager": runtime.manager.leads if runtime.manager else False, "shut": reaching.address(runtime) if runtime.reach.is_shut else "",
+                "manager": runtime.manager.leads if runtime.manager else False, **reaching.standing(runtime, node.calling[vo]),
+                "relayed": node.relay.statistics(vo),
                 "clock_off_s": round(runtime.clock_off_s),
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
             })  # fmt: skip
@@ -189,7 +194,7 @@ class Admin:
             assert node.system is not None
             runtime = node.vos[vo]
             return {"vo": vo, "copied": await replacing.copied(runtime.fabric, node.system, runtime.issued.trust.document.nats_account)}
-        return {"vo": vo, "shut": reaching.address(node.vos[vo]) if await reaching.is_shut_at_joining(node.vos[vo]) else ""}
+        return {"vo": vo, **await reaching.at_joining(node.vos[vo], node.calling[vo])}
 
     def _runtime(self, call: ServerCall) -> VoRuntime:
         vo = check_vo(str(call.params.get("vo")))

@@ -38,6 +38,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     vos: list[str] = []
     slots: int = 0
     network: str = "outgoing"
+    calls_out: bool = True
+    """If nobody reaches it, it lets members come by the relays of core nodes."""
+    relay_bytes_per_s: int = 100 << 20
+    """What a core node's relay carries for each such node; 0: it is none."""
     site: str = ""
     """Where the machine stands, in the owner's word, for policies that are the same on many machines."""
     files: Literal["grid", "local"] = "grid"

@@ -14,6 +14,7 @@ import logging
 import math
 import os
 import signal
+import socket
 import sys
 import time
 from collections.abc import Callable, Coroutine, Mapping
@@ -33,7 +34,7 @@ from xtreemos.aem.nodejobs import Hooks
 from xtreemos.aem.nodejobs import NodeJobs as DetachedJobs
 from xtreemos.aem.nodestore import NodeStore
 from xtreemos.errors import NotFound, RemoteError, Unreachable, XosError
-from xtreemos.fabric import rpc, subjects
+from xtreemos.fabric import meeting, rpc, subjects
 from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import ServerConfig
@@ -48,7 +49,9 @@ from xtreemos.foundation.facts import live_facts, read_tags, static_facts
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.node import start
 from xtreemos.node.address import moving, reaching
+from xtreemos.node.address.calling import Calling
 from xtreemos.node.address.moving import Moving
+from xtreemos.node.address.relay import Relay
 from xtreemos.node.admin import Admin
 from xtreemos.node.config import NodeConfig, carries, load_node, save_node
 from xtreemos.node.core import certificate, growing, replacing
@@ -136,6 +139,8 @@ class Xosd:
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
         self.service = JobService(self.jobs, self.deposits, self.moves)
         self.moving = Moving(self)
+        self.relay = Relay(lambda vo: self.config.relay_bytes_per_s if vo in self.vos and self.vos[vo].secrets is not None else 0)
+        self.calling: dict[str, Calling] = {}
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
         self.dir = DirService(self.vos, self.config.name)
@@ -157,6 +162,7 @@ class Xosd:
         self._began_at = time.time()
         self._beside = Tasks(self._failed)
         self._servers: list[Server] = []
+        self._tls = Server()
         self._stop = asyncio.Event()
         self.grows = growing.noted(self.paths) is not None
 
@@ -187,16 +193,19 @@ class Xosd:
         users = sorted({one.user for one in self.jobs.live.values() if one.vo == vo})
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
-        return {**self._facts, **self._live_facts[1], **own, **self.moves.facts()}
+        return {**self._facts, **self._live_facts[1], **own, "relayed": bool(self._relays(vo)), **self.moves.facts()}
 
     def _is_shut(self, vo: str) -> bool:
-        """Tell whether others cannot reach this node, so that no program may be sent to it. One that comes all the same has come, and is taken."""
+        """Tell whether others cannot reach this node at its address. A program that comes all the same has come, and is taken."""
         return vo in self.vos and self.vos[vo].reach.is_shut
+
+    def _relays(self, vo: str) -> list[str]:
+        return self.calling[vo].relays if self._is_shut(vo) else []
 
     def _takes_none(self, vo: str) -> bool:
         """Tell whether nobody may place programs here: others cannot reach this node, its clock is wrong, it is paused, or leaving the VO."""
         is_off = vo in self.vos and self.vos[vo].clock_off_s != 0
-        return vo in self.leaving or self._is_shut(vo) or is_off or wishes.is_paused(self.paths)
+        return vo in self.leaving or (self._is_shut(vo) and not self._relays(vo)) or is_off or wishes.is_paused(self.paths)
 
     def _allowed(self, spec: JobSpec) -> None:
         if spec.vo in self.leaving:
@@ -267,7 +276,9 @@ class Xosd:
             except XosError as error:  # the others are served
                 self.unserved[vo] = error
                 log.error("VO %s is not served: %s", vo, error.line())  # noqa: TRY400  # the line says it; a traceback says no more
-        self._servers.append(await rpc.serve_tls("0.0.0.0", RPC_PORT, self.gate.context, self._methods(), self.gate.identify, self.gate.failed))
+        others = {meeting.MARK: self.relay.take}
+        self._tls = await rpc.serve_tls("0.0.0.0", RPC_PORT, self.gate.context, self._methods(), self.gate.identify, self.gate.failed, others)
+        self._servers.append(self._tls)
         self.spawn(certificate.renew_for_ever(self.paths, self.config), "server's certificate")
         self.spawn(self.moving.watch(), "this machine's address")
         self.spawn(self.moving.tell_nodes(), "tell that this node has moved")
@@ -376,6 +387,9 @@ class Xosd:
         core = carries(self.paths, self.config, entry.vo)
         runtime = await VoRuntime.open(node=self.config.name, entry=entry, folder=self.vo_folder(entry.vo), core=core)
         self.vos[entry.vo] = runtime
+        self.calling[entry.vo] = Calling(runtime, {"rpc": self._take_tls, "ssh": functools.partial(self.ssh.accept, entry.vo)})
+        if self.config.calls_out and not core:
+            self.spawn(self.calling[entry.vo].run(), f"lines {entry.vo}")
         self.unserved.pop(entry.vo, None)
         runtime.tell(
             users=functools.partial(self._members_changed, runtime),
@@ -387,7 +401,7 @@ class Xosd:
         if self.config.files == "grid":
             self.spawn(self.files.follow(entry.vo, runtime.watchers), f"homes {entry.vo}")
         self.spawn(runtime.run(self.spawn), f"vo {entry.vo}")
-        self.spawn(reaching.look_for_ever(runtime), f"reach {entry.vo}")
+        self.spawn(reaching.look_for_ever(runtime, self.calling[entry.vo]), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
         if core:
             self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
@@ -398,6 +412,9 @@ class Xosd:
         self.spawn(self.detached[entry.vo].run(), f"detached {entry.vo}")
         await self.jobs.tell_jobd_again()
         return runtime
+
+    def _take_tls(self, sock: socket.socket, address: str) -> None:
+        self._tls.take(sock, address)
 
     def _present(self, runtime: VoRuntime) -> None:
         """Show the node's current credentials of a VO wherever it listens."""
@@ -500,6 +517,7 @@ class Xosd:
             "free": 0 if self._takes_none(runtime.vo) else self.jobs.free,
             "running": self.jobs.running_count,
             "ssh": self.ssh.port(runtime.vo),
+            "relays": self._relays(runtime.vo),
         }
         return queries.answer(message.data, self.facts(runtime.vo), me, members=len(runtime.nodes))
 
@@ -530,7 +548,7 @@ class Xosd:
             "files.leave": guarded(user, self.home_rule.leave),
             "seat.take": guarded(user, self.seats.take),
         }
-        return {**table, **self.service.methods(), **self.moves.methods(), **Processes(self.jobs).methods(), **self.displays.methods(), **own}
+        return {**table, **self.service.methods(), **self.moves.methods(), **Processes(self.jobs).methods(), **self.displays.methods(), **self.relay.methods(), **own}
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

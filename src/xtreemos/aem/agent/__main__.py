@@ -94,7 +94,7 @@ class Agent:
         self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config)
         self.core.offer(self.commands.start)
         handlers = {"cda": self._cda, "files": self._files, "logout": self._logout, "prolong": self._prolong, "sit": self._sit, "whoami": self._whoami}
-        handlers["shell"] = lambda _call: self.shells.open()
+        handlers |= {"shell": lambda _call: self.shells.open(), "ssh": self._ssh_door}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")
@@ -268,6 +268,11 @@ class Agent:
                 if error.code != NoFilesHere.code:
                     raise
         raise NoFilesHere("no node that answers has files of the grid", "see `xos nodes`")
+
+    async def _ssh_door(self, call: ServerCall) -> Any:
+        """Answer a descriptor of a connection to the sshd of `{node}`, which can only call out."""
+        sock = await self.pool.door(str(call.params.get("node")), "ssh")
+        return rpc.Attached({}, fds=(sock.detach(),))
 
     async def _whoami(self, _call: ServerCall) -> Any:
         return self.whoami()

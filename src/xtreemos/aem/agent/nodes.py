@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import logging
 import secrets
-import ssl
+import socket
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
@@ -26,6 +27,8 @@ from xtreemos.foundation import attributes
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.query import parse
+from xtreemos.names import check_node
+from xtreemos.vo import relayed
 from xtreemos.vo.document import Trust
 from xtreemos.vo.tls import Identity, client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
@@ -71,7 +74,10 @@ class NodesSilent(Unreachable):
 
 @dataclass(frozen=True, slots=True)
 class Candidate:
-    """One node's answer about itself. `free` is how many more jobs it would take, `running` how many it has, `ssh` its sshd's port."""
+    """One node's answer about itself. `free` is how many more jobs it would take, `running` how many it has, `ssh` its sshd's port.
+
+    `relays`: endpoints by which it is reached, if it can only call out.
+    """
 
     node: str
     address: str
@@ -80,6 +86,7 @@ class Candidate:
     running: int = 0
     ssh: int = 0
     facts: dict[str, Any] = field(default_factory=dict)
+    relays: list[str] = field(default_factory=list)
 
 
 Gather = Callable[[str, int, float], Awaitable[list[dict[str, Any]]]]
@@ -264,7 +271,7 @@ class NodePool:
     def check_open(self, one: Candidate) -> None:
         """Raise NodeShut for a node that says that others cannot reach it, unless we are connected to it, as on its own machine."""
         peer = self._peers.get(one.node)
-        if not one.facts.get("reachable", True) and (peer is None or peer.is_lost):
+        if not one.facts.get("reachable", True) and not one.relays and (peer is None or peer.is_lost):
             raise NodeShut(f"node {one.node} cannot be reached at {one.address}:{one.port}", "its owner must open the port")
         if off_s := one.facts.get("clock_off"):
             raise ClockOff(off_line(one.node, off_s), "use another node; its owner must set the clock")
@@ -293,17 +300,8 @@ class NodePool:
             one = self._addresses.get(node)
         if one is None:
             raise rpc.NoConnection(f"node {node} does not answer", "see `xos nodes`")
-        context: ssl.SSLContext = client_context(self._trust, self._identity())
         try:
-            peer = await rpc.connect_tls(
-                one.address,
-                one.port,
-                context,
-                vo_dns(self._trust.vo),
-                identify=identify_node(self._trust, time.time, node),
-                timeout_s=CONNECT_S,
-                who=f"node {node}",
-            )
+            peer = await self._dial(one)
         except rpc.NoConnection:
             self._failed[node] = time.monotonic()
             self._beside.start(self._find_again(node), f"find {node} again")
@@ -313,6 +311,29 @@ class NodePool:
         self._peers[node] = peer
         self._beside.start(self._watch(node, peer), f"watch {node}")
         return peer
+
+    async def _dial(self, one: Candidate) -> Peer:
+        """Connect at a node's address; soon also by its relays, since that address may be private, or another machine's here."""
+        identity = self._identity()
+        connect = functools.partial(
+            rpc.connect_tls,
+            one.address,
+            one.port,
+            client_context(self._trust, identity),
+            vo_dns(self._trust.vo),
+            identify=identify_node(self._trust, time.time, one.node),
+            timeout_s=CONNECT_S,
+            who=f"node {one.node}",
+        )
+        others = [functools.partial(connect, way=way) for way in relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
+        return await (relayed.first_of([connect, *others]) if others else connect())
+
+    async def door(self, node: str, door: relayed.Door) -> socket.socket:
+        """Return a connection to a door of a node that can only call out. Raises NoConnection."""
+        found = await self.ask(f"node=='{check_node(node)}'", 1, GATHER_S)
+        if not found or not found[0].relays:
+            raise rpc.NoConnection(f"node {node} does not answer by a relay", "see `xos nodes`; if it is reached directly, run `xos ssh-config` again")
+        return await relayed.first_of(relayed.ways(found[0].relays, node, door, self._trust, self._identity()))
 
     async def _find_again(self, node: str) -> None:
         """Ask where a node is that was not there: it may have another address, for the next try."""

@@ -12,7 +12,8 @@ import contextlib
 import logging
 import os
 import socket
-from collections.abc import Awaitable, Callable
+import sys
+from collections.abc import Awaitable, Callable, Collection
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -135,18 +136,19 @@ class SshAgent:
 
     async def configuration(self, pool: _Pool, cda: _Cda) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
-        nodes = {one.node: (one.address, one.ssh or SSHD_PORT) for one in await pool.ask("", ALL_NODES, ASK_S)}
+        found = await pool.ask("", ALL_NODES, ASK_S)
+        nodes = {one.node: (one.address, one.ssh or SSHD_PORT) for one in found}
         try:
             for row in (await cda.call("node_list", {}))["nodes"]:
                 if row["addresses"]:
                     nodes.setdefault(row["node"], (row["addresses"][0], SSHD_PORT))
         except XosError as error:
             log.info("ssh-config: only the nodes that answer: %s", error)
-        return snippet(self.user, self._session.entry.vo, nodes, self.socket, self.known_hosts)
+        return snippet(self.user, self._session.entry.vo, nodes, self.socket, self.known_hosts, {one.node for one in found if one.relays})
 
 
-def snippet(user: str, vo: str, nodes: dict[str, tuple[str, int]], agent: Path, known_hosts: Path) -> str:
-    """Return an ssh_config part. `nodes` maps a name to (address, port). Pure."""
+def snippet(user: str, vo: str, nodes: dict[str, tuple[str, int]], agent: Path, known_hosts: Path, relayed: Collection[str] = ()) -> str:
+    """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure."""
     lines = [f"# From `xos ssh-config` for {user}; print it again when machines were added or moved."]
     for node, (address, port) in sorted(nodes.items()):
         lines += [
@@ -155,6 +157,8 @@ def snippet(user: str, vo: str, nodes: dict[str, tuple[str, int]], agent: Path, 
             f"    Port {port}",
             f"    HostKeyAlias {node}.{vo}",
         ]
+        if node in relayed:
+            lines += [f'    ProxyCommand "{sys.executable}" -I -m xtreemos.aem.agent.sshdoor "{agent.with_name(f"agent-{vo}.sock")}" {node}', "    ProxyUseFdpass yes"]
     if nodes:
         lines += [
             "Host " + " ".join(f"{node} {node}.{vo}" for node in sorted(nodes)),

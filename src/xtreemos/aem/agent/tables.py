@@ -198,7 +198,7 @@ def nodes_table(nodes: list[Candidate]) -> str:
         lines.append(
             f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
             f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {','.join(facts.get('tags', []))}"
-            + ("" if facts.get("reachable", True) else f"  cannot be reached at {one.address}:{one.port}")
+            + ("" if facts.get("reachable", True) else "  by relay" if one.relays else f"  cannot be reached at {one.address}:{one.port}")
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
         )
     return "\n".join(lines) + "\n"

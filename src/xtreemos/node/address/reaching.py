@@ -2,7 +2,7 @@
 
 A firewall may let everything out and nothing in. Such a node hears what the fabric asks, for it has called there itself, and says that it is
 free; but every program that is sent to it fails. So each node has a core node of its VO try to reach it, now and then: only that address which
-the node named when it joined, and only the port at which programs come. A node that nobody reaches takes no programs, until somebody does.
+the node named when it joined, and only the port at which programs come. A node that nobody reaches calls out (`calling`), or else takes no programs.
 
 Only an answer counts. While the network is cut nobody is asked, and the node stays what it was.
 """
@@ -18,6 +18,7 @@ from typing import Any, Final
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric.rpc import NoConnection, ServerCall, connect_tls
 from xtreemos.foundation.paths import RPC_PORT
+from xtreemos.node.address.calling import Calling
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.errors import Revoked
@@ -33,11 +34,24 @@ GREET_S: Final = 10.0
 """For the node to prove who it is: another machine may have its address."""
 JOINED_TRIES: Final = 2
 CUT_S: Final = 10.0
+SHUT_FILE: Final = "shut"
 
 
-async def look_for_ever(runtime: VoRuntime) -> None:
+def note(runtime: VoRuntime) -> None:
+    """Write down whether this node is shut: the next daemon must call out before the agents of running programs give it up."""
+    path = runtime.folder / SHUT_FILE
+    try:
+        path.touch() if runtime.reach.is_shut else path.unlink(missing_ok=True)
+    except OSError as error:  # a full disk
+        log.warning("%s: %s", path, error)
+
+
+async def look_for_ever(runtime: VoRuntime, calling: Calling) -> None:
     """Keep `runtime.reach` true."""
     reach = runtime.reach
+    if (runtime.folder / SHUT_FILE).exists():
+        reach.was_shut()
+        calling.look()
     while True:
         was_shut = reach.is_shut
         reach.tried(await ask(runtime))
@@ -45,7 +59,9 @@ async def look_for_ever(runtime: VoRuntime) -> None:
             log.warning(
                 "VO %s: other nodes %s this one at %s", runtime.vo, "cannot reach" if reach.is_shut else "reach", address(runtime)
             )
-        await asyncio.sleep(reach.pause_s(len(runtime.nodes)) * random.uniform(0.8, 1.2))  # no secret
+            note(runtime)
+            calling.look()
+        await asyncio.sleep(reach.pause_s(len(runtime.nodes), is_relayed=bool(calling.relays)) * random.uniform(0.8, 1.2))  # no secret
 
 
 async def ask(runtime: VoRuntime) -> bool | None:
@@ -66,12 +82,23 @@ async def ask(runtime: VoRuntime) -> bool | None:
         return None
 
 
-async def is_shut_at_joining(runtime: VoRuntime) -> bool:
-    """Tell at once whether nobody reaches a node that has just joined."""
+async def at_joining(runtime: VoRuntime, calling: Calling) -> dict[str, Any]:
+    """Find out at once whether others reach a node that has just joined; return `{shut, relays}`."""
     outcomes = [await ask(runtime)]
     while outcomes[-1] is not True and len(outcomes) < JOINED_TRIES:
         outcomes.append(await ask(runtime))
-    return True not in outcomes and False in outcomes
+    if True not in outcomes and False in outcomes:
+        runtime.reach.was_shut()
+        note(runtime)
+        calling.look()
+        await calling.wait_open(REACH_S)
+    return standing(runtime, calling)
+
+
+def standing(runtime: VoRuntime, calling: Calling) -> dict[str, Any]:
+    """Return `shut`, the address at which nobody reaches this node if nothing helps, and the `relays` that do."""
+    relays = calling.relays if runtime.reach.is_shut else []
+    return {"shut": address(runtime) if runtime.reach.is_shut and not relays else "", "relays": relays}
 
 
 def address(runtime: VoRuntime) -> str:

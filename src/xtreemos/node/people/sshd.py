@@ -261,7 +261,7 @@ class SshDoors:
             listener = socket.create_server(("0.0.0.0", port), backlog=128)  # a node serves its network
         except OSError as error:
             raise Unreachable(f"port {port} is taken: no ssh for VO {vo}", "end what listens there") from error
-        close = accept_each(listener, lambda sock, address: self._accept(vo, sock, address[0]))
+        close = accept_each(listener, lambda sock, address: self.accept(vo, sock, address[0]))
         self._doors[vo] = _Door(vo, port, config, close)
 
     def close(self) -> None:
@@ -278,9 +278,10 @@ class SshDoors:
 
     # -- connections -----------------------------------------------------------------------------------------------------
 
-    def _accept(self, vo: str, sock: socket.socket, address: str) -> None:
+    def accept(self, vo: str, sock: socket.socket, address: str) -> None:
+        """Serve a connection that comes from this address."""
         strangers = self._starting + sum(1 for one in self.connections.values() if not one.user)
-        if strangers >= STRANGERS_MAX or len(self.connections) >= CONNECTIONS_MAX:
+        if vo not in self._doors or strangers >= STRANGERS_MAX or len(self.connections) >= CONNECTIONS_MAX:
             log.warning("ssh: %s is turned away: %d connections, %d not logged in", address, len(self.connections), strangers)
             sock.close()
             return

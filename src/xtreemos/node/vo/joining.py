@@ -35,6 +35,7 @@ PLACED_S = 600.0  # a new core node gets copies of all that the fabric holds
 ANSWER_S = 120.0  # it serves the VO, and has asked the other core nodes
 LOOK_S = 0.2
 SILENT_S = 5.0
+RELAYED_LINE = "others cannot reach this machine, so it calls out: programs come by the core nodes, and it keeps no files"
 
 
 def trust_of(secrets: VoSecrets) -> Trust:
@@ -133,6 +134,8 @@ async def tell_joined(paths: NodePaths, vo: str, *, core: bool) -> None:
             answer = {"copied": None}
         if shut := answer.get("shut"):
             say(shut_line(shut))
+        if answer.get("relays"):
+            say(RELAYED_LINE)
         if (missing := answer.get("missing", "")) != silent:
             silent, since_s = missing, time.monotonic()
         if silent not in ("", told) and time.monotonic() - since_s > SILENT_S:  # one that starts anew answers soon

@@ -1,0 +1,72 @@
+"""How a member of a VO reaches a node that can only call out: directly if it is near, else by one of the relays that the node has a line to."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import socket
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, Literal, TypeVar
+
+from xtreemos.errors import XosError
+from xtreemos.fabric import rpc
+from xtreemos.fabric.meeting import meet
+from xtreemos.vo.document import Trust
+from xtreemos.vo.grid import split_endpoint
+from xtreemos.vo.machines import CORES
+from xtreemos.vo.tls import Identity, client_context, identify_node
+from xtreemos.vo.x509 import vo_dns
+
+AHEAD_S: Final = 0.3  # each way has so long before the next one is tried beside it
+ASK_S: Final = 3.0
+Door = Literal["rpc", "ssh"]
+T = TypeVar("T", rpc.Peer, socket.socket)
+
+
+def _close(unwanted: asyncio.Future[T]) -> None:
+    if not unwanted.cancelled() and unwanted.exception() is None:
+        unwanted.result().close()
+
+
+async def first_of(ways: Sequence[Callable[[], Awaitable[T]]]) -> T:
+    """Return the first connection that comes about; raises the last way's XosError if none does."""
+    tries: list[asyncio.Future[T]] = []
+    found: asyncio.Future[T] | None = None
+    try:
+        while found is None and (len(tries) < len(ways) or not all(one.done() for one in tries)):
+            if len(tries) < len(ways):
+                tries.append(asyncio.ensure_future(ways[len(tries)]()))
+            waiting = [one for one in tries if not one.done()]
+            await asyncio.wait(waiting, timeout=AHEAD_S if len(tries) < len(ways) else None, return_when=asyncio.FIRST_COMPLETED)
+            found = next((one for one in tries if one.done() and one.exception() is None), None)
+        return (found or tries[-1]).result()
+    finally:
+        for one in tries:
+            if one is not found:
+                one.add_done_callback(_close)
+                one.cancel()
+
+
+async def connect(relay: str, trust: Trust, identity: Identity) -> rpc.Peer:
+    """Connect to a relay itself. Raises NoConnection."""
+    context, identify = client_context(trust, identity), identify_node(trust, time.time, None)
+    return await rpc.connect_tls(*split_endpoint(relay), context, vo_dns(trust.vo), identify=identify, timeout_s=ASK_S)
+
+
+async def through(relay: str, node: str, door: Door, trust: Trust, identity: Identity) -> socket.socket:
+    """Return a connection to a door of a node by one relay. Raises NoConnection."""
+    try:
+        peer = await connect(relay, trust, identity)
+        try:
+            ticket = (await peer.call("relay.open", {"node": node, "door": door}, timeout_s=ASK_S))["ticket"]
+        finally:
+            peer.close()
+        return await meet(*split_endpoint(relay), ticket)
+    except (XosError, OSError) as error:
+        raise rpc.NoConnection(f"node {node} does not answer by its relay", "is that node up? try `xos nodes`") from error
+
+
+def ways(relays: Sequence[str], node: str, door: Door, trust: Trust, identity: Identity) -> list[Callable[[], Awaitable[socket.socket]]]:
+    """Return a way for each relay that a node has named."""
+    return [functools.partial(through, relay, node, door, trust, identity) for relay in relays[:CORES]]
