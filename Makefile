@@ -42,6 +42,7 @@ soak: setup  ## long runs with faults
 	@tools/cpython-tests.sh && $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_futures_cpython.py
 	@tools/batch-clients.sh && XOS_CLIENTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_batch_clients.py
 	@XOS_STORY=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_shell_story.py
+	@tools/parallel-clients.sh && XOS_ROUTERS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_routers.py
 	@XOS_DEMOS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_demos.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
 	@XOS_ALL_PROGRAMS=1 XOS_KEEP_ROUNDS=200 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_moved_programs.py tests/t5_system/test_kept_faults.py

@@ -20,6 +20,7 @@ nav:
   - Use:
       - Programs: use/programs.md
       - The grid shell: use/shell.md
+      - Parallel jobs and services: use/network.md
       - Programs that move: use/moving.md
       - Files: use/files.md
       - Plain ssh: use/ssh.md

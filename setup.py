@@ -50,7 +50,7 @@ class Modules(build_py):
     def run(self) -> None:
         super().run()
         if compiles() and not self.editable_mode:
-            for name in ("init", "sshfront"):
+            for name in ("init", "part", "sshfront"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             for name in ("criu", "catch", "view"):

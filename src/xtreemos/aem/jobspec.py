@@ -34,6 +34,7 @@ CPUS_MAX = 4096.0
 RETRY_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
+PARTS_MAX = 254
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
@@ -68,6 +69,20 @@ class Input(msgspec.Struct, frozen=True):
     path: str = ""
     offset: int = 0
     data: bytes = b""
+
+
+class Part(msgspec.Struct, frozen=True):
+    """One of `count` parts of a parallel job, whose name is that of its part 0, `of`. `each`: all run the program, not only the first."""
+
+    of: str
+    index: int
+    count: int
+    each: bool = False
+
+    def __post_init__(self) -> None:
+        check_job(self.of)
+        if not 0 <= self.index < self.count <= PARTS_MAX:
+            raise BadSpec(f"a job has 1 to {PARTS_MAX} parts")
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,6 +134,7 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It may be saved and moved though it has connections to others, which end then."""
     display: bool = False
     """Its X11 display is its agent's, see `node.jobs.displays`."""
+    part: Part | None = None
     resume: str = ""
     """The checkpoint from which it goes on, in place of a start."""
     seen: Seen | None = None

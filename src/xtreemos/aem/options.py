@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
-from xtreemos.aem.jobspec import ENV_TOLD
+from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
 from xtreemos.names import ARRAY_TASKS_MAX
@@ -99,6 +99,10 @@ class RunOptions:
     drop_connections: bool = False
     display: bool | None = None
     """None: if the program is one with windows."""
+    nodes: int = 0
+    """How many parts it has, each on a node of its own; 0: it is no parallel job."""
+    each: bool = False
+    lose_part: bool = False
     needs: str | None = None
     """A query beside `where` that no user has typed."""
 
@@ -125,6 +129,9 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--keep", type=duration_s, nargs="?", const=0.0, metavar="TIME", help="save it so often, and go on from there elsewhere if the node dies"
     )
+    parser.add_argument("--nodes", type=int, metavar="N", help="a parallel job: N parts on N nodes, p0 to pN-1, of which p0 runs the program")
+    parser.add_argument("--each", action="store_true", help="each part runs the program, as torchrun does without this")
+    parser.add_argument("--lose-part", action="store_true", help="a parallel job goes on when another part than p0 fails or is lost")
     parser.add_argument("--drop-connections", action="store_true", help="it may move though it has connections to others, which end then")
 
 
@@ -223,6 +230,15 @@ def own_words(name: str, words: list[str]) -> list[str]:
     return split(_parser(name), words)[0]
 
 
+def _check_parts(found: Any) -> None:
+    if found.nodes is None and (found.each or found.lose_part):
+        raise UsageError("--each and --lose-part are for parallel jobs", "add --nodes N")
+    if found.nodes is not None and not 1 <= found.nodes <= PARTS_MAX:
+        raise UsageError(f"--nodes {found.nodes} is not between 1 and {PARTS_MAX}")
+    if found.nodes and (found.node or found.keep is not None or (found.retry and not hasattr(found, "count"))):
+        raise UsageError("a parallel job takes neither --node nor --keep, and --retry only by `xos sub`", "choose its nodes with --on")
+
+
 def parse(name: str, words: list[str]) -> RunOptions:
     """Understand the words behind `xos run` (or `sub`).
 
@@ -246,6 +262,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         raise UsageError(f"--count {count} is not between 1 and {ARRAY_TASKS_MAX}")
     if count > 1 and any(row.partition("=")[0] == "XOS_INDEX" for row in found.env):
         raise UsageError("XOS_INDEX is each task's own number with --count", "give your variable another name")
+    _check_parts(found)
     return RunOptions(
         argv=argv,
         vo=found.vo,
@@ -267,4 +284,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         again=bool(getattr(found, "again", False)),
         keep_s=found.keep,
         drop_connections=found.drop_connections,
+        nodes=found.nodes or 0,
+        each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
+        lose_part=found.lose_part,
     )

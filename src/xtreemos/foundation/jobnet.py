@@ -29,6 +29,8 @@ PREFIX = "xj"  # our interfaces, and nobody else's
 GATEWAY = "10.244.0.1"
 SUBNET = "10.244.0.0/16"
 FIRST, LAST = 2, 65534
+TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
+TUN_QUEUE = 64  # packets
 TABLE = "xtreemos_jobs"
 
 
@@ -58,6 +60,20 @@ def _run(command: Sequence[str], text: str = "") -> None:
 def address_of(number: int) -> str:
     """Return the address of job network `number`."""
     return f"10.244.{number >> 8}.{number & 0xFF}"
+
+
+def add_tun(path: str, name: str, address: str) -> None:
+    """Give a job's network a lasting tun device in a /24, and move its other address to loopback, where no program takes it for one to tell others.
+
+    The network must not serve another job afterwards. Raises NetworkFailed.
+    """
+    own = address_of(int(Path(path).name.removeprefix(PREFIX)))
+    lines = [
+        f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {GATEWAY} dev eth0 scope link src {own}",
+        f"route replace default via {GATEWAY} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
+        f"link set {name} addrgenmode none mtu {TUN_MTU} txqueuelen {TUN_QUEUE}", f"link set {name} up",
+    ]  # fmt: skip
+    _run(["nsenter", f"--net={path}", "ip", "-batch", "-"], "\n".join(lines))
 
 
 def ruleset(*, outgoing: bool, node_ports: Sequence[int]) -> str:

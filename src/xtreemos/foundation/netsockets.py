@@ -1,25 +1,47 @@
-"""Sockets in the network of a job, used from outside: a socket stays in the network in which it was made. Source: network_namespaces(7)."""
+"""Sockets and devices in the network of a job, used from outside: they stay in the network in which they were made. Source: network_namespaces(7)."""
 
 from __future__ import annotations
 
 import ctypes
+import fcntl
 import os
 import socket
+import struct
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
 
 CLONE_NEWNET = 0x40000000
+TUN = "/dev/net/tun"
+_TUNSETIFF = 0x400454CA
+_IFF_TUN_NO_PI = 0x1001
+T = TypeVar("T")
 
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-def tcp_socket_in(netns: str) -> socket.socket:
-    """Return a new, non-blocking IPv4 socket of the network at this path. Raises OSError."""
-
-    def make() -> socket.socket:
+def _made_in(netns: str, make: Callable[[], T]) -> T:
+    def enter_and_make() -> T:
         with open(netns, "rb") as network:
             if _libc.setns(network.fileno(), CLONE_NEWNET):
                 raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), netns)
-        return socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        return make()
 
     with ThreadPoolExecutor(1) as thread:  # it changes that thread for good, so the thread ends
-        return thread.submit(make).result()
+        return thread.submit(enter_and_make).result()
+
+
+def tcp_socket_in(netns: str) -> socket.socket:
+    """Return a new, non-blocking IPv4 socket of the network at this path. Raises OSError."""
+    return _made_in(netns, lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+
+
+def open_tun(netns: str, name: str) -> int:
+    """Return a non-blocking descriptor of a tun device there: each read or write is one IP packet. Raises OSError."""
+    fd = _made_in(netns, lambda: os.open(TUN, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC))
+    try:
+        fcntl.ioctl(fd, _TUNSETIFF, struct.pack("16sH22x", name.encode(), _IFF_TUN_NO_PI))
+    except OSError:
+        os.close(fd)
+        raise
+    return fd

@@ -90,7 +90,7 @@
 
 /* Daemons that tools leave behind for their next call, by the beginning of their names. They do not keep a job going. */
 static const char *const helpers[] = {"at-spi", "bazel(", "dbus-daemon", "dbus-launch", "dconf-service", "dirmngr", "gpg-agent",
-                                      "gvfsd", "keyboxd", "scdaemon", "sccache", "ssh-agent", "watchman"};
+                                      "gvfsd", "keyboxd", "scdaemon", "sccache", "ssh-agent", "watchman", "xos-rshd"};
 
 struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };

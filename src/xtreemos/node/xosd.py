@@ -71,11 +71,13 @@ from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.refusals import NodeLeaves
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService, guarded
 from xtreemos.node.jobs.topic_door import keeper_for
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
+from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
@@ -134,6 +136,7 @@ class Xosd:
         )
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.displays = Displays(self.jobs)
+        self.parts = Parts(self.jobs, self.vos)
         self.arrays = Arrays(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
@@ -175,13 +178,18 @@ class Xosd:
             open_display=self.displays.open,
             decided=self._note_program,
             origin_of=self.moves.checkpoints.origin_of,
-            ended=self.moves.ended,
+            prepare_part=self.parts.prepare,
+            ended=self._ended,
             detached_ended=self._detached_ended,
             jobd_knows=self._jobd_knows,
         )
         if self.config.files != "grid":
             return host
         return dataclasses.replace(host, home=self.home_rule.home, keep_ticket=self.home_rule.keep_of_job, shared=SharedVolumes(self.vos).binds)
+
+    def _ended(self, running: Running) -> None:
+        self.moves.ended(running)
+        self.parts.ended(running)
 
     # -- facts -----------------------------------------------------------------------------------------------------------
 
@@ -193,7 +201,8 @@ class Xosd:
         users = sorted({one.user for one in self.jobs.live.values() if one.vo == vo})
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
-        return {**self._facts, **self._live_facts[1], **own, "relayed": bool(self._relays(vo)), **self.moves.facts()}
+        network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
+        return {**self._facts, **self._live_facts[1], **own, **network, **self.moves.facts()}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node at its address. A program that comes all the same has come, and is taken."""
@@ -284,6 +293,7 @@ class Xosd:
         self.spawn(self.moving.tell_nodes(), "tell that this node has moved")
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
+        self.spawn(self.parts.recover(), "networks of parallel jobs")
         self.spawn(self.jobs.sweep(), "sweep")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
@@ -548,7 +558,8 @@ class Xosd:
             "files.leave": guarded(user, self.home_rule.leave),
             "seat.take": guarded(user, self.seats.take),
         }
-        return {**table, **self.service.methods(), **self.moves.methods(), **Processes(self.jobs).methods(), **self.displays.methods(), **self.relay.methods(), **own}
+        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts)
+        return table | {name: handler for room in rooms for name, handler in room.methods().items()} | own
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

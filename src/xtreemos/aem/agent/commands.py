@@ -34,6 +34,7 @@ from xtreemos.aem.agent.tables import (
     exit_code_of,
     failures_line,
     fold_arrays,
+    fold_parts,
     has_ended,
     name_tasks,
     nodes_table,
@@ -265,7 +266,7 @@ class Commands:
             shown = [row for row in rows if ended or chosen.jobs or not has_ended(row)]
             await out.write(json.dumps([{**row, "elapsed_s": elapsed_s(row, time.time())} for row in shown], indent=1) + "\n")
             return 0
-        rows = name_tasks(rows) if chosen.jobs else fold_arrays(rows, ended=ended)
+        rows = name_tasks(rows) if chosen.jobs else fold_arrays(fold_parts(rows), ended=ended)
         others = any(row["user"] != self.core.user for row in rows)
         await out.write(ps_table(rows, out.size.cols if out.terminal else None, users=others, dates=chosen.since is not None))
         return 0

@@ -24,6 +24,7 @@ from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
+from xtreemos.aem.agent.parallel import ParallelRun
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
@@ -109,11 +110,13 @@ class AgentCore:
         if chosen.vo not in (None, self.vo):
             raise UsageError(f"this session is of VO {self.vo}, not {chosen.vo}", f"log in first: xos login USER@{chosen.vo}")
         spec = describe(chosen, hello, self.vo, self.user)
-        if chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment)):
+        if not chosen.nodes and (chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment))):
             env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
             spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
         if chosen.where:
             await self.pool.check_query(chosen.where)
+        if chosen.nodes:
+            return ParallelRun(spec, chosen, self.pool, self.place, self.follow)
         placement = await self._place_here(spec, chosen, hello)
         # if placed: it has the descriptors itself
         run = self.follow(spec, placement, no_stdin=placement is not None or chosen.no_stdin, times=chosen.times)

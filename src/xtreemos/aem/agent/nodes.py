@@ -23,6 +23,7 @@ from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.rpc import ClientCall, Peer
+from xtreemos.fabric.rpcsockets import reached
 from xtreemos.foundation import attributes
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
@@ -89,6 +90,7 @@ class Candidate:
     relays: list[str] = field(default_factory=list)
 
 
+Tune = Callable[[socket.socket], None]
 Gather = Callable[[str, int, float], Awaitable[list[dict[str, Any]]]]
 Connected = Callable[[str, Peer], Awaitable[None]]
 """Told of each new connection (node, its peer) before anything else goes over it; must not raise."""
@@ -143,7 +145,11 @@ def order(candidates: list[Candidate], avoid: frozenset[str], ours: dict[str, in
 class NodePool:
     """Candidates and connections of one session."""
 
-    def __init__(self, trust: Trust, identity: Callable[[], Identity], gather: Gather, on_connected: Connected = _nothing) -> None:
+    def __init__(
+        self, trust: Trust, identity: Callable[[], Identity], gather: Gather, on_connected: Connected = _nothing, *, tune: Tune | None = None
+    ) -> None:
+        """`tune` sets options of each connection before it is used."""
+        self._tune = tune
         self._trust = trust
         self._identity = identity
         self._gather = gather
@@ -325,8 +331,16 @@ class NodePool:
             timeout_s=CONNECT_S,
             who=f"node {one.node}",
         )
-        others = [functools.partial(connect, way=way) for way in relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
-        return await (relayed.first_of([connect, *others]) if others else connect())
+        direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, CONNECT_S)
+        ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
+        tries = [functools.partial(connect, way=functools.partial(self._tuned, way)) for way in ways]
+        return await (relayed.first_of(tries) if one.relays else tries[0]())
+
+    async def _tuned(self, way: Callable[[], Awaitable[socket.socket]]) -> socket.socket:
+        sock = await way()
+        if self._tune is not None:
+            self._tune(sock)
+        return sock
 
     async def door(self, node: str, door: relayed.Door) -> socket.socket:
         """Return a connection to a door of a node that can only call out. Raises NoConnection."""

@@ -121,7 +121,11 @@ class Run(Protocol):
     token: str  # names the run to a successor of this agent; not secret, the socket is the user's alone
     wants_tty: bool  # a terminal is on the far side: the ghost goes raw
     program_words: int  # so many words at the end of the ghost's command line are the program's; 0: it stands for none of them
-    stdin_read: int  # bytes that it has read, once it reads no more
+
+    @property
+    def stdin_read(self) -> int:
+        """Bytes that it has read, once it reads no more."""
+        ...
 
     async def read(self) -> RunEvent:
         """Return the next event. Is called again at once: output that is not yet written is limited by `consumed`."""

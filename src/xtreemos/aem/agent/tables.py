@@ -32,6 +32,20 @@ def add_rows(known: dict[str, dict[str, Any]], rows: list[dict[str, Any]]) -> No
                 known[row["job"]]["reason"] = ""  # it has just answered
 
 
+def fold_parts(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the rows with one for each parallel job, that of its first part, with what all parts use."""
+    parts: dict[str, list[dict[str, Any]]] = {}
+    for row in rows:
+        parts.setdefault(row.get("part_of", row["job"]), []).append(row)
+    folded = []
+    for its in parts.values():
+        first, *others = sorted(its, key=lambda row: row.get("part", 0))
+        used = {name: sum(row.get(name) or 0 for row in its) for name in ("cpu_s", "memory_bytes")}
+        where = ", ".join(f"p{row.get('part')} on {row['node']}" for row in (first, *others))
+        folded.append(first | used | {"node": f"{len(its)} nodes", "reason": where, "movable": True, "stays": ""} if others else first)
+    return folded
+
+
 def has_ended(row: dict[str, Any]) -> bool:
     """Tell whether a row's job is over."""
     return row.get("state") in ("exited", "ended")

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, Part
 from xtreemos.aem.manager.model import Cause
 from xtreemos.errors import XosError
 from xtreemos.foundation.sandbox import Bind
@@ -42,6 +42,10 @@ async def _no_ticket(_user: str, _vo: str, _ticket: bytes) -> None:
     """Files are local here: there is nothing to hand a user's word to."""
 
 
+async def _no_parts(_part: Part, _netns: str | None) -> None:
+    raise OwnerRefuses("this node takes no parallel jobs")
+
+
 async def _no_binds(*_whose: object) -> tuple[Bind, ...]:
     return ()
 
@@ -60,6 +64,7 @@ class Host:
     """What a member of a VO is called in jobs on this machine."""
     adopt_net: Callable[[str | None], str | None] = lambda _path: None
     open_display: Callable[[str], object] = lambda _netns: None
+    prepare_part: Callable[[Part, str | None], Awaitable[None]] = _no_parts
     decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
     """Told of each program in the foreground that is taken, or refused with an error."""
     origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None

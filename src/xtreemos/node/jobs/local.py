@@ -189,7 +189,7 @@ class LocalJobs:
 
     def _free_net(self, running: Running) -> None:
         if netns := running.swap_net(None):
-            self.give_net(netns, running.vo)
+            self.give_net(netns, "" if running.part else running.vo)  # a part's was changed, and serves nobody again
 
     async def _on_jobd_event(self, body: dict[str, Any]) -> None:
         running = self.live.get(str(body.get("job", "")))
@@ -391,7 +391,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            has_display=spec.display,
+            has_display=spec.display, part=spec.part,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -422,6 +422,8 @@ class LocalJobs:
             running.swap_net(None if netns else await self.take_net(spec.vo))
             if spec.display and running.netns:
                 self.host.open_display(running.netns)
+            if spec.part is not None:
+                await self.host.prepare_part(spec.part, running.netns)
             work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)
@@ -687,6 +689,8 @@ class LocalJobs:
             "command": running.name, "started_at": running.started_at, "tty": running.tty, "detached": running.detached, "exit": running.exit,
             "cpu_s": 0.0, "memory_bytes": 0, "pids": 0,
         }  # fmt: skip
+        if running.part is not None:
+            row |= {"part": running.part.index, "part_of": running.part.of}
         if running.exit is not None:
             return row | history.used(running.exit)
         with contextlib.suppress(OSError, XosError):

@@ -8,6 +8,9 @@ from dataclasses import dataclass, field
 from signal import SIGKILL
 from typing import TYPE_CHECKING, Any
 
+import msgspec
+
+from xtreemos.aem.jobspec import Part
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
@@ -55,6 +58,7 @@ class Running:
     own_streams: bool = False
     """It has its caller's very descriptors."""
     has_display: bool = False
+    part: Part | None = None
     follower: ServerCall | None = None
     """The call of who has its streams."""
     keep_s: float | None = None
@@ -175,7 +179,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
-        "display": running.has_display,
+        "display": running.has_display, "part": msgspec.to_builtins(running.part),
     }  # fmt: skip
 
 
@@ -200,6 +204,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         left=" ".join(row.get("left") or ()),
         own_streams=row.get("stdio") == "fds",
         has_display=bool(meta.get("display")),
+        part=msgspec.convert(meta.get("part"), Part | None),
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

@@ -21,6 +21,7 @@ from xtreemos.foundation.words import bytes_of, readable
 from xtreemos.names import unix_name
 from xtreemos.node.jobs.refusals import FolderMissing
 from xtreemos.node.jobs.topic_door import INNER_FOLDER, folder_of
+from xtreemos.node.parts import layout
 
 CHOOSE = "cd to your home or a volume, or write --cwd home (for all programs: export XOS_CWD=home)"
 OWN_FOLDERS = "xos-jobs"
@@ -96,12 +97,14 @@ class Sandboxes:
         home = f"/home/{unix_name(spec.user, spec.vo)}"
         if spec.input is not None and not spec.input.path:
             work = (*work, keep_input(folder, spec.input.data, uid))
+        if spec.part is not None:
+            work = (*work, *layout.binds(spec.part, folder))
         return SandboxSpec(
             uid=uid,
             gid=uid,
             groups=groups,
-            hostname=self._node,
-            argv=tuple(spec.argv),
+            hostname=f"p{spec.part.index}" if spec.part else self._node,
+            argv=tuple(layout.words(spec.part, spec.argv) if spec.part else spec.argv),
             env=tuple(self.environment(spec, home).items()),
             home=home,
             cwd=f"{home}/{OWN_FOLDERS}" if spec.own_folder else spec.cwd or home,
@@ -159,7 +162,7 @@ class Sandboxes:
             "PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo),
         }
         named = {name: spec.env[name] for name in spec.env_named if name in spec.env}
-        return carried_env(spec.env) | ours | named | {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
+        return (layout.variables(spec.part) if spec.part else {}) | carried_env(spec.env) | ours | named | {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
 
     def _root_of(self, uid: int) -> str:
         """Return the folder that is the root of a user's sandboxes, all read-only: made once, it spares each job twenty folders."""

@@ -96,6 +96,8 @@ class Saver:
             return f"node {self.jobs.node} cannot save programs: {self.trouble}"
         if running.array:
             return "shares its sandbox with other tasks of its array"
+        if running.part is not None:
+            return "is part of a parallel job"
         if running.has_display:
             return "has its user's display"
         if running.own_streams:

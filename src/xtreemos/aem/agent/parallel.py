@@ -1,0 +1,229 @@
+"""A parallel job as the agent holds it: one job for each part, which look like one to the ghost. node/parts/README.md has the whole story."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import msgspec
+
+from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
+from xtreemos.aem.agent.ports import Ended, Message, Output, OutputEnded, RunEvent
+from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
+from xtreemos.aem.jobspec import JobSpec, Part, both
+from xtreemos.aem.options import RunOptions
+from xtreemos.errors import XosError
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.names import job_id
+
+LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
+JOIN_S = 15.0
+Follow = Callable[[JobSpec, Placement], RemoteRun]
+
+
+def choose(candidates: Sequence[Candidate], count: int) -> list[str]:
+    """Return so many nodes, sorted by name; `candidates` come best first. Pure.
+
+    Those with room come first, then those that others reach directly, then those of the network that has most of them.
+    """
+    size = Counter(one.address.rpartition(".")[0] for one in candidates if one.free and not one.relays)
+
+    def key(one: Candidate) -> tuple[bool, bool, int, str]:
+        network = one.address.rpartition(".")[0]
+        return not one.free, bool(one.relays), -min(size[network], count), network
+
+    return sorted(one.node for one in sorted(candidates, key=key)[:count])
+
+
+def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
+    """Return what each part is. The first one has the job's name, terminal and input."""
+    first = msgspec.structs.replace(spec, where=both(spec.where, "parallel"))
+    other = msgspec.structs.replace(first, tty=None, stderr_apart=False, display=False)
+    return [
+        msgspec.structs.replace(other if index else first, job=job_id(os.urandom(8)) if index else spec.job, part=Part(spec.job, index, chosen.nodes, chosen.each))
+        for index in range(chosen.nodes)
+    ]
+
+
+class ParallelRun:
+    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed."""
+
+    def __init__(self, spec: JobSpec, chosen: RunOptions, pool: NodePool, place: Place, follow: Follow) -> None:
+        self.token = spec.job
+        self.wants_tty = spec.tty is not None and not chosen.no_stdin
+        self.program_words = len(spec.argv)
+        self._specs = parts_of(spec, chosen)
+        self._chosen = chosen
+        self._pool = pool
+        self._place = place
+        self._follow = follow
+        self._runs: list[RemoteRun] = []
+        self._living: set[int] = set()
+        self._is_placed = asyncio.Event()
+        self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
+        self._unwritten: dict[int, deque[tuple[RemoteRun, int]]] = {1: deque(), 2: deque()}
+        self._outcome: dict[str, Any] | None = None
+        self._beside = Tasks()
+        self._starting = self._beside.start(self._start(), f"start {spec.job}")
+
+    # -- its parts -------------------------------------------------------------------------------------------------------
+
+    async def _start(self) -> None:
+        try:
+            await self._place_all()
+            nodes = [run.node for run in self._runs]
+            await asyncio.gather(*(self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, JOIN_S) for run in self._runs))
+        except XosError as error:
+            if self._outcome is None:
+                await self._events.put(Message(f"xos: {error.line()}"))
+                await self._end({"code": error.exit_code}, signal.SIGKILL)
+        else:
+            self._is_placed.set()
+
+    async def _place_all(self) -> None:
+        """Start the parts in the order of their nodes' names. If a node refuses, begin anew without it: no program has run yet."""
+        where, count, refused = self._specs[0].where, len(self._specs), dict[str, XosError]()
+        while True:
+            found = [one for one in await self._pool.ask(where, ALL_NODES, GATHER_S) if one.node not in refused and is_open(one)]
+            if len(found) < count:
+                why = "".join(f"; {node}: {error.message}" for node, error in list(refused.items())[:3])
+                raise NoNode(f"the job wants {count} nodes, and {len(found)} can take it{why}", "see `xos nodes`")
+            for spec, node in zip(self._specs, choose(self._pool.ordered(found, frozenset()), count), strict=True):
+                try:
+                    placed = await self._place(spec := msgspec.structs.replace(spec, node=node), 1, frozenset(), self._say)
+                except XosError as error:
+                    refused[node] = error
+                    await self._withdraw()
+                    break
+                self._runs.append(self._follow(spec, placed))
+            else:
+                self._living = set(range(count))
+                for index, run in enumerate(self._runs):
+                    self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
+                    if index or self._chosen.no_stdin:
+                        await run.close_stdin()
+                return
+
+    async def _withdraw(self) -> None:
+        runs, self._runs = self._runs, []
+        for run in runs:
+            await run.signal(signal.SIGKILL)
+            run.detach()
+        self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
+        self._specs = parts_of(msgspec.structs.replace(self._specs[0], job=self.token), self._chosen)
+
+    def _say(self, text: str) -> None:
+        with contextlib.suppress(asyncio.QueueFull):
+            self._events.put_nowait(Message(text))
+
+    async def _hear(self, index: int, run: RemoteRun) -> None:
+        while not isinstance(event := await run.read(), Ended):
+            if isinstance(event, Output):
+                await self._events.put(event)
+                self._unwritten[event.stream].append((run, len(event.data)))
+            elif isinstance(event, Message) or (not index and not isinstance(event, OutputEnded)):
+                await self._events.put(event)
+        self._living.discard(index)
+        await self._part_ended(index, run, event.exit)
+
+    async def _part_ended(self, index: int, run: RemoteRun, record: dict[str, Any]) -> None:
+        has_failed = record.get("code") != 0
+        if self._outcome is None and index and has_failed:
+            how = f"signal {record['signal']}" if record.get("signal") else f"exit code {record.get('code')}"
+            await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._chosen.lose_part else 'ends'}"))
+        ends_job = (has_failed or not self._chosen.each) if not index else has_failed and not self._chosen.lose_part
+        if ends_job or not self._living:
+            await self._end(record if ends_job else {"code": 0}, signal.SIGTERM)
+
+    async def _end(self, record: dict[str, Any], number: int) -> None:
+        """The first reason is the job's end; it is told when no part is left."""
+        if self._outcome is None:
+            self._outcome = record
+            self._is_placed.set()
+            await self._signal_all(number)
+            self._beside.start(self._kill_late(), f"end {self.token}")
+        if not self._living:
+            await self._events.put(Ended(self._outcome))
+
+    async def _kill_late(self) -> None:
+        await asyncio.sleep(LAST_S)
+        await self._signal_all(signal.SIGKILL)
+
+    async def _signal_all(self, number: int, *, group: bool = False) -> None:
+        for index, run in enumerate(self._runs):
+            if index in self._living or not self._living:
+                await run.signal(number, group=group)
+
+    # -- what the ghost side calls ---------------------------------------------------------------------------------------
+
+    @property
+    def stdin_read(self) -> int:
+        return self._runs[0].stdin_read if self._runs else 0
+
+    async def _first(self) -> RemoteRun:
+        """Wait until the job runs; for ever if it never does."""
+        await self._is_placed.wait()
+        return self._runs[0] if self._runs else await asyncio.get_running_loop().create_future()
+
+    async def read(self) -> RunEvent:
+        return await self._events.get()
+
+    def consumed(self, stream: int, count: int) -> None:
+        waiting = self._unwritten[stream]
+        while count and waiting:
+            run, left = waiting.popleft()
+            run.consumed(stream, min(count, left))
+            if left > count:
+                waiting.appendleft((run, left - count))
+            count -= min(count, left)
+
+    async def write_stdin(self, data: bytes) -> None:
+        await (await self._first()).write_stdin(data)
+
+    async def close_stdin(self) -> None:
+        await (await self._first()).close_stdin()
+
+    async def stdin_emptied(self) -> None:
+        await (await self._first()).stdin_emptied()
+
+    async def stdin_closed(self) -> None:
+        if not self._chosen.no_stdin:
+            await (await self._first()).stdin_closed()
+
+    async def signal(self, number: int, *, group: bool = False) -> None:
+        """Signal the parts that run the program; before they do, a signal that ends programs calls the job off."""
+        if not self._is_placed.is_set():
+            if number in ENDING_SIGNALS:
+                self._starting.cancel()
+                await self._end({"code": None, "signal": number, "core": False}, signal.SIGKILL)
+        elif self._chosen.each or number == signal.SIGKILL:
+            await self._signal_all(number, group=group)
+        elif self._runs:
+            await self._runs[0].signal(number, group=group)
+
+    async def winsize(self, rows: int, cols: int) -> None:
+        for run in self._runs[:1]:
+            await run.winsize(rows, cols)
+
+    async def renice(self, nice: int) -> None:
+        for run in self._runs:
+            await run.renice(nice)
+
+    async def output_broken(self, stream: int) -> None:
+        for run in self._runs:
+            await run.output_broken(stream)
+
+    def detach(self) -> None:
+        self._beside.cancel()
+        for run in self._runs:
+            run.detach()
+
+
+def is_open(one: Candidate) -> bool:
+    """Tell whether a node takes programs, at once or when one has ended."""
+    return bool(one.free or one.running) and bool(one.facts.get("reachable", True) or one.relays)

@@ -1,0 +1,48 @@
+"""What a part finds in its sandbox: names, addresses, the remote shell, and the variables by which stock launchers find all that."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+
+from xtreemos.aem.jobspec import Part
+from xtreemos.foundation.sandbox import Bind
+from xtreemos.foundation.tools import native
+
+NETWORK = bytes((10, 245, 0))  # as native/part.c has it
+PROGRAM, RSH, HOSTFILE = "/run/xos/part", "/run/xos/rsh", "/run/xos/parts"
+
+
+def address(index: int) -> str:
+    """Return where a part is."""
+    return ".".join(map(str, (*NETWORK, index + 1)))
+
+
+def words(part: Part, argv: list[str]) -> list[str]:
+    """Return what a part is started as."""
+    return [PROGRAM, str(part.index), str(part.count), "each" if part.each else "first", *argv]
+
+
+def variables(part: Part) -> dict[str, str]:
+    """Return ours, and those of Open MPI 4 and 5, MPICH, torchrun and Dask. A user's own come before them."""
+    return {
+        "XOS_PART": str(part.index), "XOS_PARTS": str(part.count), "XOS_RSH": RSH, "XOS_HOSTFILE": HOSTFILE,
+        "OMPI_MCA_plm_rsh_agent": RSH, "OMPI_MCA_orte_default_hostfile": HOSTFILE,
+        "PRTE_MCA_plm_ssh_agent": RSH, "PRTE_MCA_prte_default_hostfile": HOSTFILE,
+        "HYDRA_LAUNCHER": "rsh", "HYDRA_LAUNCHER_EXEC": RSH, "HYDRA_HOST_FILE": HOSTFILE,
+        "PET_NNODES": str(part.count), "PET_NODE_RANK": str(part.index), "PET_MASTER_ADDR": "p0",
+        "DASK_SCHEDULER_ADDRESS": "tcp://p0:8786",
+    }  # fmt: skip
+
+
+def binds(part: Part, folder: Path) -> tuple[Bind, ...]:
+    """Write the part's files into its folder on this node; return how it sees them."""
+    names = "".join(f"{address(index)} p{index}\n" for index in range(part.count))
+    with contextlib.suppress(FileNotFoundError):
+        names += Path("/etc/hosts").read_text(encoding="utf-8", errors="replace")
+    for name, text in {"hosts": names, "hostfile": "".join(f"p{index}\n" for index in range(part.count))}.items():
+        (folder / name).write_text(text, encoding="utf-8")
+        (folder / name).chmod(0o444)
+    program = str(native("part"))
+    shown = {PROGRAM: program, RSH: program, "/etc/hosts": str(folder / "hosts"), HOSTFILE: str(folder / "hostfile")}
+    return tuple(Bind(source, target, writable=False) for target, source in shown.items())

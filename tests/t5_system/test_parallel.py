@@ -1,0 +1,68 @@
+"""Parallel jobs on the two nodes of the shared grid: one job to its user, a network of its own to its parts."""
+
+from __future__ import annotations
+
+import pytest
+
+from kits.grid import until
+from kits.moves import run
+
+BOTH = "xos run --nodes 2"
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no part is left")
+
+
+def test_the_first_part_runs_the_program_and_reaches_the_others_by_name(grid):
+    script = f"""
+        head -c 8M /dev/urandom >blob
+        {BOTH} -- sh -c 'hostname; $XOS_RSH -n p1 "hostname; echo \\$XOS_NODE; echo oops >&2; exit 3"; echo $?; $XOS_RSH p1 cat | cmp - blob; exit 5' <blob 2>err || echo $?
+        cat err
+    """
+    assert run(grid, script).split() == ["p0", "p1", "n2", "3", "5", "oops"]
+
+
+def test_open_mpi_needs_no_setting(grid):
+    program = "from mpi4py import MPI; sum = MPI.COMM_WORLD.gather(MPI.Get_processor_name()); sum and print(*sum)"
+    assert grid.out(f"{BOTH} -- mpirun -N 1 /usr/bin/python3 -c '{program}'") == "p0 p1\n"
+
+
+@pytest.mark.parametrize(
+    ("options", "program", "printed"),
+    [
+        ("--each", "echo $XOS_PART", "0 1 rc=0"),
+        ("--each", "[ $XOS_PART = 0 ] || exit 4; sleep 1000", "rc=4 xos: part p1 on node n2 has ended with exit code 4; the job ends"),
+        ("--each --lose-part", "[ $XOS_PART = 0 ] || exit 4; until [ -e told ]; do sleep 0.05; done; echo 0",
+         "0 rc=0 xos: part p1 on node n2 has ended with exit code 4; the job goes on"),
+    ],
+)  # fmt: skip
+def test_a_job_has_one_exit_code_and_ends_or_goes_on_with_a_part_as_asked(grid, options, program, printed):
+    assert grid.out(f"echo $({{ {BOTH} {options} -- sh -c '{program}'; echo rc=$?; }} 2>&1 | while read line; do echo $line; touch told; done | sort; rm told)") == f"{printed}\n"
+
+
+def test_it_is_one_entry_that_one_ctrl_c_ends_and_no_other_job_reaches_it(grid, own_shell):
+    own_shell.sendline(f"{BOTH} --each -- sh -c 'echo up$XOS_PART; sleep 1000'")
+    own_shell.expect(r"(?s)up\d.*up\d")
+    _head, row = grid.out("xos ps").splitlines()
+    assert "2 nodes" in row
+    assert "p0 on n1, p1 on n2" in row
+    knock = "timeout 1 bash -c '</dev/tcp/10.245.0.2/7698' 2>/dev/null; echo $?"
+    assert "0" not in grid.out(f'r -- sh -c "{knock}"; xos run --nodes 1 -- sh -c "{knock}"'.replace("$?", r"\$?")).split()
+    own_shell.sendcontrol("c")
+    own_shell.answer()
+    assert own_shell.code() == 130
+
+
+def test_connections_between_parts_outlive_the_daemon_that_carries_them(grid):
+    talk = "(echo 1; touch up; until [ -e go ]; do sleep 0.05; done; echo 2) | $XOS_RSH p1 cat"
+    run(grid, f"ln -sfn $PWD ../talk; ({BOTH} -- sh -c '{talk}' >out; echo $? >code) </dev/null &>/dev/null & until [ -s out ]; do sleep 0.05; done")
+    grid.out(f"kill -9 {grid.pid('n2', 'xosd')}", user=None, node="n2")
+    assert grid.out("cd moves/talk; touch go; until [ -s code ]; do sleep 0.05; done; cat out code").split() == ["1", "2", "0"]
+
+
+def test_a_job_that_wants_more_nodes_than_there_are_is_told_so(grid):
+    done = grid.sh("xos run --nodes 3 -- true")
+    assert (done.returncode, done.stderr) == (75, b"xos: the job wants 3 nodes, and 2 can take it; see `xos nodes`\n")

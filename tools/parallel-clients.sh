@@ -1,0 +1,7 @@
+#!/bin/bash
+# Fetches the stock programs that tests/t5_system/test_routers.py runs as parallel jobs: MPICH, and Dask and PyTorch into build/parallel-clients.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends mpich libmpich-dev libopenmpi-dev >/dev/null
+[ -x build/parallel-clients/bin/python ] || .venv/bin/python -m venv build/parallel-clients
+build/parallel-clients/bin/python -m pip install -q --disable-pip-version-check distributed numpy torch
