@@ -5,3 +5,4 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends mpich libmpich-dev libopenmpi-dev >/dev/null
 [ -x build/parallel-clients/bin/python ] || .venv/bin/python -m venv build/parallel-clients
 build/parallel-clients/bin/python -m pip install -q --disable-pip-version-check distributed numpy torch
+sed -i '1s|.*|#!/usr/bin/env python3|' build/parallel-clients/bin/{dask,torchrun} # jobs see the folder as /opt

@@ -12,7 +12,7 @@ import pytest
 
 from kits.grid import ROOT, Grid, until
 
-CLIENTS = ROOT / "build" / "parallel-clients" / "bin"
+CLIENTS = ROOT / "build" / "parallel-clients"
 RING = r"""
 #include <mpi.h>
 #include <stdio.h>
@@ -57,10 +57,13 @@ def four():
             grid.lab("down")
 
 
-def client(name: str) -> str:
-    if not (CLIENTS / name).exists():
+def client(grid: Grid, name: str) -> str:
+    """Show the fetched programs as site software; return the words that run one."""
+    if not (CLIENTS / "bin" / name).exists():
         pytest.skip(f"no {name}: tools/parallel-clients.sh")
-    return f"export PATH={CLIENTS}:$PATH; {THREE.removesuffix('--')} -e PATH --"
+    for node in ("n2", "n3", "n4"):
+        grid.out(f"mountpoint -q /opt || mount --bind {CLIENTS} /opt", user=None, node=node)
+    return f"{THREE.removesuffix('--')} -e PATH=/opt/bin:/usr/bin --"
 
 
 def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four):
@@ -68,11 +71,12 @@ def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four
     assert four.out(script, node="n3").split() == ["n3", "n4", "n4"]
 
 
-@pytest.mark.parametrize("kind", ["openmpi", "mpich"])
-def test_a_token_goes_round_a_ring(four, kind):
+@pytest.mark.parametrize(("kind", "ranks"), [("openmpi", 6), ("mpich", 3)])
+def test_a_token_goes_round_a_ring(four, kind, ranks):
+    """Debian 12's MPICH hangs in MPI_Finalize with six ranks over TCP, also without a grid."""
     if not shutil.which(f"mpicc.{kind}"):
         pytest.skip(f"no {kind}: tools/parallel-clients.sh")
-    assert four.out(f"mpicc.{kind} -x c - -o ring; {THREE} mpirun.{kind} -n 6 ./ring", stdin=RING.encode(), timeout_s=300) == "6\n"
+    assert four.out(f"mpicc.{kind} -x c - -o ring; {THREE} mpirun.{kind} -n {ranks} ./ring", stdin=RING.encode(), timeout_s=300) == f"{ranks}\n"
 
 
 @pytest.mark.parametrize("benchmark", ["helloworld", "ringtest -n 1000000 -l 5"])
@@ -82,12 +86,12 @@ def test_mpi4py_runs_its_benchmarks(four, benchmark):
 
 
 def test_torchrun_sums_over_its_parts(four):
-    assert four.out(f"cat >sum.py; {client('torchrun')} torchrun sum.py", stdin=TORCH.encode(), timeout_s=600) == "3\n"
+    assert four.out(f"cat >sum.py; {client(four, 'torchrun')} torchrun sum.py", stdin=TORCH.encode(), timeout_s=600) == "3\n"
 
 
 def test_dask_computes_on_its_parts(four):
     start = "dask scheduler --host p0 & for part in p1 p2; do $XOS_RSH $part dask worker --no-nanny & done"
-    script = f"cat >compute.py; {client('dask')} sh -c '({start}) >/dev/null 2>&1; python compute.py'"
+    script = f"cat >compute.py; {client(four, 'dask')} sh -c '({start}) >/dev/null 2>&1; python compute.py'"
     assert four.out(script, stdin=DASK.encode(), timeout_s=600) == "4950 p1 p2\n"
 
 
