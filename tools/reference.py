@@ -33,11 +33,13 @@ SETTINGS = {
     "XOS_AGENT_DIR": "Folder of the session agent's sockets, in place of `$XDG_RUNTIME_DIR/xtreemos`.",
     "XOS_CWD": "Where programs start unless `--cwd` says it: a folder, `home` or `new`. For machines that do not have the grid's files.",
     "XOS_DEBUG": "Not empty: an error's causes are printed below its line.",
+    "XOS_ENDED": "Set in the job that sends a notice: how the jobs that it waited for have ended, as JSON.",
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",
     "XOS_JOB": "Set in a job: its job id.",
     "XOS_KEEP": "Set by the supervisor for a mount process: two descriptors, in which its mount outlives it.",
     "XOS_NODE": "Set in a job: the node that it runs on.",
+    "XOS_SMTP": "`HOST` or `HOST:PORT` of the mail server to which `--notify ADDRESS` hands its mail.",
     "XOS_VO": "Set in a job: the virtual organisation that it runs in.",
 }
 EXIT_CODES = """| exit code | means |

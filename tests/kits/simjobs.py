@@ -2,7 +2,8 @@
 
 Three manager candidates, some nodes (daemon, jobd, disk), clients. A plan of faults is drawn from the seed: daemons and leaders
 crash, nodes lose power or come back empty, hosts are cut off, messages are lost, doubled and late. Then everything heals, and
-what was acknowledged must have ended exactly once. `Checker` also watches while it runs that no two attempts of a job live.
+what was acknowledged must have ended exactly once. `Checker` also watches while it runs that no two attempts of a job live,
+and that none starts before those that it waits for have ended as it wants. What is kept alive must run when all has healed, until it is killed.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import itertools
+import json
 import math
 import random
 from collections.abc import Callable, Iterable
@@ -22,16 +24,18 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from kits.simfabric import SimFabric, SimLease, SimPort
 from kits.virtualtime import run_virtual
 from xtreemos import names
+from xtreemos.aem.course import ENDS, Course, When
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import signed
 from xtreemos.aem.manager.client import JobsClient, SubmitUnknown
 from xtreemos.aem.manager.driver import ManagerDriver
-from xtreemos.aem.manager.model import Batch, Capacity, Cause, Outcome, Row, State, decode
+from xtreemos.aem.manager.model import Batch, Capacity, Cause, Outcome, Row, State, decode, has_failed
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT
 from xtreemos.aem.manager.signed import Submission, sign_submission, verify_submission
 from xtreemos.aem.nodejobs import Hooks, NodeJobs
 from xtreemos.aem.nodestore import NodeStore
+from xtreemos.aem.verdict import SKIPPED
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import Caller
@@ -66,6 +70,13 @@ def _record(number: int, user: str, retry: int, where: str | None, count: int = 
     drawn = random.Random(number).randbytes(8)
     job = names.array_id(drawn) if count > 1 else names.job_id(drawn)
     spec = JobSpec(job=job, vo="demo", user=user, argv=["sim", str(number)], detached=True, retry=retry, where=where, count=count)
+    key, chain = _key_and_chain()
+    return sign_submission(spec, [chain], key)
+
+
+def _record_with(number: int, course: Course, retry: int, count: int = 1) -> bytes:
+    job = names.array_id(random.Random(number).randbytes(8))
+    spec = JobSpec(job=job, vo="demo", user="alice", argv=["sim", str(number)], detached=True, retry=retry, count=count, course=course)
     key, chain = _key_and_chain()
     return sign_submission(spec, [chain], key)
 
@@ -269,6 +280,9 @@ class Checker:
     acknowledged: dict[str, None] = field(default_factory=dict)
     called_off: dict[str, int] = field(default_factory=dict)
     """Jobs whose user was told that they are called off -> their attempt then, the last that may ever start (-1: not even that)."""
+    courses: dict[str, Course] = field(default_factory=dict)
+    row_of: Callable[[str], Row | None] = lambda _job: None
+    """What the log says of a job at this moment."""
 
     def started(self, key: Key, node: str, submission: Submission) -> None:
         job, attempt = key
@@ -280,6 +294,25 @@ class Checker:
         if others and not self.overlap_allowed:
             raise Violation(f"at {self.now_s():.1f} s {job}.{attempt} starts on {node} while {others} lives")
         others.append((attempt, node))
+        if submission.spec.course is not None:
+            self._check_turn(job, submission.spec.course, submission.spec.env.get(ENDS))
+
+    def _check_turn(self, job: str, course: Course, told: str | None) -> None:
+        rows = {other: self.row_of(other) for other in course.after}
+        for other, row in rows.items():
+            if row is None or row.state is not State.ENDED or (self.live.get(other) and not self.overlap_allowed):
+                raise Violation(f"at {self.now_s():.1f} s {job} starts before {other} has ended: {row}")
+            if course.after[other] == "ok" and self.exits.get((other, row.attempt), {}).get("code") != 0:
+                raise Violation(f"{job} starts although {other} did not end well: {row}")
+        failed = sum(has_failed(row) for row in rows.values() if row)
+        if (told and (json.loads(told)["count"], json.loads(told)["failed"])) != ((len(rows), failed) if course.told else None):
+            raise Violation(f"{job} is told {told} of {rows}")
+
+    def _check_course(self, row: Row, rows: dict[str, Row]) -> None:
+        course = self.courses[row.job]
+        in_vain = any(when == "ok" and has_failed(rows[other]) for other, when in course.after.items())
+        if row.reason.startswith(SKIPPED) != in_vain:
+            raise Violation(f"{row} waited for {[(when, rows[other]) for other, when in course.after.items()]}")
 
     def died(self, key: Key, node: str) -> None:
         self.live[key[0]].remove((key[1], node))
@@ -309,6 +342,8 @@ class Checker:
                 raise Violation(f"{job} was never submitted")
             if row.state is State.ENDED:
                 self._check_end(row)
+            if job in self.courses:
+                self._check_course(row, rows)
         for job, live in self.live.items():
             if live and rows[job].state is State.ENDED:
                 raise Violation(f"{job} ended in the books and lives as {live}")
@@ -318,13 +353,17 @@ class Checker:
         starts = [key for key in self.launched if key[0] == row.job]
         if row.job in self.called_off and any(attempt > self.called_off[row.job] for _job, attempt in starts):
             raise Violation(f"{row.job} was started as {starts} although attempt {self.called_off[row.job]} was called off")
-        if len(starts) > 1 + row.retry:
+        if len(starts) > 1 + (row.restarts or row.retry):
             raise Violation(f"{row.job} was started {len(starts)} times with retry {row.retry}")
+        if row.restarts and not self.courses.get(row.job, Course()).always:
+            raise Violation(f"{row.job} was started again although it is not kept alive")
         if row.outcome is Outcome.EXITED:
             if self.exits.get((row.job, row.attempt)) != row.exit:
                 raise Violation(f"{row.job} is said to have exited as {row.exit}")
         elif not row.reason:
             raise Violation(f"{row.job} ended {row.outcome} without a reason")
+        if "submission record is gone" in row.reason:
+            raise Violation(f"{row.job} was lost by a manager that took over")
         if row.outcome is Outcome.REJECTED and starts:
             raise Violation(f"{row.job} was rejected and started")
 
@@ -350,6 +389,10 @@ class Plan:
     """How long every job runs; None = it varies."""
     retry: int | None = None
     """With this retry, anywhere, and not killed by its user; None = it varies."""
+    followers: int = 0
+    """Further submissions that wait for some of those before them."""
+    services: int = 0
+    """Further jobs that are kept alive."""
 
 
 class World:
@@ -360,7 +403,8 @@ class World:
         self.rng = random.Random(plan.seed)
         self.refusal = plan.refusal
         self.fabric = SimFabric(self.rng, {subjects.SUBMIT_STREAM: subjects.SUBMIT_FILTER, LOG_STREAM: LOG_SUBJECT})
-        self.checker = Checker(self.now_s, overlap_allowed=plan.lying_lease)
+        self.checker = Checker(self.now_s, overlap_allowed=plan.lying_lease, row_of=self._row_of)
+        self._folded: tuple[int, dict[str, Row]] = (0, {})
         self.managers = [SimManager(self, f"m{i}") for i in range(3)]
         self.nodes = [SimNode(self, f"n{i}", slots=self.rng.choice([1, 2, 4])) for i in range(plan.nodes)]
         self.client = JobsClient(SimPort(self.fabric, "c0"), "alice", clock_s=self.now_s)
@@ -393,9 +437,12 @@ class World:
         faults.stale_bounds = 0.2
         self._start_all()
         submitting = [asyncio.create_task(self._submit(number)) for number in range(self.plan.jobs)]
+        submitting += [asyncio.create_task(self._follow(1000 + number)) for number in range(self.plan.followers)]
+        services = [asyncio.create_task(self._keep_alive(2000 + number)) for number in range(self.plan.services)]
         await self._rough()
         self._heal()
         await asyncio.gather(*submitting)
+        await asyncio.gather(*map(self._see_alive_and_kill, await asyncio.gather(*services)))
         await self._all_ended()
         return self._check()
 
@@ -424,6 +471,55 @@ class World:
                     self.checker.called_off[job] = view["attempt"]
             except XosError as error:
                 self.tell(f"kill {job}: {error}")
+
+    def _row_of(self, job: str) -> Row | None:
+        history, (count, rows) = self.fabric.streams[LOG_STREAM].history, self._folded
+        rows.update((row.job, row) for stored in history[count:] for row in decode(stored.data, Batch).rows)
+        self._folded = len(history), rows
+        return rows.get(job)
+
+    async def _submit_with(self, number: int, course: Course, retry: int, count: int = 1) -> list[str]:
+        """Submit until it is acknowledged: the same id counts once."""
+        record = _record_with(number, course, retry, count)
+        tasks = signed.peek_spec(record).tasks()
+        self.checker.courses.update(dict.fromkeys(tasks, course))
+        while True:
+            try:
+                await self.client.submit(record)
+            except SubmitUnknown:
+                continue
+            return tasks
+
+    async def _follow(self, number: int) -> None:
+        rng = self.rng
+        await asyncio.sleep(rng.uniform(0, self.plan.rough_s))
+        known = list(self.checker.acknowledged)[-12:]
+        kinds: list[When] = ["ok", "any"]
+        after = {job: rng.choice(kinds) for job in rng.sample(known, min(len(known), rng.choice([1, 1, 2, 3])))}
+        tasks = await self._submit_with(number, Course(after=after, told=rng.random() < 0.5), rng.choice([0, 3]), rng.choice([1, 1, 3]))
+        self.checker.acknowledged.update(dict.fromkeys(tasks))
+
+    async def _keep_alive(self, number: int) -> str:
+        await asyncio.sleep(self.rng.uniform(0, self.plan.rough_s / 2))
+        return (await self._submit_with(number, Course(always=True), 1))[0]
+
+    async def _see_alive_and_kill(self, job: str) -> None:
+        """It has to start once more, whatever happened to it; and never after its user was told that it is killed."""
+        deadline_s = self.now_s() + HEALED_S_MAX
+        starts = sum(key[0] == job for key in self.checker.launched)
+        while sum(key[0] == job for key in self.checker.launched) == starts:
+            await asyncio.sleep(1)
+            self._raise_failures()
+            if self.now_s() > deadline_s:
+                raise Violation(f"{job} is not kept alive: {self._row_of(job)}")
+        await asyncio.sleep(self.rng.choice([0, 0.3, 3]))
+        while True:
+            try:
+                self.checker.called_off[job] = (await self.client.kill(job, self.rng.choice([9, 15])))["attempt"]
+                return
+            except XosError as error:
+                self.tell(f"kill {job}: {error}")
+                await asyncio.sleep(1)
 
     async def _rough(self) -> None:
         if self.plan.lying_lease:

@@ -1,13 +1,14 @@
 """Whole grids of detached jobs under faults, by seeds. XOS_SIM_SEEDS=N runs N seeds, XOS_SIM_FIRST=K begins at K (`make soak`)."""
 
 import asyncio
+import dataclasses
 import os
 
 import pytest
 
 from kits import simfabric, simjobs
 from kits.simjobs import Plan, Violation, World, seeds, simulate
-from xtreemos.aem.manager import driver, model
+from xtreemos.aem.manager import after, driver, machine, model
 
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -27,6 +28,33 @@ def test_every_submitted_job_ends_exactly_once(first):
     for plan in seeds(first, PART):
         outcomes |= {row.outcome for row in simulate(plan).values()}
     assert model.Outcome.EXITED in outcomes
+
+
+def with_courses(first, count):
+    return [dataclasses.replace(plan, jobs=6, followers=10, services=2) for plan in seeds(first, count)]
+
+
+@pytest.mark.log_warnings(r"no longer leads|leads the VO|report")
+@pytest.mark.parametrize("first", range(FIRST, FIRST + SEEDS // 4, 10))
+def test_jobs_start_in_their_turn_and_services_again_and_again(first):
+    rows = [row for plan in with_courses(first, 10) for row in simulate(plan).values()]
+    assert any(row.reason.endswith("did not end well") for row in rows)
+    assert any(row.restarts > 1 for row in rows)
+
+
+@pytest.mark.parametrize(
+    ("where", "name", "fault", "told"),
+    [
+        (after.Gates, "add", lambda *_: False, "starts before|is told"),
+        (after, "has_failed", lambda _row: False, "did not end well|is told"),
+        (machine.Machine, "_start_again", lambda self, job, record: self._end(job, model.Outcome.EXITED, "", record), "not kept alive"),
+    ],
+)
+def test_the_checker_finds_a_manager_that_does_not_follow_a_course(monkeypatch, where, name, fault, told):
+    monkeypatch.setattr(where, name, fault)
+    with pytest.raises((Violation, ExceptionGroup)) as caught:
+        simulate_all(with_courses(1, 10))
+    assert caught.match(told) if caught.type is Violation else caught.group_contains(Violation, match=told)
 
 
 @pytest.mark.parametrize("seed", [66, 124, 319, 10578])

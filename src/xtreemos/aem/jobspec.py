@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.course import Course
 from xtreemos.errors import UsageError
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
@@ -115,6 +116,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """It is saved so often, and a later attempt goes on from there; 0: its node chooses how often. Such a job has `retry`, and `where` asks for `checkpoints`."""
     drop_connections: bool = False
     """It may be saved and moved though it has connections to others, which end then."""
+    course: Course | None = None
+    """Of a detached job that waits for others, is kept alive, or is a step of a flow."""
     resume: str = ""
     """The checkpoint from which it goes on, in place of a start."""
     seen: Seen | None = None
@@ -148,6 +151,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec("--lost-after is not between 30s and 30d", "write for example --lost-after 2h")
         if self.keep_s and not self.keep_s >= KEEP_S_MIN:
             raise BadSpec(f"--keep is below {KEEP_S_MIN:g}s", "write for example --keep 10m")
+        if self.course and not (self.detached and (self.retry or not self.course.always)):
+            raise BadSpec("only a detached job waits for others, and only one with retry is kept alive")
         if self.resume:
             check_checkpoint(self.resume)
         if not 1 <= self.count <= ARRAY_TASKS_MAX:

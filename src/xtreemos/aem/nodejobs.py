@@ -19,7 +19,10 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+import msgspec
+
 from xtreemos.aem.contact import Contact
+from xtreemos.aem.course import ENDS
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import BadSpec
 from xtreemos.aem.manager import model
@@ -120,6 +123,16 @@ def _task_of(submission: Submission, job: str) -> Submission:
         raise model.BadSubmission(f"orders for {job} carry the submission of {submission.spec.job}") from error
 
 
+def _told(submission: Submission, ends: str) -> Submission:
+    """Return a submission with the manager's word on the jobs that it waited for, if its user asked for that. TryLater: there is none."""
+    spec = submission.spec
+    if spec.course is None or not spec.course.told:
+        return submission
+    if not ends:
+        raise TryLater("the node's daemon has started anew, and has to be told once more how the jobs before it ended")
+    return replace(submission, spec=msgspec.structs.replace(spec, env={**spec.env, ENDS: ends}))
+
+
 class NodeJobs:
     """Detached jobs of one VO on one node. Make it, `await recover(...)`, then `run()` for as long as the daemon lives."""
 
@@ -191,7 +204,7 @@ class NodeJobs:
     async def _hold_again(self, attempt: Attempt) -> None:
         """Take up what was accepted and never launched, unless its user may no longer."""
         try:
-            submission = _task_of(self._hooks.verify(attempt.record), attempt.job)
+            submission = _told(_task_of(self._hooks.verify(attempt.record), attempt.job), "")
         except XosError as error:
             end = Ended(attempt.job, attempt.attempt, Cause.REFUSED, error.line()[:300])
             await self._commit.do(self._store.ended, [end], self._hooks.wall_at())
@@ -303,7 +316,7 @@ class NodeJobs:
                 judged.submission = self._hooks.verify(judged.record)
             spec = judged.submission.spec
             user, name, leased = spec.user, short_name(spec.argv), spec.retry > 0
-            submission = replace(_task_of(judged.submission, start.job), arrives=start.arrives)
+            submission = replace(_told(_task_of(judged.submission, start.job), start.ends), arrives=start.arrives)
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:
                 self._check_arrived(start)

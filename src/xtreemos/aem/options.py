@@ -11,6 +11,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
+from xtreemos.aem.course import CHECK_S
 from xtreemos.aem.jobspec import ENV_TOLD
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
@@ -97,6 +98,21 @@ class RunOptions:
     """`argv` are names of jobs, of which those that failed run once more."""
     keep_s: float | None = None
     drop_connections: bool = False
+    after: list[str] = field(default_factory=list)
+    """Names of jobs, each perhaps with `:ok` or `:any`."""
+    always: bool = False
+    check: str = ""
+    check_s: float = CHECK_S
+    notify: list[str] = field(default_factory=list)
+
+
+def _add_course(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--after", action="append", default=[], metavar="JOB[:any]", help="start when this job or array has ended well (:ok), or anyhow (:any); may be repeated")
+    add("--always", action="store_true", help="start it again whenever it ends or its node dies, until `xos kill`")
+    add("--check", default="", metavar="COMMAND", help="with --always: run this beside it; after three failures in a row it starts again")
+    add("--check-every", type=duration_s, default=CHECK_S, metavar="TIME", help="how often, and how long a check may take (10s)")
+    add("--notify", action="append", default=[], metavar="URL|ADDRESS", help="when it has ended, post to this URL, or mail to this address by XOS_SMTP")
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -160,6 +176,7 @@ def _parser(name: str) -> Parser:
             action="store_true",
             help="instead of a program name jobs or arrays: what failed of them runs once more, as it was, tasks with the same XOS_INDEX",
         )
+        _add_course(parser)
         parser.add_argument(
             "--lost-after",
             type=duration_s,
@@ -232,8 +249,6 @@ def parse(name: str, words: list[str]) -> RunOptions:
         raise UsageError("xos sub --again: no job given", "write: xos sub --again JOB...")
     if not argv:
         raise UsageError(f"xos {name}: no program given", f"write: xos {name} [OPTIONS] -- PROGRAM ARGUMENTS")
-    if name == "sub" and len(argv) == 1 and argv[0].endswith(".jsdl"):
-        raise UsageError("xos sub does not understand job descriptions (JSDL) yet", "write: xos sub [OPTIONS] -- PROGRAM ARGUMENTS")
     asked = getattr(found, "count", None)
     count = 1 if asked is None else int(asked)
     if not 1 <= count <= ARRAY_TASKS_MAX:
@@ -258,6 +273,11 @@ def parse(name: str, words: list[str]) -> RunOptions:
         array=asked is not None,
         lost_after_s=getattr(found, "lost_after", None),
         again=bool(getattr(found, "again", False)),
+        after=list(getattr(found, "after", ())),
+        always=getattr(found, "always", False),
+        check=getattr(found, "check", ""),
+        check_s=getattr(found, "check_every", CHECK_S),
+        notify=list(getattr(found, "notify", ())),
         keep_s=found.keep,
         drop_connections=found.drop_connections,
     )

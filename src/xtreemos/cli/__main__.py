@@ -31,7 +31,7 @@ import typer
 from typer.exceptions import TyperException
 
 from xtreemos import __version__, urls
-from xtreemos.cli import agent_commands, context, fs, node, owner, session
+from xtreemos.cli import agent_commands, context, event, fs, node, owner, session
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -91,6 +91,7 @@ app.command()(session.shell)
 app.command(context_settings={"ignore_unknown_options": True})(topic_commands.pub)  # -5 is a value
 app.command()(topic_commands.topic)
 app.command(add_help_option=False, context_settings={"ignore_unknown_options": True, "allow_extra_args": True})(batch_commands.batch)
+app.command(context_settings={"ignore_unknown_options": True})(event.event)
 app.add_typer(vo_commands.app, name="vo")
 app.add_typer(fs.app, name="fs")
 app.add_typer(topic_commands.app, name="topics")

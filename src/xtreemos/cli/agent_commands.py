@@ -24,6 +24,8 @@ COMMANDS = {
     "kill": "Send a signal to jobs, with --all to all their processes: xos kill [-SIGNAL] [--all] JOB...",
     "wait": "Wait until jobs have ended; the exit code is that of the last one.",
     "logs": "Show what detached jobs wrote; -f goes on until they have ended.",
+    "stat": "Show what a job used over time, where it ran and why, and what it told by `xos event`.",
+    "flow": "Run the steps of a TOML file, each when those that it needs are done; again, it goes on at what failed.",
     "attach": "Connect this terminal to a running job.",
     "migrate": "Move a running job to another node: xos migrate JOB [NODE].",
     "checkpoint": "Save a running job, which goes on; without a job, list your checkpoints.",

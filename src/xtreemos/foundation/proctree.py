@@ -12,6 +12,7 @@ from pathlib import Path
 
 _TICKS = os.sysconf("SC_CLK_TCK")
 _PAGE_BYTES = os.sysconf("SC_PAGESIZE")
+_FORKED_ONLY = 0x40  # PF_FORKNOEXEC
 _GONE = (FileNotFoundError, ProcessLookupError)
 
 
@@ -57,3 +58,53 @@ def _children(folder: Path) -> list[int]:
         except _GONE:
             continue
     return found
+
+
+@dataclass(frozen=True, slots=True)
+class Seen:
+    """One process. `started_s`: seconds since the boot. CPU time is its own; bytes read and written include those of children that it has buried."""
+
+    pid: int
+    name: str
+    started_s: float
+    cpu_s: float
+    memory_bytes: int
+    io_bytes: int
+    is_ours: bool
+    """It is a fork of a container's init that has executed nothing."""
+
+
+def pids_below(pid: int, proc: Path = Path("/proc")) -> list[int]:
+    """Return all processes below `pid`."""
+    found, waiting = [], [pid]
+    while waiting:
+        try:
+            children = _children(proc / str(waiting.pop()))
+        except _GONE:
+            continue
+        found += children
+        waiting += children
+    return found
+
+
+def look_at(pid: int, proc: Path = Path("/proc")) -> Seen | None:
+    """Return what a process uses, None if it is gone. Source: proc_pid_stat(5), proc_pid_io(5)."""
+    try:
+        head, _, rest = (proc / str(pid) / "stat").read_bytes().rpartition(b")")
+    except _GONE:
+        return None
+    try:
+        moved = sum(map(int, (proc / str(pid) / "io").read_bytes().split()[1:4:2]))  # rchar and wchar
+    except OSError:  # gone by now, or a kernel that does not count
+        moved = 0
+    fields, name = rest.split(), head.partition(b"(")[2].decode(errors="replace")
+    is_ours = name == "init" and bool(int(fields[6]) & _FORKED_ONLY)
+    return Seen(pid, name, int(fields[19]) / _TICKS, (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[21]) * _PAGE_BYTES, moved, is_ours)
+
+
+def pid_inside(pid: int, proc: Path = Path("/proc")) -> int:
+    """Return the number that a process has in its own name space, 0 if it is gone."""
+    try:
+        return next((int(line.split()[-1]) for line in (proc / str(pid) / "status").read_bytes().split(b"\n") if line.startswith(b"NSpid:")), pid)
+    except _GONE:
+        return 0

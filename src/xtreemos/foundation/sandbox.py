@@ -114,6 +114,8 @@ class SandboxSpec:
     input: tuple[str, int] | None = None
     serves_tasks: bool = False
     outlives: bool = False
+    check: tuple[str, float] | None = None
+    """A health check: a command of sh, and every how many seconds."""
     shown: tuple[int, ...] = ()
     root: str | None = None
     work: tuple[Bind, ...] = ()
@@ -194,6 +196,8 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
         argv += ["--serve", str(FDS_FROM)]
     elif spec.stdio_fds:
         argv += ["--stdio-from", str(FDS_FROM)]
+    if spec.check:
+        argv += ["--check", spec.check[0], "--check-ms", str(round(spec.check[1] * 1000))]
     if spec.outlives:
         argv += ["--outlive"]
     for number in spec.shown:

@@ -867,11 +867,35 @@ static void mirror(void)
     }
 }
 
+/* `xos event` in a job needs no agent: XOS_JOB and the words go to the node, each with its NUL; back come an exit code and a line. */
+static void tell_event(char **words, const char *job)
+{
+    char answer[2048];
+    size_t size = 0;
+    for (size_t i = 0; !i || words[i - 1]; i++) {
+        const char *word = i ? words[i - 1] : job;
+        size_t n = strnlen(word, sizeof message - size); /* what is cut here is too long for the node, which says so */
+        n += size + n < sizeof message;
+        memcpy(message + size, word, n);
+        size += n;
+    }
+    for (int64_t give_up_at = now_ms() + 5000; now_ms() < give_up_at; poll(NULL, 0, RECONNECT_EVERY_MS)) {
+        int node = connect_agent("/run/xos/app/events.sock");
+        ssize_t n = node < 0 || send(node, message, size, MSG_NOSIGNAL) < 0 ? -1 : recv(node, answer, sizeof answer, 0);
+        if (n > 0)
+            _exit(write(answer[0] ? 2 : 1, answer + 1, (size_t)n - 1) < 0 ? 1 : answer[0]);
+        close(node);
+    }
+    say("this node takes no events now; the event is lost");
+    _exit(EXIT_TRY_LATER);
+}
+
 /* ---- start ---- */
 
 static int is_fast(char **argv)
 {
     static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config",
+                                        "stat", "flow",
                                         "migrate", "checkpoint", "restart"};
     int i = 1;
     while (argv[i] && argv[i][0] == '-') {
@@ -955,6 +979,8 @@ int main(int argc, char **argv)
     called_as_program = given_argv != argv;
     if (called_as_program && !strcmp(given_argv[1], "run") && getenv("XOS_JOB"))
         become_program(argv);
+    if (given_argv[0] && given_argv[1] && !strcmp(given_argv[1], "event") && getenv("XOS_JOB"))
+        tell_event(given_argv + 2, getenv("XOS_JOB"));
     if (!is_fast(given_argv) || !find_agent_folder(folder, sizeof folder))
         exec_python(given_argv);
     look_at_descriptors();

@@ -2,7 +2,7 @@
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
  *        [--own-folder] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
- *        [--shown FD]... [--outlive] -- PROG [ARG]...
+ *        [--shown FD]... [--outlive] [--check COMMAND --check-ms N] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
  * group (the kernel drops its stops); so init stays the session leader and the job is its child in a group of its own.
@@ -10,11 +10,14 @@
  * FIFO, which is opened for each line, so that no descriptor reaches out of the container while CRIU dumps it:
  *
  *   started | noexec ERRNO | nofolder ERRNO | noinput ERRNO | stopped SIGNAL | continued | exit CODE USER_US SYSTEM_US RSS_KIB | signal SIGNAL CORE USER_US SYSTEM_US RSS_KIB
- *   | left COUNT NAME... | ended COUNT NAME...
+ *   | left COUNT NAME... | ended COUNT NAME... | unwell
  *
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
+ *
+ * With --check a second child, the doctor, runs COMMAND by sh every N ms. When it has failed or not ended in that time thrice in a row, the
+ * doctor says "unwell" and ends the program: TERM, and KILL after a grace.
  *
  * With --latin-1 as the first word, all others and the environment hold each byte as the character with its number: crun takes only UTF-8.
  *
@@ -87,6 +90,8 @@
 #define SAY_LEFT_MS 2000
 #define NAME_BYTES 16 /* the kernel keeps 15 letters of a process's name */
 #define MAX_NAMES 100
+#define CHECKS_FAILED 3
+#define UNWELL_GRACE_MS 5000
 
 /* Daemons that tools leave behind for their next call, by the beginning of their names. They do not keep a job going. */
 static const char *const helpers[] = {"at-spi", "bazel(", "dbus-daemon", "dbus-launch", "dconf-service", "dirmngr", "gpg-agent",
@@ -97,8 +102,8 @@ struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
     int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, shown;
-    long task;
-    const char *fifo, *cwd, *input;
+    long task, check_ms;
+    const char *fifo, *cwd, *input, *check;
     off_t input_at;
     struct limit limits[MAX_RLIMITS];
     int limit_count;
@@ -183,6 +188,8 @@ static void parse(struct options *o, int argc, char **argv)
         else if (!strcmp(name, "--stderr-from")) o->stderr_from = (int)number(value, 10);
         else if (!strcmp(name, "--serve")) o->serve = (int)number(value, 10);
         else if (!strcmp(name, "--shown")) o->shown |= 1 << (number(value, 10) & 3);
+        else if (!strcmp(name, "--check")) o->check = value;
+        else if (!strcmp(name, "--check-ms")) o->check_ms = number(value, 10);
         else if (!strcmp(name, "--winsize")) set_size(o, value);
         else usage(name);
     }
@@ -601,6 +608,58 @@ static void end_the_rest(const struct options *o, const sigset_t *child, int sta
     } while (reap_ended());
 }
 
+/* ---- the health check ---- */
+
+static void pause_until(int64_t end_ms)
+{
+    for (int64_t left; (left = end_ms - now_ms()) > 0;) poll(NULL, 0, (int)left);
+}
+
+/* Run the check once; 1 if it ended well by `end_ms`. Only the last try may write to the job's standard error: a server that just starts is no news. */
+static int is_well(const struct options *o, const sigset_t *child, int64_t end_ms, int last_try)
+{
+    int status = -1;
+    pid_t check = fork();
+    if (check < 0) return 0;
+    if (!check) {
+        int null = open("/dev/null", O_RDWR | O_CLOEXEC);
+        setpgid(0, 0);
+        for (int fd = 0; fd < (last_try ? 2 : 3); fd++) dup2(null, fd);
+        if (o->mask >= 0) umask((mode_t)o->mask);
+        reset_signals(o);
+        if (!enter_folder(o)) execl("/bin/sh", "sh", "-c", o->check, (char *)NULL);
+        _exit(126);
+    }
+    setpgid(check, check);
+    for (int64_t left; !waitpid(check, &status, WNOHANG) && (left = end_ms - now_ms()) > 0;)
+        sigtimedwait(child, NULL, &(struct timespec){left / 1000, left % 1000 * 1000000});
+    kill(-check, SIGKILL);
+    if (status < 0) waitpid(check, NULL, 0);
+    return status == 0;
+}
+
+/* Fork the doctor. He hears no signals: those for all processes of the job are not meant for him. */
+static pid_t call_doctor(const struct options *o, const sigset_t *child, pid_t job)
+{
+    sigset_t all;
+    pid_t doctor = fork();
+    if (doctor < 0) die("fork");
+    if (doctor) return doctor;
+    sigfillset(&all);
+    sigprocmask(SIG_BLOCK, &all, NULL);
+    int64_t next_ms = now_ms() + o->check_ms;
+    for (int failed = 0; failed < CHECKS_FAILED;) {
+        pause_until(next_ms);
+        next_ms = now_ms() + o->check_ms;
+        failed = is_well(o, child, next_ms, failed == CHECKS_FAILED - 1) ? 0 : failed + 1;
+    }
+    tell(o, "unwell\n");
+    kill(-job, SIGTERM);
+    pause_until(now_ms() + UNWELL_GRACE_MS);
+    kill(job, SIGKILL);
+    _exit(0);
+}
+
 /* ---- a job ---- */
 
 /* Fork and execute the job; return when it runs or could not. */
@@ -638,8 +697,10 @@ static int keep_job(struct options *o)
     if (o->tty && o->size.ws_row && ioctl(0, TIOCSWINSZ, &o->size)) die("TIOCSWINSZ");
     note_outputs(o);
     pid_t job = begin_job(o);
+    pid_t doctor = o->check ? call_doctor(o, &child, job) : 0;
     let_go_of_streams(o);
     int status = watch_job(o, job);
+    if (doctor) kill(doctor, SIGKILL);
     end_the_rest(o, &child, status);
     remove_own_folder(o);
     return WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ipaddress
 from typing import Any, Literal
 
 import msgspec
@@ -50,6 +51,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Folders on further disks for the VOs' files; each VO has one of its own in them. Files lie there: one is taken out only when its disk is gone for good."""
     tmp_bytes: int = -1
     """Size of the disk that each user's programs have as /tmp and /var/tmp; 0: they have memory, -1: as `scratch` sees fit."""
+    metrics: str = ""
+    """`ADDRESS:PORT` at which Prometheus may read this node; "": nowhere."""
     created_at: float = 0.0
 
     def storage_for(self, vo: str) -> int:
@@ -106,7 +109,18 @@ def complaints(paths: NodePaths, config: NodeConfig) -> list[str]:
         said.append(f"{path} has settings that this version does not know: {', '.join(sorted(unknown))}; they stay there and do nothing")
     if config.network not in ("outgoing", "none"):
         said.append(f'in {path} "network" is neither "outgoing" nor "none": programs of guests reach no other machine')
+    if config.metrics and metrics_at(config) is None:
+        said.append(f'in {path} "metrics" is no address with a port, such as "127.0.0.1:9176": none are served')
     return said
+
+
+def metrics_at(config: NodeConfig) -> tuple[str, int] | None:
+    """Return the address and port at which the owner wants metrics served, None if at none."""
+    host, _, port = config.metrics.rpartition(":")
+    try:
+        return (str(ipaddress.ip_address(host.strip("[]"))), int(port)) if 0 < int(port) < 65536 else None
+    except ValueError:
+        return None
 
 
 def save_node(paths: NodePaths, config: NodeConfig) -> None:

@@ -46,7 +46,7 @@ from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.facts import live_facts, read_tags, static_facts
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
-from xtreemos.node import start
+from xtreemos.node import metrics, start
 from xtreemos.node.address import moving, reaching
 from xtreemos.node.address.moving import Moving
 from xtreemos.node.admin import Admin
@@ -62,10 +62,12 @@ from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.jobs import orphans, queries
 from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
+from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.host import Host, ensure_home
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
 from xtreemos.node.jobs.refusals import NodeLeaves
+from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService, guarded
 from xtreemos.node.jobs.topic_door import keeper_for
@@ -129,6 +131,7 @@ class Xosd:
         )
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.arrays = Arrays(self.jobs)
+        self.samples = Samples(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
         self.service = JobService(self.jobs, self.deposits, self.moves)
@@ -165,6 +168,7 @@ class Xosd:
             adopt_net=lambda path: None if self.nets is None else self.nets.adopt(path),
             decided=self._note_program,
             origin_of=self.moves.checkpoints.origin_of,
+            entered=self.samples.wake,
             ended=self.moves.ended,
             detached_ended=self._detached_ended,
             jobd_knows=self._jobd_knows,
@@ -269,6 +273,8 @@ class Xosd:
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
         self.spawn(self.jobs.sweep(), "sweep")
+        self.spawn(self.samples.run(), "what jobs use")
+        self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
@@ -384,6 +390,7 @@ class Xosd:
         self.spawn(runtime.run(self.spawn), f"vo {entry.vo}")
         self.spawn(reaching.look_for_ever(runtime), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
+        self.spawn(serve_events(entry.vo, self.jobs, self.samples), f"events {entry.vo}")
         if core:
             self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
             await runtime.fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
@@ -523,6 +530,7 @@ class Xosd:
             "files.delegate": guarded(user, self.delegate),
             "files.ask": guarded(user, self.files.ask),
             "files.leave": guarded(user, self.home_rule.leave),
+            "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),
         }
         return {**table, **self.service.methods(), **self.moves.methods(), **own}

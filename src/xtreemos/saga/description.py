@@ -8,13 +8,12 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar
 
+from xtreemos.aem.jsdl import ARCHITECTURES
 from xtreemos.jobs.script import Wanted
 from xtreemos.saga.attributes import Attributes
 from xtreemos.saga.errors import BadParameter, NotThere
 
 MEGABYTE = 1 << 20
-ARCHITECTURES = {"x86_64": "x86_64", "x86": "i686", "x86_32": "i686", "arm": "aarch64", "powerpc": "ppc64le"}
-"""Names of JSDL, and what machines say of themselves; other words are taken as they are."""
 REFUSED = {
     "interactive": "run it with `xos run`, or use files",
     "spmd_variation": "a job runs on one machine; start the parts by a program of your own, or submit several jobs",

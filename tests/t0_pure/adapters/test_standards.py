@@ -81,7 +81,7 @@ def test_what_jsdl_becomes(text, field, value):
     [
         ("", BadParameter, "executable"),
         (TRUE + TRUE, BadParameter, "one job"),
-        (f"{TRUE}<DataStaging/>", NotThere, "DataStaging"),
+        (f"{TRUE}<DataStaging/>", BadParameter, "DataStaging"),
         (f'{TRUE}<Resources xmlns="urn:other"/>', NotThere, "urn:other"),
         (program("cat", more="<p:UserName>root</p:UserName>"), NotThere, "UserName"),
         (program("cat", more='<p:Input filesystemName="HOME">x</p:Input>'), NotThere, "filesystemName"),

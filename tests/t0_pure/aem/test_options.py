@@ -60,10 +60,10 @@ def test_help_is_an_answer():
         parse("run", ["--help"])
 
 
-def test_a_job_description_is_not_taken_for_a_program():
-    with pytest.raises(UsageError, match="JSDL"):
-        parse("sub", ["--node", "n2", "x.jsdl"])
-    assert parse("sub", ["./make.jsdl", "x"]).argv == ["./make.jsdl", "x"]
+def test_only_a_detached_job_waits_for_others():
+    assert parse("sub", ["--after", "a", "--after", "b:any", "--always", "prog", "--after", "c"]).after == ["a", "b:any"]
+    with pytest.raises(UsageError, match="--after"):
+        parse("run", ["--after=a", "prog"])
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("1.5m", 90), ("2h", 7200), ("1d", 86400), ("500ms", 0.5)])

@@ -77,7 +77,9 @@ async def plan(detached: Detached, chosen: RunOptions, vo: str) -> Plan:
                 raise NotFound(f"what job {job} was is not known any more", "submit it anew: xos sub -- PROGRAM ARGUMENTS")
             submitted.update(dict.fromkeys(found.tasks(), found))
     arrays: dict[str, str] = {}
-    specs = [_once_more(submitted[job].task(job), job, arrays, chosen) for job in failed]
+    failed.sort(key=lambda job: (rows[job]["submitted_at"] or 0.0) if submitted[job].course else 0.0)  # who waits comes behind
+    anew = {job: _once_more(submitted[job].task(job), job, arrays, chosen) for job in failed}
+    specs = [_following(spec, anew) for spec in anew.values()]
     return Plan(specs, len(jobs) - len(failed) - live, live)
 
 
@@ -92,9 +94,19 @@ def _once_more(spec: JobSpec, job: str, arrays: dict[str, str], chosen: RunOptio
     return msgspec.structs.replace(spec, job=new, submitted_at=time.time(), files=b"", **asked)
 
 
+def _following(spec: JobSpec, anew: dict[str, JobSpec]) -> JobSpec:
+    """Let a job wait for the new ones of those that it waited for."""
+    if spec.course is None:
+        return spec
+    after = {anew[job].job if job in anew else job: when for job, when in spec.course.after.items()}
+    return msgspec.structs.replace(spec, course=msgspec.structs.replace(spec.course, after=after))
+
+
 async def submit_all(detached: Detached, specs: list[JobSpec]) -> tuple[list[str], list[XosError]]:
     """Submit; returns the ids of those that were taken, in order, and what the others met."""
-    room = asyncio.Semaphore(AT_ONCE)
+    own = {spec.job for spec in specs}
+    in_order = any(spec.course and not own.isdisjoint(spec.course.after) for spec in specs)  # a job waits for earlier ones only
+    room = asyncio.Semaphore(1 if in_order else AT_ONCE)
 
     async def submit(spec: JobSpec) -> str:
         async with room:

@@ -18,9 +18,8 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import again, killing, moving
+from xtreemos.aem.agent import again, killing, moving, stat, submitting
 from xtreemos.aem.agent.core import AgentCore
-from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.input import Given, input_for
 from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
 from xtreemos.aem.agent.named import Named, ids_of, mark_arrays, resolve
@@ -41,6 +40,7 @@ from xtreemos.aem.agent.tables import (
     since,
     top_screen,
 )
+from xtreemos.aem.flow.command import FlowCommand
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import EXIT_FAILURE, NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
@@ -335,7 +335,13 @@ class Commands:
         await out.write(order.answer)
         return await killing.Killer(order, self.core.pool, self.detached).kill(self._rows_to_kill, out.error, patient=hello.isatty[2])
 
-    async def _wait(self, words: list[str], _hello: Hello, out: Out) -> int:
+    async def _stat(self, words: list[str], _hello: Hello, out: Out) -> int:
+        return await stat.show(words, self.core.pool, self._rows_named, out.write)
+
+    async def _flow(self, words: list[str], hello: Hello, out: Out) -> int:
+        return await FlowCommand(self.core, self.detached, out, self._waiting).run(words, hello)
+
+    async def _wait(self, words: list[str], hello: Hello, out: Out) -> int:
         parser = _parser("wait", "Wait until jobs have ended; the exit code is that of the last one, of an array that of its first task that failed.")
         parser.add_argument("jobs", nargs="+", metavar="JOB", help="a job, an array, or a task as ARRAY.7")
         chosen = parser.parse_args(words)
@@ -349,6 +355,8 @@ class Commands:
         for one in named:
             records = [ends[job] for job in one.jobs]
             why = failures_line(one.array, records) if one.array else f"job {one.word}: {records[0]['reason']}" if records[0].get("reason") else ""
+            if hello.isatty[2] and not one.array and exit_code_of(records[0]) and rows[one.jobs[0]].get("detached"):  # scripts have the exit code
+                why = await stat.failure(self.core.pool, await self._row_of(one.jobs[0]), f"job {one.word}")
             if why:
                 await out.error(why)
         if chosen.json:
@@ -457,13 +465,14 @@ class Commands:
                 await out.error(plan.note())
             jobs, errors = await again.submit_all(self.detached, plan.specs)
         else:
-            spec = describe(chosen, hello, self.core.vo, self.core.user, detached=True)
-            if given is not None and not chosen.no_stdin:
+            spec = await submitting.job_of(chosen, hello, self.core, self.named)
+            notices = submitting.notices(chosen.notify, spec, spec.tasks())
+            if given is not None and not chosen.no_stdin and spec.input is None:
                 read = await input_for(given, hello.pid, spec.user, spec.vo, out.error)
                 spec = msgspec.structs.replace(spec, input=read)
             await self.core.check(spec)
             await self.detached.submit(spec)
-            jobs = spec.tasks()
+            jobs, errors = spec.tasks(), (await again.submit_all(self.detached, notices))[1]
         await out.write("".join(f"{job}\n" for job in jobs))
         if len(jobs) > 1 and len(arrays := {array_of(job) for job in jobs}) == 1 and hello.isatty[2]:
             await out.error("array {0}: see `xos ps {0}`, `xos wait {0}`, `xos logs {0}`".format(*arrays))

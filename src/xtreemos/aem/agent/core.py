@@ -55,7 +55,8 @@ ELSEWHERE = frozenset(
         "not-trusted",
     }
 )
-COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart")
+COMMANDS: tuple[str, ...] = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart")
+COMMANDS += ("stat", "flow")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]

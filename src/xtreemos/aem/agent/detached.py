@@ -28,7 +28,9 @@ class Detached:
         self._client = JobsClient(FabricPort(fabric), session.credentials.name, clock_s=time.monotonic)
 
     async def submit(self, spec: JobSpec) -> str:
-        """Sign and submit; returns the job id when the VO's log has it."""
+        """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""
+        if spec.course is not None:
+            await self._client.flow("")
         spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         return await self._client.submit(record)
@@ -40,6 +42,10 @@ class Detached:
     async def rows_of(self, jobs: Iterable[str]) -> list[dict[str, Any]]:
         """Return listing rows of those of `jobs` that are detached ones of the user."""
         return [_row(row) for row in await self._client.known(jobs)]
+
+    async def flow(self, flow: str) -> list[dict[str, Any]]:
+        """Return the listing row of the latest job of each task of a flow, with its `step` and its place among submissions, `seq`."""
+        return [{**_row(row), "step": row["step"], "seq": row["seq"]} for row in await self._client.flow(flow)]
 
     async def tasks(self, array: str) -> list[str]:
         """Return the job ids of an array's tasks in order; [] if the manager knows none that are the user's."""
@@ -85,6 +91,10 @@ def _row(row: dict[str, Any]) -> dict[str, Any]:
         "started_at": row.get("started_at") or (record or {}).get("started_at"),
         "attempt": row.get("attempt", 0),
         "moves": row.get("moves", 0),
+        "always": row.get("always", False),
+        "restarts": row.get("restarts", 0),
+        "before": [{"node": node, "what": what} for node, what in row.get("before", ())],
+        "among": row.get("among"),
         "detached": True,
         "tty": False,
         "exit": record,

@@ -95,9 +95,10 @@ async def copy_log(pool: NodePool, log: Log, streams: Sequence[int], *, write: W
     Raises:
         NotFound: it did not start. Unreachable: its node stayed away.
     """
-    if (none := why_none(log.row, log.name)) is not None:
+    last = log.row["before"][-1]["node"] if log.row.get("restarts") and not log.row.get("node") else ""  # it is between two starts
+    if not last and (none := why_none(log.row, log.name)) is not None:
         raise none
-    node, params = log.row["node"], {"job": log.row["job"], "follow": False, "streams": list(streams)}
+    node, params = last or log.row["node"], {"job": log.row["job"], "follow": False, "streams": list(streams)}
     windows = {stream: ReceiveWindow() for stream in streams}
     why = Unreachable(f"node {node} does not answer", "see `xos nodes`")
     away_since, said = time.monotonic(), False
@@ -133,6 +134,8 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
             await asyncio.sleep(LOOK_S)  # the manager tells of ends, not of starts
             row = await row_of(row["job"])
             continue
+        if place is not None and row.get("restarts") and not row.get("node"):
+            return  # it was killed between two starts
         if place is not None and row.get("attempt", 0) - row.get("moves", 0) == starts:
             place = (row["node"], row.get("attempt"))  # its output has moved with it
         if place != (row.get("node"), row.get("attempt")):
@@ -146,7 +149,7 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
         try:
             params = {"job": row["job"], "follow": not over, "streams": list(streams)}
             moved = await _copy(await pool.open(row["node"], "job.logs", params), windows, write)
-            over = over or not (broken or moved)  # else it may have died with its node, and starts elsewhere
+            over = over or not (broken or moved or row.get("always"))  # else it may have died with its node, and starts elsewhere
         except RemoteError as refusal:
             if refusal.code != "job-not-here" or over or not row.get("moves"):  # else it is just arriving
                 raise

@@ -19,6 +19,7 @@ from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
+from xtreemos.aem.course import by_itself
 from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError, XosError
@@ -163,6 +164,7 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) 
         saved,
         job=job_id(os.urandom(8)),
         resume=checkpoint,
+        course=by_itself(saved.course),
         where=saved.where if saved.keep_s is not None or saved.resume else both(saved.where, "checkpoints"),
         node=node,
         seen=None if saved.detached else Seen(anew=True),

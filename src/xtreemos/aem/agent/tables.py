@@ -26,6 +26,8 @@ def add_rows(known: dict[str, dict[str, Any]], rows: list[dict[str, Any]]) -> No
         before = known.get(row["job"], {})
         if has_ended(before) and before["detached"]:
             known[row["job"]] = {**row, **before}
+        elif before.get("always") and has_ended(row):
+            continue  # it is started again
         elif row["attempt"] >= before.get("attempt", 0):
             known[row["job"]] = {**before, **row}
             if before.get("state") == "away":

@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, from_wire
-from xtreemos.aem.manager.model import LIST_ROWS_MAX, NoManager, Query, QueryReply, decode, encode
+from xtreemos.aem.manager.model import FLOW_ROWS_MAX, LIST_ROWS_MAX, NoManager, Query, QueryReply, decode, encode
 from xtreemos.aem.manager.signed import peek_spec
-from xtreemos.errors import RemoteError
+from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import CannotStore, Unreachable
 from xtreemos.names import array_of
@@ -43,6 +43,13 @@ class SubmitUnknown(Unreachable):
     """The fabric did not answer: it is not known whether the job was taken. `xos ps` shows it if it was."""
 
     code = "submit-unknown"
+
+
+class OldManager(XosError):
+    """The core node that manages the VO's jobs has an older version, which would not do what was asked; nothing was submitted."""
+
+    fault = "environment"
+    code = "old-manager"
 
 
 class JobsClient:
@@ -105,6 +112,23 @@ class JobsClient:
             result = await self._ask("status", {"jobs": names[at : at + LIST_ROWS_MAX], "known": True})
             views += list(result["jobs"])
         return views
+
+    async def flow(self, flow: str) -> list[dict[str, Any]]:
+        """Return the view of the latest job of each task of one's own flow. Raises OldManager: it knows no `JobSpec.course`."""
+        jobs: list[dict[str, Any]] = []
+        while True:
+            try:
+                page = (await self._ask("flow", {"flow": flow, "start": len(jobs)}))["jobs"]
+            except RemoteError as error:
+                if error.code != UsageError.code:
+                    raise
+                raise OldManager(
+                    "the VO's job manager is of an older version, which knows no --after, --always, --notify or flows",
+                    "have the core nodes upgraded",
+                ) from error
+            jobs += page
+            if len(page) < FLOW_ROWS_MAX:
+                return jobs
 
     async def submission(self, job: str) -> JobSpec | None:
         """Return what was submitted as this job or its array; None if the VO's log has dropped it."""

@@ -61,6 +61,8 @@ TICK_S = 0.5
 GATHER_S = 0.01  # a turn costs an append to the log: submissions and reports that come one upon the other share it
 ORDERS_S_MAX = 5.0
 RETRY_S = 0.3
+BOUNDS_TRIES = 10
+"""A server that lags behind tells an earlier end of the submissions. Only when it is told so often are those beyond it gone, and their jobs lost."""
 EVENTS_MAX = 2000
 """Events of one turn; more wait for the next."""
 ROWS_PER_BATCH = 600
@@ -142,7 +144,11 @@ class _Leader:
                 live.setdefault(row.seq, []).append(row)
         records: dict[str, tuple[JobSpec, bytes]] = {}
         rejected: dict[str, str] = {}
-        first, last = await self._port.bounds(subjects.SUBMIT_STREAM)
+        for _ in range(BOUNDS_TRIES):
+            first, last = await self._port.bounds(subjects.SUBMIT_STREAM)
+            if last >= max(live, default=0):
+                break
+            await asyncio.sleep(RETRY_S)
         start = max(first, min(live, default=last + 1))
         end = min(last, max(live, default=0))
         if start > end:

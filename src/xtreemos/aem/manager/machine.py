@@ -14,6 +14,8 @@ out of the VO does not come back, and its reports are not answered.
 
 A job moves without us, up to the last step. Its node has a frozen copy made on another one, kills the original and reports that as the attempt's end.
 The copy runs only as the next attempt, on our order: so the row in the log is the one word that says who has the job.
+
+A job that waits for others (`after`), or rests before it is started again, is `queued` in the log and not yet in the queue.
 """
 
 from __future__ import annotations
@@ -25,8 +27,10 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerNode,
@@ -58,8 +62,10 @@ from xtreemos.aem.manager.model import (
     Said,
     Start,
     State,
+    has_failed,
 )
 from xtreemos.aem.manager.placement import FairQueue, Job, Matches, Need, NodeView, choose, why_nowhere
+from xtreemos.aem.manager.steps import Steps
 from xtreemos.errors import TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
@@ -74,6 +80,8 @@ WAITERS_MAX: Final = 10_000
 WAIT_JOBS_MAX: Final = 5000
 AGAIN_MAX: Final = 1000
 """Of so many latest submissions those that failed are kept, so that their user may run them once more."""
+SPARED_LOOKS: Final = 500
+"""So many ended jobs that others had named are looked at again at a time."""
 _ORDER_OVERHEAD_BYTES: Final = 64
 
 
@@ -89,9 +97,9 @@ class _Waiter:
     done: bool = False
 
 
-def has_failed(row: Row) -> bool:
-    """Tell whether a job ended otherwise than with exit code 0."""
-    return row.state is State.ENDED and (row.exit or {}).get("code") != 0
+def _with(row: Row, what: str) -> tuple[tuple[str, str], ...]:
+    """Return `Row.before` when this has happened to the present attempt."""
+    return (*row.before, (row.node, what[: model.NAME_CHARS_MAX]))[-model.BEFORE_MAX :]
 
 
 class Machine:
@@ -124,6 +132,11 @@ class Machine:
         self._nodes: dict[str, NodeView] = {}
         self._queue = FairQueue()
         self._ended: deque[tuple[float, str]] = deque()
+        self._ended_steps: deque[tuple[float, str]] = deque()
+        self._spared: deque[str] = deque()  # due to be forgotten, and named by a job that lives
+        self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None)
+        self._steps = Steps()
+        self._resting: dict[str, float] = {}  # jobs that are kept alive, and when they start again
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}
         self._all_waiters: deque[_Waiter] = deque()
@@ -145,20 +158,27 @@ class Machine:
 
     def _restore(self, row: Row, record: tuple[JobSpec, bytes] | None) -> None:
         job = self._jobs[row.job] = Job(row)
+        self._steps.add(job)
         if row.state is State.ENDED:
-            self._ended.append((self._now_s, row.job))
+            (self._ended_steps if row.step else self._ended).append((self._now_s, row.job))
             return
         self._live_count += 1
         if record is None:
             self._end(job, Outcome.LOST, "its submission record is gone from the VO's log")
             return
         job.need, job.record, job.lost_after_s = Need.of(record[0]), record[1], record[0].lost_after_s
-        if row.state is State.QUEUED:
-            self._queue.add(job)
-        else:
+        job.course = record[0].course
+        self._line_up(job)
+        if row.state is State.PLACED:
             node = self._node(row.node)
             node.store = node.store or row.store
             node.add(job)
+
+    def _line_up(self, job: Job) -> None:
+        """Let a job that is new to this manager wait: for other jobs, or else for a node if it has none."""
+        waits = job.course is not None and bool(job.course.after) and self._gates.add(job, job.course.after)
+        if not waits and job.row.state is State.QUEUED:
+            self._queue.add(job)
 
     def on(self, event: Event, now_s: float) -> Step:
         """Take one event; the only way to change state."""
@@ -211,9 +231,14 @@ class Machine:
             if spec is None or bad:
                 self._end(job, Outcome.REJECTED, bad)
                 continue
-            job.need, job.record, job.lost_after_s = need, event.record, spec.lost_after_s
-            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at)
-            self._queue.add(job)
+            step = spec.course.step if spec.course else None
+            if step is not None and (other := self._steps.under_way(event.user, step, job_id)):
+                self._end(job, Outcome.REJECTED, f"step {step.name} is under way already, as job {other}")
+                continue
+            job.need, job.record, job.lost_after_s, job.course = need, event.record, spec.lost_after_s, spec.course
+            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, step=step)
+            self._steps.add(job)
+            self._line_up(job)
         self._dirty = True
 
     def _why_rejected(self, spec: JobSpec | None) -> str:
@@ -235,9 +260,11 @@ class Machine:
         self._leave_node(job)
         self._queue.remove(job)
         self._live_count -= 1
-        job.record, job.excluded = b"", {}
-        self._ended.append((self._now_s, job.row.job))
+        job.record, job.excluded, job.course = b"", {}, None
+        self._resting.pop(job.row.job, None)
+        (self._ended_steps if job.row.step else self._ended).append((self._now_s, job.row.job))
         self._write(job, state=State.ENDED, outcome=outcome, reason=reason, exit=exit_)
+        self._gates.ended(job.row)
         for waiter in self._waiters.pop(job.row.job, ()):
             waiter.left.discard(job.row.job)
             if not (waiter.every and waiter.left):
@@ -306,11 +333,13 @@ class Machine:
             return  # superseded or known already: acknowledged, so that the node forgets it
         if end.cause is Cause.EXITED and (to := model.moved_to(end.exit)) is not None:
             self._follow(job, to)
+        elif end.cause is Cause.EXITED and job.always and not job.row.cancelled:
+            self._start_again(job, end.exit or {})
         elif end.cause is Cause.EXITED:
             self._end(job, Outcome.EXITED, end.reason, end.exit)
-        elif end.cause is Cause.KILLED:
+        elif end.cause is Cause.KILLED and (job.row.cancelled or not job.always):
             self._end(job, Outcome.KILLED, end.reason)
-        elif end.cause is Cause.LOST:
+        elif end.cause in (Cause.LOST, Cause.KILLED):
             self._lose(job, end.reason or f"node {node.name} lost it")
         else:
             if (end.exit or {}).get("refused") == model.FOLDER_MISSING:
@@ -323,6 +352,7 @@ class Machine:
         row, node = job.row, self._node(to.node)
         self._leave_node(job)
         self._write(job, node=to.node, store=to.store, attempt=row.attempt + 1, arrives=to.arrives, moves=row.moves + 1, signalled=False)
+        self._write(job, among=None, before=_with(row, f"it moved to {to.node}"))
         job.confirmed, job.sent_s, job.gentle = False, float("-inf"), 0
         node.add(job)
         self._due[node.name] = None
@@ -332,10 +362,23 @@ class Machine:
         row = job.row
         if row.cancelled:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
+        elif job.always:
+            self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
         elif row.losses >= row.retry:
             self._end(job, Outcome.LOST, reason)
         else:
-            self._requeue(job, losses=row.losses + 1, reason=reason)
+            self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
+
+    def _start_again(self, job: Job, record: dict[str, Any]) -> None:
+        """A job that is kept alive has ended; the sooner it does so again and again, the longer it rests."""
+        began, ended = record.get("started_at"), record.get("ended_at")
+        lasted = isinstance(began, float) and isinstance(ended, float) and ended - began >= model.REST_S_MAX
+        rest_s = 0.0 if lasted else job.rest_s
+        job.rest_s = min(model.REST_S_MAX, max(1.0, 2 * rest_s))
+        self._requeue(job, restarts=job.row.restarts + 1, before=_with(job.row, verdict.judge({"exit": record})[0]))
+        if rest_s:
+            self._queue.remove(job)
+            self._resting[job.row.job] = self._now_s + rest_s
 
     def _try_elsewhere(self, job: Job, node: NodeView, why: str, backoff_s: float) -> None:
         """The node certainly did not start it."""
@@ -407,6 +450,12 @@ class Machine:
         if self._now_s >= self._next_look_s:
             self._next_look_s = self._now_s + 0.5
             self._look_at_clock()
+        for job, broken in self._gates.take():
+            self._dirty = True
+            if broken:
+                self._end(job, Outcome.KILLED, broken)
+            else:
+                self._queue.add(job)
         if self._dirty and len(self._queue):
             self._place()
         self._dirty = False
@@ -437,6 +486,9 @@ class Machine:
                 job.gentle_until_s = self._now_s + model.GENTLE_S  # it is told when the node is back
             elif self._now_s >= job.gentle_until_s:
                 self._cancel(job)
+        for name in [name for name, until_s in self._resting.items() if until_s <= self._now_s]:
+            del self._resting[name]
+            self._queue.add(self._jobs[name])
         self._end_those_without_folder()
         for job in self._queue.withdrawn(self._withdrawn_at):
             self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
@@ -469,15 +521,23 @@ class Machine:
         return not node.reported or self._now_s - node.last_s >= model.AWAY_S
 
     def _forget_old(self) -> None:
-        while self._ended and (len(self._ended) > model.KEEP_ENDED_MAX or self._now_s - self._ended[0][0] > model.KEEP_ENDED_S):
-            _, job_id = self._ended.popleft()
-            del self._jobs[job_id]
-            self._forget.append(job_id)
+        old = [self._spared.popleft() for _ in range(min(len(self._spared), SPARED_LOOKS))]
+        kept = (self._ended, model.KEEP_ENDED_MAX, model.KEEP_ENDED_S), (self._ended_steps, model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
+        for ended, count_max, keep_s in kept:
+            while ended and (len(ended) > count_max or self._now_s - ended[0][0] > keep_s):
+                old.append(ended.popleft()[1])
+        for job_id in old:
+            if self._gates.needs(job_id):
+                self._spared.append(job_id)
+            else:
+                self._steps.forget(self._jobs.pop(job_id))
+                self._forget.append(job_id)
 
     def _place(self) -> None:
         nodes = [node for node in self._nodes.values() if node.is_fresh(self._now_s) and not self._is_removed(node.name)]
-        for job, node in self._queue.place(lambda job: choose(job, nodes, self._now_s, self._matches)):
-            self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="")
+        for job, (node, among) in self._queue.place(lambda job: choose(job, nodes, self._now_s, self._matches)):
+            choice = 0 if job.need.node else among
+            self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", among=choice)
             job.unsent = True
             job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
             node.add(job)
@@ -491,12 +551,13 @@ class Machine:
             if job.confirmed or job.row.cancelled or self._now_s - job.sent_s < model.RESEND_S:
                 continue
             record = b"" if job.record is before else job.record
-            room -= len(record) + _ORDER_OVERHEAD_BYTES
+            ends = self._gates.ends(job.row) if job.course and job.course.told else ""
+            room -= len(record) + len(ends) + _ORDER_OVERHEAD_BYTES
             if room < 0:
                 self._due[node.name] = None
                 break
             job.sent_s, job.unsent, before = self._now_s, False, job.record
-            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives))
+            starts.append(Start(job.row.job, job.row.attempt, record, job.row.arrives, ends))
         kills = [Kill(job, attempt, signal) for (job, attempt), signal in node.kills.items()]
         node.asked = tuple(node.kills)
         node.kills.clear()
@@ -544,6 +605,10 @@ class Machine:
                 return self._status(event, params)
             case "wait":
                 return self._wait(event, params)
+            case "flow":  # an older manager has no such method, by which agents know it
+                start = params.get("start")
+                jobs = self._steps.page(event.user, str(params.get("flow")), max(0, start) if isinstance(start, int) else 0, model.FLOW_ROWS_MAX)
+                return {"jobs": [self.view(job) for job in jobs]}
             case "submission":  # the log has it under the asker's own name only
                 self._send.append(ReadSubmission(event.reply, event.user, check_job(str(params.get("job")))))
                 return None
@@ -642,11 +707,12 @@ class Machine:
             raise UsageError(f"{signal!r} is not a signal number")
         if job.row.state is State.ENDED:
             return self.view(job)
-        if (job.row.state is State.QUEUED or job.unsent) and signal in model.ENDING_SIGNALS:
-            self._end(job, Outcome.KILLED, "killed before it started")
+        ends_it = signal in (model.STOPPING_SIGNALS if job.always else model.ENDING_SIGNALS)
+        if (job.row.state is State.QUEUED or job.unsent) and ends_it:
+            self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
         elif signal == model.SIGKILL:
             self._cancel(job)
-        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job)) and signal in model.ENDING_SIGNALS:
+        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job)) and ends_it:
             self._cancel_gently(job, signal)
         elif job.row.state is State.QUEUED:
             raise TryLater(f"job {job.row.job} did not start yet, so it cannot be signalled")
@@ -656,6 +722,8 @@ class Machine:
             raise TryLater(f"node {job.row.node} does not answer, so job {job.row.job} cannot be signalled", "try again when it is back: xos ps")
         else:
             node = self._node(job.row.node)
+            if job.always and ends_it and not job.row.cancelled:
+                self._write(job, cancelled=True, signalled=True)  # if the signal fails, its user is told
             orders = self._orders(node, [], [Kill(job.row.job, job.row.attempt, signal, tree)])
             self._send.append(SendSignal(node.name, orders, event.reply, self.view(job)))
             return None
@@ -692,6 +760,7 @@ class Machine:
             "attempt": row.attempt, "losses": row.losses, "retry": row.retry, "cancelled": row.cancelled,
             "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
             "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
+            "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
         }  # fmt: skip
 
     def _shown_state(self, job: Job) -> str:
@@ -702,8 +771,11 @@ class Machine:
         return "running" if job.started_at is not None else "starting"
 
     def _shown_reason(self, job: Job) -> str:
+        if job.row.job in self._resting:
+            where, what = job.row.before[-1]
+            return f"waiting: {what} on {where}; it starts again in {span(max(1.0, self._resting[job.row.job] - self._now_s))}"
         if job.row.state is State.QUEUED:
-            return self._queue.why(job)
+            return self._queue.why(job) or self._gates.why(job.row)
         if not self._is_away(job):
             return job.row.reason
         node = self._node(job.row.node)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from xtreemos.aem.course import FlowStep
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation.words import readable
 
@@ -44,16 +45,25 @@ GENTLE_S = 5.0
 KEEP_ENDED_S = 24 * 3600.0
 KEEP_ENDED_MAX = 20_000
 """Ended jobs are listed this long, and this many of them."""
+KEEP_STEPS_S = 30 * 24 * 3600.0
+KEEP_STEPS_MAX = 20_000
+"""The same for the steps of flows, which count apart: a flow goes on from them."""
+REST_S_MAX = 60.0
+"""A job that is kept alive starts again at once, then after 1 s, 2 s and so on up to this; anew when it has run for so long."""
+BEFORE_MAX = 3
 MESSAGE_BYTES_MAX = 900_000
 """Below the 1 MiB that the message servers take."""
 LIVE_JOBS_MAX = 200_000
 NAME_CHARS_MAX = 160
 REPORT_ENDED_MAX = 500
 LIST_ROWS_MAX = 1000
+FLOW_ROWS_MAX = 500
 
 SIGKILL = 9
 ENDING_SIGNALS = frozenset({1, 2, 3, 6, 9, 14, 15})
 """Signals by which a job that did not start yet is called off."""
+STOPPING_SIGNALS = frozenset({2, 3, 9, 15})
+"""Signals after which a job that is kept alive is not started again. Not HUP: servers read their settings by it."""
 
 
 class JobUnknown(NotFound):
@@ -136,6 +146,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `cancelled`: its user called it off, so it is never started again. It is killed until it has ended, unless `signalled`: the gentler
     signal that he sent has reached it, and what it makes of that is its own affair.
     `arrives`: this attempt is no start: the one before has left a copy of the job on its node, under this word. `moves`: how often that was so.
+    `restarts`: how often it was started again to keep it alive. `before`: (node, what happened) of its last attempts that are over.
+    `among`: how many nodes could have taken this attempt; 0: its user named the node; None: not known.
     """
 
     job: str
@@ -156,6 +168,15 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     signalled: bool = False
     arrives: str = ""
     moves: int = 0
+    restarts: int = 0
+    before: tuple[tuple[str, str], ...] = ()
+    among: int | None = None
+    step: FlowStep | None = None
+
+
+def has_failed(row: Row) -> bool:
+    """Tell whether a job ended otherwise than with exit code 0."""
+    return row.state is State.ENDED and (row.exit or {}).get("code") != 0
 
 
 class MovedTo(msgspec.Struct, frozen=True):
@@ -238,12 +259,16 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True):
-    """Start this attempt of the signed submission `record`; empty: that of the start before it (tasks of one array share one). `arrives`: see `Row`."""
+    """Start this attempt of the signed submission `record`; empty: that of the start before it (tasks of one array share one). `arrives`: see `Row`.
+
+    `ends`: for a job whose course has `told`.
+    """
 
     job: str
     attempt: int
     record: bytes
     arrives: str = ""
+    ends: str = ""
 
 
 class Kill(msgspec.Struct, frozen=True, array_like=True):

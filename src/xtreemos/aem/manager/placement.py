@@ -11,11 +11,13 @@ import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
+from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import AWAY_S, Capacity, Row
 
+Choice = TypeVar("Choice")
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
 
@@ -50,6 +52,9 @@ class Job:
     record: bytes = b""
     lost_after_s: float | None = None
     """Its user's own limit for a silent node."""
+    course: Course | None = None
+    rest_s: float = 0.0
+    """How long it waits after its next end, if it is kept alive."""
     sent_s: float = -math.inf
     """When its start was last sent by this manager."""
     unsent: bool = False
@@ -64,6 +69,11 @@ class Job:
     """Node -> (not before this time, why) after a refusal."""
     without_folder: dict[str, str] = field(default_factory=dict)
     """Nodes that do not have its working folder, and what they said."""
+
+    @property
+    def always(self) -> bool:
+        """Whether it is kept alive."""
+        return self.course is not None and self.course.always
 
     def line(self) -> tuple[Any, ...]:
         """Jobs with equal keys fit the same nodes."""
@@ -133,9 +143,9 @@ class NodeView:
         return (self.capacity.slots - len(self.jobs), self.capacity.cpus - self.cpus_used)
 
 
-def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) -> NodeView | str:
-    """Return the node with the most room that may take `job`, or the line that says why there is none now."""
-    need, best, full, refused = job.need, None, 0, []
+def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) -> tuple[NodeView, int] | str:
+    """Return the node with the most room that may take `job` and how many may, or the line that says why there is none now."""
+    need, best, full, among, refused = job.need, None, 0, 0, []
     for node in nodes:
         if not node.is_fresh(now_s) or node.draining or not node.could_take(need, matches):
             if node.draining and node.name == need.node:
@@ -146,9 +156,10 @@ def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) 
             refused.append(f"{node.name}: {why}")
         elif not node.has_room(need):
             full += 1
-        elif best is None or node.rank() > best.rank():
-            best = node
-    return best or _why_none(need, full, refused)
+        else:
+            among += 1
+            best = node if best is None or node.rank() > best.rank() else best
+    return (best, among) if best else _why_none(need, full, refused)
 
 
 def _why_none(need: Need, full: int, refused: list[str]) -> str:
@@ -204,8 +215,8 @@ class FairQueue:
         """Return the jobs that wait although what their user had submitted by then was withdrawn."""
         return [job for key, line in self._lines.items() if (at := withdrawn_at(key[0])) > 0 for job in line if job.row.submitted_at <= at]
 
-    def place(self, choose_node: Callable[[Job], NodeView | str]) -> Iterator[tuple[Job, NodeView]]:
-        """Yield (job, node) for what fits, line by line; the taker must book each before asking for the next."""
+    def place(self, choose_node: Callable[[Job], Choice | str]) -> Iterator[tuple[Job, Choice]]:
+        """Yield (job, what was chosen) for what fits, line by line; the taker must book each before asking for the next."""
         open_lines = list(self._lines)
         while open_lines:
             still_open = []

@@ -3,6 +3,9 @@
 It is a signed statement (`vo.statement`) under the domain `xos-submit-v1|`; its body is the encoded spec. This module does not know
 how a chain is judged: that comes in as `verify_chain`. Nothing here reads a clock: a job may be placed hours after it was
 submitted, so the chain must have been valid at `submitted_at` of the spec, and revocation is the judge's to look at *now*.
+
+An older manager or node skips `JobSpec.course`, and would start at once what has to wait. So such a job is signed as one for a node that does not
+exist, and its true wish for a node goes in the course: under an older manager it waits for a newer one, and an older node refuses it.
 """
 
 from __future__ import annotations
@@ -22,6 +25,7 @@ from xtreemos.vo.statement import Statement, check_signature, read_statement, si
 
 DOMAIN = b"xos-submit-v1|"
 RECORD_BYTES_MAX = 600 * 1024
+NO_NODE = "with-newer-xtreemos"
 
 VerifyChain = Callable[[Sequence[bytes], float], Caller]
 """(DER certificates, leaf first; when they must have been valid, seconds since 1970) -> who it is; raises XosError."""
@@ -48,6 +52,8 @@ def sign_submission(spec: JobSpec, chain_der: Sequence[bytes], key: ec.EllipticC
     Raises:
         BadSubmission: the record would be too large. Definite.
     """
+    if spec.course is not None:
+        spec = msgspec.structs.replace(spec, node=NO_NODE, course=msgspec.structs.replace(spec.course, node=spec.node))
     record = sign_statement(DOMAIN, msgspec.msgpack.encode(spec), chain_der, key)
     if len(record) > RECORD_BYTES_MAX:
         raise BadSubmission(f"the job takes {len(record)} bytes, {RECORD_BYTES_MAX} are allowed", "pass large data in files")
@@ -56,7 +62,7 @@ def sign_submission(spec: JobSpec, chain_der: Sequence[bytes], key: ec.EllipticC
 
 def peek_spec(record: bytes) -> JobSpec:
     """Read the spec of a record *without* checking who signed it; raises BadSubmission or BadSpec."""
-    return from_wire(_open(record)[1])
+    return _spec(_open(record)[1])
 
 
 def verify_submission(record: bytes, verify_chain: VerifyChain) -> Submission:
@@ -66,12 +72,19 @@ def verify_submission(record: bytes, verify_chain: VerifyChain) -> Submission:
         BadSubmission, BadSpec or what `verify_chain` raises; the line says what is wrong. Definite: nothing was done.
     """
     opened, wire = _open(record)
-    spec = from_wire(wire)
+    spec = _spec(wire)
     caller = verify_chain(opened.chain, spec.submitted_at)
     if caller.kind != "user" or (caller.vo, caller.name) != (spec.vo, spec.user):
         raise BadSubmission(f"{caller.name}@{caller.vo} signed a job of {spec.user}@{spec.vo}")
     check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
     return Submission(spec, caller, record)
+
+
+def _spec(wire: Any) -> JobSpec:
+    spec = from_wire(wire)
+    if spec.course is None:
+        return spec
+    return msgspec.structs.replace(spec, node=spec.course.node, course=msgspec.structs.replace(spec.course, node=None))
 
 
 def _open(record: bytes) -> tuple[Statement, Any]:

@@ -30,10 +30,18 @@ from xtreemos.foundation.jobd.model import (
     SaidNoExec,
     SaidNoFolder,
     SaidStopped,
+    SaidUnwell,
     State,
 )
 from xtreemos.foundation.jobd.reach import Reach
-from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_MOVED, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND, REASON_TIME
+from xtreemos.foundation.jobd.reasons import (
+    REASON_MEMORY,
+    REASON_MOVED,
+    REASON_NOT_EXECUTABLE,
+    REASON_NOT_FOUND,
+    REASON_TIME,
+    REASON_UNWELL,
+)
 
 TERM_GRACE_S = 5.0
 REST_GRACE_S = 0.2  # as init gives it
@@ -126,6 +134,7 @@ Event = (
     | SaidContinued
     | SaidNoExec
     | SaidNoFolder
+    | SaidUnwell
     | SaidEnded
     | SaidLeft
 )
@@ -199,6 +208,7 @@ class JobMachine:
         self._said: SaidEnded | None = None
         self._not_run: str | None = None
         self._out_of_time = False
+        self._unwell = False
         self._is_to_end = False
         self._lost: str | None = None
         self._past = Past()
@@ -279,6 +289,10 @@ class JobMachine:
         self._not_run = event.reason
         return ()
 
+    def _on_unwell(self, _event: SaidUnwell, _now_s: float) -> Effects:
+        self._unwell = True
+        return ()
+
     def _on_said_ended(self, event: SaidEnded, _now_s: float) -> Effects:
         self._said = event
         # of a program that was killed init ends the rest itself
@@ -353,6 +367,8 @@ class JobMachine:
             return self._not_run
         if self._out_of_time:
             return REASON_TIME
+        if self._unwell:
+            return REASON_UNWELL
         return REASON_MEMORY if oom_kills and said.code != 0 else self._lost
 
     # A short job speaks before the runtime is back: the driver reads init's lines only after Started.
@@ -373,6 +389,8 @@ class JobMachine:
         (State.STOPPED, SaidContinued): _on_continued,
         (State.RUNNING, SaidNoExec): _on_no_exec,
         (State.RUNNING, SaidNoFolder): _on_no_folder,
+        (State.RUNNING, SaidUnwell): _on_unwell,
+        (State.STOPPED, SaidUnwell): _on_unwell,
         (State.RUNNING, SaidEnded): _on_said_ended,
         (State.STOPPED, SaidEnded): _on_said_ended,
         (State.RUNNING, SaidLeft): _on_left,

@@ -332,6 +332,11 @@ class SaidNoFolder:
 
 
 @dataclass(frozen=True, slots=True)
+class SaidUnwell:
+    """Its health check has failed, and init ends the program."""
+
+
+@dataclass(frozen=True, slots=True)
 class SaidEnded:
     """The main process ended; init still has to bury the rest."""
 
@@ -355,7 +360,7 @@ class SaidLeft:
     ended: bool
 
 
-InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidEnded | SaidLeft
+InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidUnwell | SaidEnded | SaidLeft
 
 
 class Past(msgspec.Struct, frozen=True):
@@ -411,6 +416,8 @@ def parse_init_line(line: bytes) -> InitLine | None:
             return SaidStopped(signal)
         case "continued", []:
             return SaidContinued()
+        case "unwell", []:
+            return SaidUnwell()
         case "noexec", [errno]:
             return SaidNoExec(errno)
         case "nofolder", [errno]:

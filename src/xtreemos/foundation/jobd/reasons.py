@@ -5,6 +5,7 @@ REASON_MEMORY = "memory limit"
 REASON_JOBD = "jobd died"
 REASON_FENCED = "killed, as its agent was out of reach"
 REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
+REASON_UNWELL = "health check failed"
 REASON_NOT_FOUND = "program not found"
 REASON_NOT_EXECUTABLE = "program not executable"
 REASON_NO_FOLDER = "working folder out of reach"  # nothing ran

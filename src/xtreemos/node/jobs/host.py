@@ -63,6 +63,8 @@ class Host:
     """Told of each program in the foreground that is taken, or refused with an error."""
     origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
     """Where a job comes from that goes on instead of starting."""
+    entered: Callable[[], None] = lambda: None
+    """Told whenever one more attempt is live."""
     ended: Callable[[Running], None] = lambda _running: None
     detached_ended: Callable[[str, int, dict[str, Any], Cause], Awaitable[None]] | None = None
     jobd_knows: Callable[[dict[tuple[str, int], float | None], str], Awaitable[Any]] | None = None

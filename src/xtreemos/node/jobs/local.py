@@ -393,6 +393,7 @@ class LocalJobs:
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
         )  # fmt: skip
         self.live[running.key] = running
+        self.host.entered()
         return running
 
     async def start(

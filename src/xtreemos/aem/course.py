@@ -1,0 +1,68 @@
+"""What the VO's manager does with a detached job beyond running it once: `JobSpec.course`. Values, checked when they are made; no I/O."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from xtreemos.errors import UsageError
+from xtreemos.names import check_job, check_node
+
+AFTER_MAX = 20_000
+"""Jobs that one submission waits for; each task of an array counts."""
+CHECK_S = 10.0
+CHECK_S_BOUNDS = (0.1, 3600.0)
+CHECK_CHARS_MAX = 4096
+LABEL_CHARS_MAX = 64
+ENDS = "XOS_ENDED"
+"""The variable in which a job with `told` finds how those that it waited for have ended."""
+
+When = Literal["ok", "any"]
+
+
+class FlowStep(msgspec.Struct, frozen=True, array_like=True):
+    """Which step of which flow a job is. `flow` stands for the flow's file, `digest` for what the step was told to do; the manager only compares them."""
+
+    flow: str
+    name: str
+    digest: str
+
+    def __post_init__(self) -> None:
+        if max(map(len, (self.flow, self.name, self.digest))) > LABEL_CHARS_MAX:
+            raise UsageError(f"the name of a step has at most {LABEL_CHARS_MAX} characters")
+
+
+class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """`after`: jobs of the same user that were submitted before it, and whether each has to end well or only to end.
+
+    `always`: it is started again whenever it ends, until its user kills it. `check`: a command of `sh` that runs in its sandbox each `check_s` seconds;
+    when it has failed three times in a row the program is ended. `told`: see ENDS. `node`: `JobSpec.node` in a signed submission, see `manager.signed`.
+    """
+
+    after: dict[str, When] = {}
+    always: bool = False
+    check: str = ""
+    check_s: float = CHECK_S
+    step: FlowStep | None = None
+    told: bool = False
+    node: str | None = None
+
+    def __post_init__(self) -> None:
+        if len(self.after) > AFTER_MAX:
+            raise UsageError(f"a job waits for at most {AFTER_MAX} others, not {len(self.after)}")
+        for job in self.after:
+            check_job(job)
+        if self.node is not None:
+            check_node(self.node)
+        if self.check and not self.always:
+            raise UsageError("--check is for a program that is kept alive", "add --always")
+        if len(self.check) > CHECK_CHARS_MAX or "\0" in self.check:
+            raise UsageError(f"--check is text of at most {CHECK_CHARS_MAX} characters", "put it into a script")
+        if not CHECK_S_BOUNDS[0] <= self.check_s <= CHECK_S_BOUNDS[1]:
+            raise UsageError("--check-every is not between 100ms and 1h")
+
+
+def by_itself(course: Course | None) -> Course | None:
+    """Return the course of a job that goes on from a checkpoint of another: it waits for nothing, and is no step."""
+    return Course(always=True, check=course.check, check_s=course.check_s) if course and course.always else None

@@ -1,0 +1,225 @@
+"""`xos flow FILE`: submits what is due, all at once, and then only looks on. The VO's manager holds the needs, so nothing here has to live.
+
+A flow is known by its user and the real path of its file. Nothing of its state is kept anywhere but with the manager.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import dataclasses
+import hashlib
+import json
+import os
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Protocol
+
+import msgspec
+
+from xtreemos.aem import documents, options
+from xtreemos.aem.agent import again, stat, submitting
+from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.description import describe
+from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.ports import Hello
+from xtreemos.aem.agent.tables import has_ended, has_failed
+from xtreemos.aem.course import Course, FlowStep
+from xtreemos.aem.documents import BadDocument
+from xtreemos.aem.flow import file, picture, plan
+from xtreemos.aem.jobspec import JobSpec, Winsize
+from xtreemos.errors import TryLater, UsageError, XosError
+from xtreemos.foundation.words import bytes_of, readable, text_of
+from xtreemos.names import task_id, task_index, unix_name
+
+LOOK_S = (0.1, 1.0)
+"""The pause between two looks: after a change, and at last; and a millisecond more for each job."""
+FAILURES_TOLD = 10
+
+
+class Screen(Protocol):
+    """Where a command writes: `agent.commands.Out`."""
+
+    terminal: bool
+    size: Winsize
+
+    async def write(self, text: str | bytes, stream: int = 1) -> None:
+        """Write to standard output."""
+
+    async def error(self, text: str) -> None:
+        """Write one line to standard error."""
+
+
+def _parser() -> options.Parser:
+    text = "Run the steps of a TOML file, each when those that it needs are done. Typed again, it runs what failed or has changed, and what needs that."
+    parser = options.Parser(prog="xos flow", description=text)
+    parser.add_argument("file", metavar="FILE")
+    parser.add_argument("-d", "--detach", action="store_true", help="do not wait for the end; Ctrl-C leaves a flow running, too")
+    parser.add_argument("--vo", help=argparse.SUPPRESS)
+    does = parser.add_mutually_exclusive_group()
+    does.add_argument("--all", action="store_true", help="run all steps, also those that are done")
+    does.add_argument("--stop", action="store_true", help="end its jobs")
+    does.add_argument("--watch", action="store_true", help="submit nothing, and look on until its jobs have ended")
+    does.add_argument("--show", action="store_true", help="submit nothing, and print how far it is")
+    does.add_argument("--svg", action="store_true", help="the same as a drawing")
+    does.add_argument("--json", action="store_true", help="the same for programs")
+    return parser
+
+
+def _look_at(step: file.Step, folder: str | None) -> plan.Files:
+    """See what there is of a step's files; nothing if this machine does not have its folder. Blocks."""
+    if folder is None or not os.path.isdir(bytes_of(folder)):
+        return plan.Files()
+
+    def seen(name: str) -> tuple[int, int] | None:
+        try:
+            status = os.stat(bytes_of(os.path.join(folder, name)))
+        except (FileNotFoundError, NotADirectoryError):
+            return None
+        except OSError as error:
+            raise TryLater(f"{name} cannot be looked at: {error.strerror}") from error
+        return status.st_size, status.st_mtime_ns
+
+    made = {name: seen(name) for name in {file.of_task(name, index) for name in step.makes for index in range(step.chosen.count)}}
+    unmade = (index for index in range(step.chosen.count) if not all(made[file.of_task(name, index)] for name in step.makes))
+    return plan.Files(tuple(map(seen, step.sources)), frozenset(unmade))
+
+
+class FlowCommand:
+    """One command line. `waiting` asks until there is a manager."""
+
+    def __init__(self, core: AgentCore, detached: Detached, out: Screen, waiting: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]) -> None:
+        self._core, self._detached, self._out, self._waiting = core, detached, out, waiting
+        self._name = self._key = ""
+        self._flow = file.Flow((), ())
+
+    async def run(self, words: list[str], hello: Hello) -> int:
+        """Carry it out; the exit code is 1 if it was waited for and not all steps are done."""
+        chosen = _parser().parse_args(words)
+        self._name = readable(chosen.file)
+        path = await asyncio.to_thread(os.path.realpath, os.path.join(hello.cwd or b"/nonexistent", bytes_of(chosen.file)))
+        self._key = hashlib.sha256(path).hexdigest()[:24]
+        if chosen.stop:  # whatever the file says by now
+            return await self._stop()
+        self._flow = await asyncio.to_thread(lambda: file.read(documents.read(path, self._name), self._name))
+        specs = {step.name: self._describe(step, hello, text_of(os.path.dirname(path))) for step in self._flow.steps}
+        rows = await self._detached.flow(self._key)  # before the files: what a job that has ended made is there then
+        tasks = plan.by_step(self._flow, rows)
+        files = await asyncio.to_thread(lambda: {step.name: _look_at(step, self._folder(specs[step.name])) for step in self._flow.steps})
+        once, stale = chosen.show or chosen.svg or chosen.json, {}
+        if once or chosen.watch:
+            stale = plan.due(self._flow, tasks, files, failed=False)
+        else:
+            await self._submit(specs, tasks, files, plan.due(self._flow, tasks, files, failed=True, everything=chosen.all))
+            tasks = await self._look()
+        if not once and not chosen.detach:
+            return await self._watch(tasks, stale, colour=self._out.terminal and not hello.environment.get("NO_COLOR"))
+        steps = plan.shown(self._flow, tasks, stale, time.time())
+        if chosen.json:
+            await self._out.write(json.dumps([dataclasses.asdict(step) for step in steps], indent=1) + "\n")
+        else:
+            await self._out.write(picture.svg(steps, self._name) if chosen.svg else "".join(f"{line}\n" for line in picture.lines(steps)))
+        return 0
+
+    def _describe(self, step: file.Step, hello: Hello, folder: str) -> JobSpec:
+        """A step runs in the folder of the file, wherever the command was typed."""
+        try:
+            return describe(step.chosen, dataclasses.replace(hello, cwd=bytes_of(folder)), self._core.vo, self._core.user, detached=True)
+        except UsageError as error:
+            raise BadDocument(f"{step.place}step {step.name}: {error.message}", error.hint) from error
+
+    def _folder(self, spec: JobSpec) -> str | None:
+        return None if spec.own_folder else spec.cwd or f"/home/{unix_name(spec.user, spec.vo)}"
+
+    async def _look(self) -> plan.Tasks:
+        return plan.by_step(self._flow, await self._waiting(lambda: self._detached.flow(self._key)))
+
+    async def _check(self, step: file.Step, spec: JobSpec, files: plan.Files, rows: list[plan.Row]) -> None:
+        """Refuse a step that is due and cannot be submitted; `rows`: the jobs whose place it would take."""
+        if None in files.sources:
+            missing = step.sources[files.sources.index(None)]
+            raise BadDocument(f"{step.place}step {step.name} reads {missing}, which is not there and which no step makes")
+        if not all(map(has_ended, rows)):
+            raise TryLater(f"step {step.name} has to run anew, and has not ended", f"wait: xos flow --watch {self._name}, or end it with --stop")
+        try:
+            await self._core.check(spec)
+        except UsageError as error:
+            raise BadDocument(f"{step.place}step {step.name}: {error.message}", error.hint) from error
+
+    async def _submit(self, specs: dict[str, JobSpec], tasks: plan.Tasks, files: dict[str, plan.Files], due: dict[str, list[int]]) -> None:
+        """Submit the tasks that are due. If this is cut short, the next command submits the rest."""
+        jobs = {name: {index: row["job"] for index, row in rows.items()} for name, rows in tasks.items()}
+        well = {row["job"] for rows in tasks.values() for row in rows.values() if has_ended(row) and not has_failed(row)}
+        groups = []
+        for step in (step for step in self._flow.steps if due[step.name]):
+            spec, indexes = specs[step.name], due[step.name]
+            await self._check(step, spec, files[step.name], [tasks[step.name][index] for index in indexes if index in tasks[step.name]])
+            after = {job: when for need, when in step.needs.items() for job in jobs[need].values() if job not in well}
+            spec = msgspec.structs.replace(spec, course=Course(after=after, step=FlowStep(self._key, step.name, plan.digest(step, files[step.name]))))
+            jobs[step.name] |= {index: task_id(spec.job, index) for index in indexes}
+            groups.append([spec] if len(indexes) == spec.count else [spec.task(jobs[step.name][index]) for index in indexes])
+        if groups:
+            every = [job for step in jobs.values() for job in step.values()]
+            like = groups[0][0] if len({spec.where for spec in specs.values()}) == 1 else msgspec.structs.replace(groups[0][0], where=None)
+            try:
+                groups.append(submitting.notices(self._flow.notify, like, every, self._name))
+            except UsageError as error:
+                raise BadDocument(self._flow.notify_place + error.message.removeprefix("--"), error.hint) from error
+        for group in groups:
+            for error in (await again.submit_all(self._detached, group))[1]:
+                raise error
+
+    async def _stop(self) -> int:
+        """End the latest first: else a step that needs another only to end would start."""
+        live = sorted((row for row in await self._detached.flow(self._key) if not has_ended(row)), key=lambda row: -row["seq"])
+        for at in range(0, len(live), again.AT_ONCE):
+            await asyncio.gather(*(self._end(row["job"]) for row in live[at : at + again.AT_ONCE]))
+        await self._out.write(f"flow {self._name}: {len(live)} {'job is' if len(live) == 1 else 'jobs are'} told to end\n")
+        return 0
+
+    async def _end(self, job: str) -> None:
+        try:
+            await self._detached.kill(job, signal.SIGTERM, tree=True)
+        except XosError as error:
+            if not error.retry:
+                raise
+            await self._detached.kill(job, signal.SIGKILL)  # it is ending or moving; this is taken in any state
+
+    async def _watch(self, tasks: plan.Tasks, stale: dict[str, list[int]], *, colour: bool) -> int:
+        drawn, pause_s, before = 0, LOOK_S[0], dict[str, str]()
+        while True:
+            rows = [row for step in tasks.values() for row in step.values()]
+            steps, over = plan.shown(self._flow, tasks, stale, time.time()), all(map(has_ended, rows))
+            changed = [step for step in steps if before.get(step.name, "waiting") != step.state]
+            if self._out.terminal:
+                drawn = await self._draw(steps, drawn, whole=over, colour=colour)
+            else:
+                await self._out.write("".join(f"{step.name}: {step.state}{f' ({step.note})' * bool(step.note)}\n" for step in changed))
+            if over:
+                await self._tell_failures(rows)
+                return int(any(step.state != "done" for step in steps))
+            pause_s, before = LOOK_S[0] if changed else min(LOOK_S[1], 1.5 * pause_s), {step.name: step.state for step in steps}
+            await asyncio.sleep(pause_s + len(rows) / 1000)
+            tasks = await self._look()
+
+    async def _draw(self, steps: list[plan.Shown], drawn: int, *, whole: bool, colour: bool) -> int:
+        """Draw over the `drawn` lines before; return how many there are now. What does not fit the window is left out until the end."""
+        size = self._out.size
+        lines = picture.lines(steps, width=(size.cols or 80) - 1, colour=colour)
+        room = max(1, (size.rows or 24) - 1)
+        if not whole and len(lines) > room:
+            first = min((at for at, step in enumerate(steps) if step.state in ("running", "waiting")), key=lambda at: steps[at].state, default=0)
+            lines = lines[min(first, len(lines) - room) :][:room]
+        await self._out.write(f"\x1b[{drawn}A" * bool(drawn) + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J")
+        return len(lines)
+
+    async def _tell_failures(self, rows: list[plan.Row]) -> None:
+        failed = [row for row in rows if plan.state_of(row) == "failed"]
+        counts = {step.name: step.chosen.count for step in self._flow.steps}
+        for row in failed[:FAILURES_TOLD]:
+            name = row["step"][1]
+            task = f".{task_index(row['job'])}" * (counts[name] > 1)
+            await self._out.error(await stat.failure(self._core.pool, row, f"step {name}{task}"))
+        if len(failed) > FAILURES_TOLD:
+            await self._out.error(f"and {len(failed) - FAILURES_TOLD} more jobs failed")

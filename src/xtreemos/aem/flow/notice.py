@@ -1,0 +1,90 @@
+"""The program of the job that sends a notice. It runs in a sandbox as its user, by the machine's Python: nothing but the standard library.
+
+Standard input says where to, as JSON: `url`, or `to` and `server`; and the `flow`, if it is one. XOS_ENDED says what happened (`manager.after`).
+"""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import json
+import os
+import smtplib
+import ssl
+import sys
+import threading
+import urllib.parse
+import urllib.request
+from email.message import EmailMessage
+from email.utils import formatdate, make_msgid
+from typing import Any
+
+PAUSES_S = (0.0, 2.0, 20.0, 120.0)
+ANSWER_S = 20.0
+
+
+def notice(ended: dict[str, Any], flow: str, vo: str) -> dict[str, Any]:
+    """Return what is posted. `text` is the field that chat servers show."""
+    lines = [job["text"] for job in ended["jobs"]]
+    if flow or ended["count"] != 1:
+        whole = f"flow {flow}" if flow else "array"
+        lines = [f"{whole}: {ended['failed']} of {ended['count']} jobs failed", *lines] if ended["failed"] else [f"{whole} ended well"]
+    return {"text": "\n".join(lines), "ok": not ended["failed"], "vo": vo, "flow": flow or None, **ended}
+
+
+def mail(told: dict[str, Any], to: str) -> EmailMessage:
+    """Return the mail of a notice. Its header has our own words and ids only: there, text of users could be taken for encoded words."""
+    message = EmailMessage()
+    what = "a flow" if told["flow"] else f"job {told['jobs'][0]['job']}" if told["count"] == 1 else "an array"
+    message["Subject"] = f"xos: {what} {'ended well' if told['ok'] else 'failed'} in {told['vo']}"
+    message["From"] = message["To"] = to
+    message["Date"], message["Message-ID"], message["Auto-Submitted"] = formatdate(), make_msgid(domain="xtreemos.invalid"), "auto-generated"
+    message.set_content(told["text"] + "\n\n" + "".join(f"xos stat {job['job']}    # {job['command']}\n" for job in told["jobs"]), cte="quoted-printable")
+    return message
+
+
+class _Stay(urllib.request.HTTPRedirectHandler):
+    """A redirection would become a GET without the notice, and look like success."""
+
+    def redirect_request(self, *_args: Any, **_named: Any) -> None:
+        return None
+
+
+def _post(told: dict[str, Any], url: str) -> None:
+    parts, headers = urllib.parse.urlsplit(url), {"Content-Type": "application/json", "User-Agent": "xos"}
+    login, at, host = parts.netloc.rpartition("@")
+    if at:
+        headers["Authorization"] = "Basic " + base64.b64encode(urllib.parse.unquote_to_bytes(login)).decode()
+    request = urllib.request.Request(parts._replace(netloc=host).geturl(), json.dumps(told).encode(), headers)  # noqa: S310  # http or https
+    urllib.request.build_opener(_Stay).open(request, timeout=ANSWER_S).close()
+
+
+def _send(told: dict[str, Any], to: str, server: str) -> None:
+    host, _, port = server.partition(":")
+    with smtplib.SMTP(host, int(port or 25), local_hostname=os.uname().nodename, timeout=ANSWER_S) as smtp:
+        smtp.ehlo()
+        if smtp.has_extn("starttls"):
+            smtp.starttls(context=ssl.create_default_context())
+        smtp.send_message(mail(told, to))
+
+
+def main() -> int:
+    """Send the notice; a server that is away is tried again for some minutes."""
+    target = json.load(sys.stdin)
+    told = notice(json.loads(os.environ["XOS_ENDED"]), target["flow"], os.environ["XOS_VO"])
+    for pause_s in PAUSES_S:
+        threading.Event().wait(pause_s)
+        try:
+            if "url" in target:
+                _post(told, target["url"])
+            else:
+                _send(told, target["to"], target["server"])
+        except (OSError, http.client.HTTPException) as error:
+            print(f"the notice was not sent: {error}", file=sys.stderr, flush=True)
+        else:
+            return 0
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,91 @@
+"""Where programs tell of themselves (`xos event`): one socket for each VO, which its jobs see as `/run/xos/app/events.sock`. No job pays for it when it starts.
+
+Who may: any process, about a live job of the user that it runs as, by the kernel's word. One packet comes, the job's id and the words, each ended by NUL;
+one goes back, an exit code and a line.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections import Counter
+from typing import Any
+
+from xtreemos.errors import PermissionRefused, UsageError, XosError
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.listener import accept_each
+from xtreemos.foundation.peers import peer_ids
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.samples import Samples
+from xtreemos.node.jobs.topic_door import folder_of
+
+SOCKET = "events.sock"
+PACKET_BYTES_MAX = 4096
+WAIT_S = 2.0
+OPEN_MAX = 8
+"""Connections of one user at a time; `xos event` tries again when it is turned away."""
+PAUSE_S = 0.02
+"""Each keeps its place so long after the answer: a loop of events must not keep the daemon busy."""
+HELP = b"usage: xos event [NAME=NUMBER]... [WORD]...\n\nTell figures and a line of text, for `xos stat`.\n"
+
+
+class _Door:
+    def __init__(self, vo: str, jobs: LocalJobs, samples: Samples) -> None:
+        self._vo, self._jobs, self._samples = vo, jobs, samples
+        self._open: Counter[int] = Counter()
+        self.tasks = Tasks()
+
+    def take(self, sock: socket.socket, _address: Any) -> None:
+        uid = peer_ids(sock)[1]
+        if self._open[uid] >= OPEN_MAX:
+            sock.close()
+            return
+        self._open[uid] += 1
+        self.tasks.start(self._serve(sock, uid), "event")
+
+    async def _serve(self, sock: socket.socket, uid: int) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            with sock, contextlib.suppress(ConnectionError, TimeoutError):  # who does not wait for his answer gets none
+                sock.setblocking(False)
+                async with asyncio.timeout(WAIT_S):
+                    packet = await loop.sock_recv(sock, PACKET_BYTES_MAX + 1)
+                    await self._jobs.wait_life()
+                    await loop.sock_sendall(sock, self._answer(packet, uid))
+            await asyncio.sleep(PAUSE_S)
+        finally:
+            self._open[uid] -= 1
+
+    def _answer(self, packet: bytes, uid: int) -> bytes:
+        job, *words = packet.decode(errors="replace").removesuffix("\0").split("\0")
+        if words in (["--help"], ["-h"]):
+            return b"\0" + HELP
+        try:
+            if len(packet) > PACKET_BYTES_MAX:
+                raise UsageError(f"xos event: the words are longer than {PACKET_BYTES_MAX} bytes", "write more to standard output")
+            account = self._jobs.accounts.by_uid(uid)
+            if account is None or account.vo != self._vo:
+                raise PermissionRefused(f"user {uid} of this machine is no member of VO {self._vo}")
+            self._samples.to_change(self._jobs.find(job[:20], self._vo, account.user)).hear(words, time.time())
+        except XosError as error:
+            return bytes([error.exit_code]) + f"xos: {error.line()}\n".encode()
+        return b"\0"
+
+
+async def serve_events(vo: str, jobs: LocalJobs, samples: Samples) -> None:
+    """Take the events of a VO's jobs until cancelled. The VO's folder must be there."""
+    path = folder_of(jobs.paths, vo) / SOCKET
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    listener.bind(str(path))
+    path.chmod(0o666)
+    listener.listen(128)
+    door = _Door(vo, jobs, samples)
+    close = accept_each(listener, door.take)
+    try:
+        await asyncio.Event().wait()
+    finally:
+        close()
+        await door.tasks.close()

@@ -1,0 +1,100 @@
+"""This node for Prometheus: `GET /metrics`, in its text format 0.0.4. Off unless the owner names an address (`NodeConfig.metrics`).
+
+Who may: whoever reaches that address; he learns users, job ids, programs' names and the figures that jobs tell. Jobs do not reach their own node.
+The figures of jobs are those of the last look (`jobs.samples`), so a scrape asks the kernel nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping
+
+from xtreemos.node.config import NodeConfig, metrics_at
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX
+from xtreemos.node.jobs.samples import Samples
+
+log = logging.getLogger(__name__)
+
+REQUEST_BYTES_MAX = 8192
+REQUEST_S = 5.0
+OPEN_MAX = 16
+FAMILIES = {
+    "xos_node_slots": ("gauge", "Jobs that this node runs at a time."),
+    "xos_node_jobs": ("gauge", "Jobs that run here."),
+    "xos_job_start_time_seconds": ("gauge", "When the job's attempt started, seconds since 1970."),
+    "xos_job_cpu_seconds_total": ("counter", "CPU time of all its processes."),
+    "xos_job_memory_bytes": ("gauge", "Memory of all its processes."),
+    "xos_job_io_bytes_total": ("counter", "Bytes that its processes have read and written."),
+    "xos_job_value": ("gauge", "The last figure that it told by xos event."),
+}
+Sample = tuple[str, Mapping[str, str], float]
+
+
+def exposition(samples: Iterable[Sample]) -> str:
+    """Return the text for (family, labels, value). Pure."""
+    lines = {name: [f"# HELP {name} {text}\n# TYPE {name} {kind}\n"] for name, (kind, text) in FAMILIES.items()}
+    for name, labels, value in samples:
+        quoted = ",".join(f'{label}="{_escaped(text)}"' for label, text in labels.items())
+        lines[name].append(f"{name}{{{quoted}}} {value!r}\n")
+    return "".join(line for family in lines.values() for line in family)
+
+
+def _escaped(text: str) -> str:
+    return text.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+
+
+def _samples(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> Iterable[Sample]:
+    live = [one for one in jobs.live.values() if one.exit is None and one.attempt != SANDBOX and not one.arrives]
+    count = Counter(one.vo for one in live)
+    yield "xos_node_slots", {"node": jobs.node}, jobs.slots
+    for vo in dict.fromkeys((*config.vos, *count)):
+        yield "xos_node_jobs", {"node": jobs.node, "vo": vo}, count[vo]
+    for one in {one.job: one for one in live}.values():
+        # no arguments: they may hold secrets; no label `job`: that is Prometheus's own
+        labels = {"node": jobs.node, "vo": one.vo, "user": one.user, "id": one.job, "program": one.name.partition(" ")[0]}
+        yield "xos_job_start_time_seconds", labels, one.started_at
+        trail = samples.known(one)
+        for point in trail.points[-1:] if trail else ():
+            yield "xos_job_cpu_seconds_total", labels, point.cpu_s
+            yield "xos_job_memory_bytes", labels, point.memory_bytes
+            yield "xos_job_io_bytes_total", labels, point.io_bytes
+        for name, metric in trail.metrics.items() if trail else ():
+            yield "xos_job_value", {**labels, "name": name}, metric.last
+
+
+def _response(status: str, text: str) -> bytes:
+    body = text.encode()
+    head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
+    return head.encode() + body
+
+
+async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> None:
+    """Serve until cancelled; returns at once if the owner wants none, or the address cannot be had."""
+    room = asyncio.Semaphore(OPEN_MAX)
+
+    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):  # no request, or none in time
+            if room.locked():
+                return
+            async with room, asyncio.timeout(REQUEST_S):
+                method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
+                if (method, rest.partition(b" ")[0].partition(b"?")[0]) == (b"GET", b"/metrics"):
+                    writer.write(_response("200 OK", exposition(_samples(config, jobs, samples))))
+                else:
+                    writer.write(_response("404 Not Found", "there is only GET /metrics\n"))
+                await writer.drain()
+
+    if (address := metrics_at(config)) is None:
+        return
+    await jobs.wait_life()
+    try:
+        server = await asyncio.start_server(answer, *address, limit=REQUEST_BYTES_MAX)
+    except OSError as error:
+        log.warning("no metrics are served at %s: %s", config.metrics, error)
+        return
+    with contextlib.closing(server):
+        await asyncio.Event().wait()
