@@ -81,8 +81,13 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     _upgrade(new, "n3")
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
+    refused = new.sh(f"xos sub --after {new.out('xos sub -- true', node='n3').strip()} -- true", node="n3")
+    assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
+    follower = new.out(f"xos sub --after {running}:any -- test -e go").strip()
+    assert follower in old.out("xos ps", node="n2")
     assert old.out(f"touch go; xos wait {running}; echo $?", node="n2") == "5\n"
+    assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"

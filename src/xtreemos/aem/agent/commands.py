@@ -356,7 +356,7 @@ class Commands:
             records = [ends[job] for job in one.jobs]
             why = failures_line(one.array, records) if one.array else f"job {one.word}: {records[0]['reason']}" if records[0].get("reason") else ""
             if hello.isatty[2] and not one.array and exit_code_of(records[0]) and rows[one.jobs[0]].get("detached"):  # scripts have the exit code
-                why = await stat.failure(self.core.pool, await self._row_of(one.jobs[0]), f"job {one.word}")
+                why = await stat.failure(self.core.pool, {**await self._row_of(one.jobs[0]), "exit": records[0]}, f"job {one.word}")
             if why:
                 await out.error(why)
         if chosen.json:
@@ -465,7 +465,7 @@ class Commands:
                 await out.error(plan.note())
             jobs, errors = await again.submit_all(self.detached, plan.specs)
         else:
-            spec = await submitting.job_of(chosen, hello, self.core, self.named)
+            spec = await submitting.job_of(chosen, hello, self.core, self.detached)
             notices = submitting.notices(chosen.notify, spec, spec.tasks())
             if given is not None and not chosen.no_stdin and spec.input is None:
                 read = await input_for(given, hello.pid, spec.user, spec.vo, out.error)

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from urllib.parse import urlsplit
 
 import msgspec
@@ -16,12 +16,13 @@ import msgspec
 from xtreemos.aem import documents, jsdl
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.description import describe
-from xtreemos.aem.agent.named import Named
+from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.named import resolve
 from xtreemos.aem.agent.ports import Hello
 from xtreemos.aem.course import CHECK_S, Course, When
 from xtreemos.aem.jobspec import Input, JobSpec, both
 from xtreemos.aem.options import RunOptions
-from xtreemos.errors import UsageError
+from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id
 
@@ -33,14 +34,12 @@ _ADDRESS = re.compile(r"[\w.+'=-]{1,64}@[A-Za-z0-9][A-Za-z0-9.-]{0,254}", re.ASC
 _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
 _FOR_NOTICES = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")
 
-Resolve = Callable[[list[str]], Awaitable[list[Named]]]
 
-
-async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, resolve: Resolve) -> JobSpec:
+async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: Detached) -> JobSpec:
     """Describe the job of a command line of `xos sub`.
 
     Raises:
-        UsageError: the options or the document are off. NotFound: there is no such array to wait for.
+        UsageError: the options or the document are off. NotFound: there is no such job to wait for.
     """
     script = None
     if len(chosen.argv) == 1 and chosen.argv[0].lower().endswith(".jsdl"):
@@ -55,7 +54,7 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, resolve: Res
         spec = msgspec.structs.replace(spec, input=Input(data=script.encode()))
     if not (chosen.after or chosen.always or chosen.check):
         return spec
-    course = Course(after=await _awaited(chosen.after, resolve), always=chosen.always, check=chosen.check, check_s=chosen.check_s)
+    course = Course(after=await _awaited(chosen.after, detached, core.vo), always=chosen.always, check=chosen.check, check_s=chosen.check_s)
     if chosen.always:  # with retry its node kills it before it starts elsewhere; with `shown` nothing that it leaves behind stands in for it
         return msgspec.structs.replace(spec, course=course, retry=spec.retry or 1, shown=(1, 2))
     return msgspec.structs.replace(spec, course=course)
@@ -77,7 +76,7 @@ def _with_document(chosen: RunOptions, job: jsdl.Described) -> tuple[RunOptions,
     return together, script
 
 
-async def _awaited(words: Iterable[str], resolve: Resolve) -> dict[str, When]:
+async def _awaited(words: Iterable[str], detached: Detached, vo: str) -> dict[str, When]:
     after: dict[str, When] = {}
     for word in (part for one in words for part in one.split(",")):
         name, colon, when = word.rpartition(":")
@@ -85,8 +84,10 @@ async def _awaited(words: Iterable[str], resolve: Resolve) -> dict[str, When]:
             name, when = word, "ok"
         if when not in ("ok", "any"):
             raise UsageError(f"--after {word}: a job is awaited as JOB, JOB:ok or JOB:any")
-        for job in (await resolve([name]))[0].jobs:
+        for job in (await resolve([name], detached.tasks, vo))[0].jobs:
             after[job] = "any" if when == "any" and after.get(job) != "ok" else "ok"
+    for job in sorted(after.keys() - {row["job"] for row in await detached.rows_of(after)}):
+        raise NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`")
     return after
 
 

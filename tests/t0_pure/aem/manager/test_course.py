@@ -1,0 +1,175 @@
+"""Jobs that wait for others, are kept alive or are steps of flows, as the manager's machine decides it; and what an older version reads of them."""
+
+import json
+
+import msgspec
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from xtreemos import names
+from xtreemos.aem.course import AFTER_MAX, Course, FlowStep
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager import model, signed
+from xtreemos.aem.manager.events import Answered, AnswerUser, Asked, Reported, SendOrders, Settle, Submitted
+from xtreemos.aem.manager.machine import Machine
+from xtreemos.aem.manager.model import Capacity, Cause, Ended, Live, OrdersReply, Outcome, Query, Report, Row, State
+from xtreemos.errors import UsageError
+
+
+class Vo:
+    """A machine, its log, and one node with room for all, which answers at once."""
+
+    def __init__(self):
+        self.now_s, self.rows, self.records, self.starts = 0.0, {}, {}, []
+        self.take_over()
+
+    def take_over(self):
+        rows = msgspec.msgpack.decode(msgspec.msgpack.encode(list(self.rows.values())), type=list[Row])
+        self.machine = Machine(
+            epoch=1, seq=len(self.records), rows=rows, records=self.records, matches=lambda *_: True, withdrawn_at=lambda _: 0, now_s=self.now_s
+        )
+        self.beat()
+
+    def on(self, event):
+        sent = []
+        for step in (self.machine.on(one, self.now_s) for one in (event, Settle())):
+            self.rows.update((row.job, row) for row in step.rows)
+            self.rows = {job: row for job, row in self.rows.items() if job not in step.forget} if step.forget else self.rows
+            sent += step.send
+        for effect in [one for one in sent if isinstance(one, SendOrders)]:
+            self.starts += effect.orders.starts
+            self.on(Answered("n1", OrdersReply(1, valid=True)))
+        return sent
+
+    def beat(self, seconds=0.0, ended=()):
+        self.now_s += seconds
+        live = [Live(row.job, row.attempt, 1.0) for row in self.rows.values() if row.state is State.PLACED and row.job not in {one.job for one in ended}]
+        report = Report(node="n1", store="s", clock_id="b", clock_s=self.now_s, capacity=Capacity(99, 8, 1 << 30), live=live, ended=list(ended))
+        self.on(Reported(report, None))
+
+    def submit(self, user="alice", **course):
+        job = names.array_id((len(self.records) + 1).to_bytes(8, "little"))
+        spec = JobSpec(job=job, vo="demo", user=user, argv=["x"], detached=True, retry=1, course=Course(**course) if course else None)
+        self.records[job] = spec, b"record"
+        self.on(Submitted(len(self.records), user, job, b"record", spec))
+        return job
+
+    def end(self, job, code=0, took_s=0.0, cause=Cause.EXITED):
+        self.beat(ended=[Ended(job, self.rows[job].attempt, cause, "", {"code": code, "started_at": 1.0, "ended_at": 1.0 + took_s})])
+
+    def ask(self, method, user="alice", **params):
+        return next((one.message for one in self.on(Asked(user, False, Query(method=method, params=params), None)) if isinstance(one, AnswerUser)), None)
+
+
+@pytest.mark.parametrize("new_manager", [False, True])
+@pytest.mark.parametrize(("when", "code", "starts"), [("ok", 0, True), ("ok", 1, False), ("any", 1, True)])
+def test_a_job_starts_when_all_before_it_have_ended_as_it_wants(new_manager, when, code, starts):
+    vo = Vo()
+    first, second = vo.submit(), vo.submit()
+    last = vo.submit(after={first: "ok", second: when})
+    vo.end(first)
+    if new_manager:
+        vo.take_over()
+    assert vo.ask("status", jobs=[last]).result["jobs"][0]["reason"] == f"waiting: for job {second}"
+    vo.end(second, code)
+    assert (vo.rows[last].state, vo.rows[last].attempt) == ((State.PLACED, 1) if starts else (State.ENDED, 0))
+
+
+def test_a_failure_ends_a_chain_of_any_length():
+    vo = Vo()
+    chain = [vo.submit()]
+    for _ in range(1500):
+        chain.append(vo.submit(after={chain[-1]: "ok"}))
+    vo.end(chain[0], 1)
+    assert {vo.rows[job].outcome for job in chain[1:]} == {Outcome.KILLED}
+
+
+def test_nobody_waits_for_the_job_of_another_or_learns_that_it_is_there():
+    vo = Vo()
+    hers, none = vo.submit(), "jzzzzzzzzzzzz"
+    for job in (hers, none):
+        assert vo.rows[vo.submit("bob", after={job: "any"})].reason.endswith(f"the VO knows no earlier job {job} of yours")
+
+
+def test_an_awaited_job_is_remembered_as_long_as_who_waits_lives():
+    vo = Vo()
+    early, late = vo.submit(), vo.submit()
+    last = vo.submit(after={early: "any", late: "any"}, told=True)
+    vo.end(early, 3)
+    vo.beat(model.KEEP_ENDED_S + 1)
+    vo.take_over()
+    vo.beat(model.KEEP_ENDED_S + 1)
+    vo.end(late)
+    told = json.loads(vo.starts[-1].ends)
+    assert (told["count"], told["failed"], told["jobs"][0]["code"]) == (2, 1, 3)
+    vo.end(last)
+    vo.beat(1)
+    assert early not in vo.rows
+
+
+def test_a_service_that_ends_at_once_rests_longer_each_time_and_not_after_a_long_run():
+    vo = Vo()
+    job, rests = vo.submit(always=True), []
+    for took_s in [0] * 9 + [60, 0]:
+        vo.end(job, took_s=float(took_s))
+        since_s = vo.now_s
+        while vo.rows[job].state is State.QUEUED:
+            vo.beat(0.5)
+        rests.append(vo.now_s - since_s)
+    assert rests == [0, 1, 2, 4, 8, 16, 32, 60, 60, 0, 1]
+    for _ in range(5):  # more often than its retry
+        vo.end(job, cause=Cause.LOST)
+    assert (vo.rows[job].state, vo.rows[job].restarts, len(vo.rows[job].before)) == (State.PLACED, 16, model.BEFORE_MAX)
+
+
+@pytest.mark.parametrize(("signal", "lives"), [(1, True), (10, True), (2, False), (9, False), (15, False)])
+@pytest.mark.parametrize("rests", [False, True])
+def test_only_a_signal_that_stops_servers_ends_a_service(signal, lives, rests):
+    vo = Vo()
+    job = vo.submit(always=True)
+    vo.end(job)
+    vo.end(job) if rests else vo.beat()
+    vo.ask("kill", job=job, signal=signal)
+    vo.take_over()
+    if vo.rows[job].state is State.PLACED:
+        vo.end(job)
+    vo.beat(1)
+    assert (vo.rows[job].state is not State.ENDED) == lives
+
+
+def test_a_flow_has_the_latest_job_of_each_step_for_a_month_and_for_its_user_only():
+    vo, step = Vo(), FlowStep("f", "fit", "1")
+    first, twice = vo.submit(step=step), vo.submit(step=step)
+    assert vo.rows[twice].reason == f"step fit is under way already, as job {first}"
+    vo.end(first, 1)
+    second = vo.submit(step=step)
+    vo.end(second)
+    vo.take_over()
+    vo.beat(model.KEEP_STEPS_S - 10)
+    assert [view["job"] for view in vo.ask("flow", flow="f").result["jobs"]] == [second]
+    assert vo.ask("flow", "bob", flow="f").result == {"jobs": []}
+    vo.beat(20)
+    assert (vo.ask("flow", flow="f").result, vo.rows) == ({"jobs": []}, {})
+
+
+@pytest.mark.parametrize("node", [None, "n2"])
+def test_who_skips_the_course_of_a_submission_finds_no_node_for_it(node):
+    spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["x"], detached=True, node=node, course=Course(after={"jbbbbbbbbbbbb": "ok"}))
+    record = signed.sign_submission(spec, [b"chain"], ec.generate_private_key(ec.SECP256R1()))
+    assert signed._open(record)[1]["node"] == signed.NO_NODE
+    assert signed.peek_spec(record) == spec
+
+
+def test_a_row_of_the_first_release_is_read():
+    stored = msgspec.msgpack.encode(["jaaaaaaaaaaaa", "alice", 7, "true", 0, 1.5, "placed", 1, 0, "n1", "s", False, None, "", None, False])
+    assert model.decode(stored, Row) == Row(
+        job="jaaaaaaaaaaaa", user="alice", seq=7, name="true", submitted_at=1.5, state=State.PLACED, attempt=1, node="n1", store="s"
+    )
+
+
+def test_a_course_has_bounds():
+    for wrong in ({"after": {"../x": "ok"}}, {"after": dict.fromkeys(map(str, range(AFTER_MAX + 1)), "ok")}, {"check_s": 0.0}, {"always": True, "check": "\0"}):
+        with pytest.raises(UsageError):
+            Course(**wrong)
+    with pytest.raises(UsageError, match="only one with retry"):
+        JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["x"], detached=True, course=Course(always=True))

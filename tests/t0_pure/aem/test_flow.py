@@ -1,0 +1,161 @@
+"""The file of a flow, what of it is due, and its pictures."""
+
+import subprocess
+from xml.etree.ElementTree import fromstring
+
+import pytest
+
+from xtreemos import names
+from xtreemos.aem import documents
+from xtreemos.aem.documents import BadDocument
+from xtreemos.aem.flow import file, notice, picture, plan
+from xtreemos.errors import UsageError
+
+TEXT = """memory = "1G"  # für alle
+env = { A = "ä b" }
+
+[report]
+run = "cat out*"
+reads = ["./out0", "out1"]
+
+[fit]
+run = ["fit", "a b"]
+reads = ["raw", "params"]
+makes = "out$XOS_INDEX"
+count = 2
+memory = "2G"
+
+[fetch]
+run = "get"
+makes = "raw"
+
+[tidy]
+run = "rm raw"
+needs = ["report:any", "fetch"]
+"""
+FLOW = file.read(TEXT.encode(), "f")
+SAME = {step.name: plan.Files() for step in FLOW.steps}
+
+
+def test_steps_come_behind_what_they_need_and_have_the_options_of_the_flow():
+    assert [(step.name, step.needs, step.sources, step.chosen.memory_bytes >> 30) for step in FLOW.steps] == [
+        ("fetch", {}, (), 1),
+        ("fit", {"fetch": "ok"}, ("params",), 2),
+        ("report", {"fit": "ok"}, (), 1),
+        ("tidy", {"report": "any", "fetch": "ok"}, (), 1),
+    ]
+    assert {(step.chosen.retry, *step.chosen.env) for step in FLOW.steps} == {(3, "A=ä b")}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_file_from_another_editor_is_the_same_flow(encoding):
+    assert file.read(TEXT.replace("\n", "\r\n").encode(encoding), "f") == FLOW
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "told"),
+    [
+        ('run = "get"', "run = get", "f:16: this is no TOML"),
+        ('run = "get"', 'run = " "', "f:16: step fetch runs nothing"),
+        ('run = "get"', "run = 3", "f:16: run is a text"),
+        ('run = "get"', 'run = """\n[tidy]\nmemroy = 1"""\nmemroy = 1', "f:19: step fetch has no key 'memroy'; is it memory?"),
+        ('"2G"', '"lots"', "f:13: memory: 'lots' is no size"),
+        ('"1G"', '"lots"', "f:1: memory: 'lots' is no size"),
+        ("count = 2", "count = 0", "f:12: count 0 is not between"),
+        ("count = 2", "count = 10000", "f:12: a flow has at most 10000 jobs"),
+        ("count = 2", "count = true", "f:12: count is a number"),
+        ('"report:any"', '"reprot"', "f:21: there is no step 'reprot'; is it report?"),
+        ('run = "get"', 'run = "get"\nneeds = "report"', "steps wait in a circle"),
+        ('makes = "raw"', 'makes = "out1"', "f:17: step fit makes out1, too"),
+        ("[tidy]", '["a\\nb"]', "the name of a step"),
+        ("env = { A", "env = { XOS_JOB", "f:2: env/-e: XOS_JOB is what the node tells"),
+        ("env = {", "steps = 1\nenv = {", "f:2: a flow has no key 'steps'"),
+        (TEXT, "", "f:1: a flow has 1 to 500 steps"),
+        (TEXT, "a = " + "[" * 5000, "f:1: this is no TOML"),
+    ],
+    ids=lambda text: text[:20],
+)
+def test_a_mistake_is_named_by_its_line(old, new, told):
+    with pytest.raises(BadDocument) as caught:
+        file.read(TEXT.replace(old, new).encode(), "f")
+    assert told in caught.value.line()
+
+
+def test_a_file_that_is_no_text_too_large_or_no_file_is_refused(tmp_path):
+    with pytest.raises(BadDocument, match="f:1: this line is no UTF-8"):
+        file.read(TEXT.encode("latin-1"), "f")
+    (tmp_path / "large").write_bytes(b"#" * (documents.BYTES_MAX + 1))
+    subprocess.run(["mkfifo", tmp_path / "pipe"], check=True)
+    for name, told in {"large": "larger than 256 KiB", "pipe": "no plain file", "none": "No such file"}.items():
+        with pytest.raises(UsageError, match=told):
+            documents.read(bytes(tmp_path / name), name)
+
+
+@pytest.mark.parametrize(
+    ("run", "code", "said"),
+    [("touch -- -a\\ 7 # made", 0, ""), ("true", 1, "xos: the step did not make -a 7\n"), ("false\ntouch -- -a\\ 7", 1, ""), ("true && exit 4", 4, "")],
+)
+def test_a_step_fails_at_its_first_failing_line_and_if_it_does_not_make_its_files(tmp_path, run, code, said):
+    [step] = file.read(f"[a]\nrun = '''{run}'''\nmakes = '-a $XOS_INDEX'".encode(), "f").steps
+    done = subprocess.run(step.chosen.argv, cwd=tmp_path, env={"XOS_INDEX": "7", "PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (code, said)
+
+
+def tasks(**changes):
+    """All has ended well, but for `changes` to the last task of steps."""
+    rows = [
+        {
+            "job": names.task_id(names.array_id(bytes([seq] * 8)), index), "step": ["f", step.name, plan.digest(step, plan.Files())], "seq": seq,
+            "state": "ended", "exit": {"code": 0}, "node": "n1", **(changes.get(step.name, {}) if index == step.chosen.count - 1 else {}),
+        }
+        for seq, step in enumerate(FLOW.steps)
+        for index in range(step.chosen.count)
+    ]  # fmt: skip
+    return plan.by_step(FLOW, rows)
+
+
+@pytest.mark.parametrize(
+    ("known", "files", "due"),
+    [
+        (tasks(), {}, {}),
+        (tasks(tidy={"state": "running", "exit": None}), {}, {}),
+        (tasks(fit={"exit": {"code": 1}}), {}, {"fit": [1], "report": [0], "tidy": [0]}),
+        (tasks(), {"fit": plan.Files(unmade=frozenset({0}))}, {"fit": [0], "report": [0], "tidy": [0]}),
+        (tasks(), {"fit": plan.Files(sources=((1, 2),))}, {"fit": [0, 1], "report": [0], "tidy": [0]}),
+        (tasks(report={"seq": 9}), {}, {"tidy": [0]}),  # a command was cut short
+        (tasks() | {"tidy": {}}, {}, {"tidy": [0]}),
+    ],
+)
+def test_what_is_due(known, files, due):
+    assert {name: which for name, which in plan.due(FLOW, known, SAME | files, failed=True).items() if which} == due
+
+
+def test_more_memory_makes_no_step_due_and_another_command_does():
+    for old, new, count in (('"2G"', '"8G"', 0), ('"a b"', '"c"', 4)):
+        assert sum(map(len, plan.due(file.read(TEXT.replace(old, new).encode(), "f"), tasks(), SAME, failed=True).values())) == count
+
+
+def test_the_picture_for_a_terminal():
+    steps = plan.shown(FLOW, tasks(fit={"exit": {"code": 1}}, report={"state": "queued", "reason": "waiting: no node matches gpus>0"}), {"tidy": [0]}, 0)
+    assert picture.lines(steps) == [
+        "✓   fetch   done     jaaaaaaaaaaaa  n1",
+        "├─✗ fit     failed   jaeaqcaiba     1 failed, 1 done",
+        "│ ○ report  waiting  jaibaeaqcaaaa  no node matches gpus>0",
+        "·─╯ tidy    due      jambqgaydaaaa",
+    ]
+
+
+def test_text_of_users_stays_text_in_pictures():
+    nasty = '</text><script>"&\x1b[2J\x00\n\ufffe'
+    steps = [plan.Shown(nasty, (), "failed", nasty, ()), plan.Shown("b", (nasty,), "due", "", ()), plan.Shown("c", (nasty, "b"), "due", "", ())]
+    drawing = fromstring(picture.svg(steps, nasty))
+    assert {one.tag.partition("}")[2] for one in drawing.iter()} == {"svg", "title", "rect", "marker", "path", "g", "text"}
+    assert (drawing.findtext("{*}g/{*}text"), len(drawing.findall("{*}path"))) == ('</text><script>"&?[2J???', 3)
+    assert all(line.isprintable() for line in picture.lines(steps))
+
+
+def test_text_of_users_is_in_no_header_of_a_mail():
+    nasty = "x\r\nBcc: y@example.invalid\r\n=?utf-8?q?=0A?="
+    told = notice.notice({"count": 3, "failed": 1, "jobs": [{"job": "jaaaaaaaaaaaa", "text": nasty, "command": nasty}]}, nasty, "demo")
+    head = notice.mail(told, "a@example.invalid").as_string().partition("\n\n")[0]
+    assert ("Subject: xos: a flow failed in demo\n" in head, "Bcc" in head) == (True, False)

@@ -1,0 +1,81 @@
+"""What a node keeps of a job, how `xos stat` and Prometheus are shown it, and the line of a job that has failed."""
+
+import msgspec
+import pytest
+
+from xtreemos.aem import trail, verdict
+from xtreemos.aem.agent import stat
+from xtreemos.aem.trail import Point, Process, Trail
+from xtreemos.errors import UsageError
+from xtreemos.node import metrics
+from xtreemos.node.config import NodeConfig, metrics_at
+
+
+def test_a_trail_spans_the_whole_run_within_its_bounds():
+    kept = Trail()
+    for second in range(20_000):
+        kept.hear([f"m{second % 2}={second}", "text"], second)
+        if kept.is_due(second):
+            point = Point(second, second, 0, 0)
+            kept.add(point, {"main": Process(1, "make", 0, [point]), str(second): Process(second, "cc", second, [Point(second, 0.5, 0, 0)])})
+    for times in ([one.at for one in kept.points], [one.at for one in kept.processes["main"].points], [at for at, _ in kept.metrics["m1"].points]):
+        assert (trail.POINTS_MAX / 2 <= len(times) <= trail.POINTS_MAX, times[0] < 300, times[-1] > 19_700) == (True, True, True)
+    assert (len(kept.processes), len(kept.events), kept.metrics["m1"].last) == (trail.PROCESSES_MAX, trail.EVENTS_MAX, 19_999)
+    assert len(msgspec.msgpack.encode(kept)) < 20_000
+
+
+@pytest.mark.parametrize("words", [[], [" "], ["a=1e999"], ["a=1", "x" * 301], [f"m{number}=1" for number in range(33)]])
+def test_an_event_beyond_a_bound_is_refused_whole(words):
+    kept = Trail()
+    with pytest.raises(UsageError):
+        kept.hear(words, 0)
+    assert kept == Trail()
+
+
+def test_the_page_of_a_job():
+    kept = Trail()
+    for second, cpu_s in enumerate([0.0, 1.0, 1.5, 1.5], 1):
+        point = Point(second, cpu_s, second << 20, 3 << 20)
+        kept.add(point, {"p": Process(7, "a\x1b[2Jb", 0.0, [point])} if second < 4 else {})
+        kept.hear([f"loss={1 / second}", f"wide={(-1) ** second * 1e308}"], second)
+    row = {"job": "j1", "node": "n2", "state": "running", "command": "fit", "started_at": 0.001, "among": 3, "cpu_s": 1.5, "memory_bytes": 4 << 20}
+    assert stat.page(row, {}, kept, 4.0).splitlines() == [
+        "job j1: running",
+        "command  fit",
+        "node     n2: it had the most room of 3 nodes that fitted",
+        "used     4 s, 1.50 s of CPU, 4.0M",
+        "",
+        "    PID PROCESS         CPU        MEMORY       I/O",
+        "        all             ▁█▅▁  100% ▃▅▆█    4.0M █▁▁▁    3.0M",
+        "      7 a?[2Jb          ▁█▅   100% ▃▆█     3.0M █▁▁     3.0M",
+        "",
+        "loss                    █▃▂▁             0.25 (0.25 to 1)",
+        "wide                    ▁█▁█             1e+308 (-1e+308 to 1e+308)",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("end", "told"),
+    [
+        ({"exit": {"code": 3}}, "exit code 3 (the program's fault)"),
+        ({"exit": {"signal": 11}}, "it died of SIGSEGV (the program's fault)"),
+        ({"exit": {"signal": 40}}, "it died of signal 40 (the program's fault)"),
+        ({"exit": {"signal": 9, "reason": "memory limit"}}, "it ran out of memory (your limit: --memory)"),
+        ({"exit": {"code": 127, "reason": "program not found"}}, "its program was not found (your command, or the node lacks it)"),
+        ({"outcome": "lost", "reason": "node n2 went down while it ran"}, "node n2 went down while it ran (the node's fault)"),
+    ],
+)
+def test_a_failure_is_one_line(end, told):
+    assert verdict.line({"job": "j1", "node": "n2", **end}, "", "first\n\x1b[31mlast\n\n") == f"job j1 failed on n2: {told}: ?[31mlast"
+
+
+def test_text_of_users_stays_within_its_label():
+    text = metrics.exposition([("xos_job_value", {"name": 'a"} 1\nxos_node_slots{x="\\'}, 0.5)])
+    assert [line for line in text.splitlines() if not line.startswith("#")] == [r'xos_job_value{name="a\"} 1\nxos_node_slots{x=\"\\"} 0.5']
+
+
+@pytest.mark.parametrize(
+    ("said", "address"), [("", None), ("9176", None), ("host:1", None), ("127.0.0.1:0", None), ("127.0.0.1:9176", ("127.0.0.1", 9176)), ("[::1]:1", ("::1", 1))]
+)
+def test_metrics_are_served_only_where_the_owner_says(said, address):
+    assert metrics_at(NodeConfig(name="n1", address="10.0.0.1", metrics=said)) == address
