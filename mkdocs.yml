@@ -19,6 +19,7 @@ nav:
       - Three demos: use/demos.md
   - Use:
       - Programs: use/programs.md
+      - Flows and services: use/flows.md
       - Programs that move: use/moving.md
       - Files: use/files.md
       - Plain ssh: use/ssh.md

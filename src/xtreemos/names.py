@@ -127,6 +127,11 @@ def job_number(job: str) -> int:
     return value >> 15 if value & 0x7FFF == 0 else 1 << 60 | value
 
 
+def name_of_number(number: int) -> str:
+    """Return what `job_number` made a number of: a job's id, or the name of its array (a single job is an array of one)."""
+    return "j" + "".join(_BASE32[number >> shift & 31] for shift in range(55 if number >> 60 else 40, -1, -5))
+
+
 def array_of(job: str) -> str:
     """Return the name that an array has if `job` is one of its tasks: what their ids have in common."""
     return job[:-3]

@@ -78,7 +78,11 @@ def power_on(grid, node):
 def test_a_flow_and_a_service_outlive_every_death(four):
     deaths = ["n4", "xosd", "jobd", "nats-server", *CORE, "the service's node"]
     text = "retry = 10\n" + "".join(STEP.format(number, number - 1) for number in range(1, len(deaths) + 1))
-    four.out('cd; cat > f.toml; cp "$(readlink -f "$(which xos)")" xos; touch out0; sync f.toml xos out0 .', stdin=text.encode(), node="n4")
+    four.out(
+        'cd; cat > f.toml; cp "$(readlink -f "$(which xos)")" xos; touch out0; sync f.toml xos out0 .',
+        stdin=text.encode(),
+        node="n4",
+    )
     serve = "sh -c 'while :; do ./xos event now=$(date +%s); sleep 0.5; done'"
     service = four.out(f"cd; xos flow -d f.toml >&2; xos sub --always --check true -- {serve}", node="n4").strip()
     here = "n1"
@@ -92,7 +96,9 @@ def test_a_flow_and_a_service_outlive_every_death(four):
             kill_all(four, victim)
         ask(four, here, f"touch go{number} && sync go{number} .")
         row, told = wait_step(four, here, number, "done"), wait_serving(four, here, service)
-        print(f"{death}: the step ended as attempt {row['attempt']} on {row['node']}; the service runs on {told['node']} after {told['restarts']} restarts")
+        print(
+            f"{death}: the step ended as attempt {row['attempt']} on {row['node']}; the service runs on {told['node']} after {told['restarts']} restarts"
+        )
         if is_node:
             assert told["node"] != victim
             power_on(four, victim)
@@ -103,10 +109,17 @@ def test_a_flow_and_a_service_outlive_every_death(four):
 def test_metrics_are_served_when_the_owner_has_said_where(four):
     get = "curl -fsS http://127.0.0.1:9176/metrics"
     assert four.sh(get, user=None, node="n4").returncode == 7
-    four.out("""sed -i 's/"metrics": ""/"metrics": "127.0.0.1:9176"/' /var/lib/xtreemos/node/node.json; xos up --restart""", user=None, node="n4")
+    four.out(
+        """sed -i 's/"metrics": ""/"metrics": "127.0.0.1:9176"/' /var/lib/xtreemos/node/node.json; xos up --restart""",
+        user=None,
+        node="n4",
+    )
     ask(four, "n1", 'mkdir -p m; cp "$(readlink -f "$(which xos)")" m/xos')
     job = ask(four, "n1", """xos sub --node n4 -- sh -c 'm/xos event "$0"; exec sleep 1000' 'a"b\\=2.5' secret""").strip()
-    text = until(lambda: re.search(rf"(?s).*memory_bytes\S*{job}.*value\S*{job}.*", four.sh(get, user=None, node="n4").stdout.decode()), "it is there")[0]
+    text = until(
+        lambda: re.search(rf"(?s).*memory_bytes\S*{job}.*value\S*{job}.*", four.sh(get, user=None, node="n4").stdout.decode()),
+        "it is there",
+    )[0]
     assert f'xos_job_value{{node="n4",vo="demo",user="alice",id="{job}",program="sh",name="a\\"b\\\\"}} 2.5\n' in text
     assert "secret" not in text
     assert four.sh(get.replace("metrics", "other"), user=None, node="n4").returncode == 22

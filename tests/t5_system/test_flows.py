@@ -113,7 +113,10 @@ def test_a_flow_goes_on_at_what_failed_and_at_what_changed(grid, sh):
     assert out(sh("echo 0 >> given; xos flow --show f.toml")).count(" due ") == 3
     assert out(sh(f"{again}; cat report")) == "fetch fit0 fit1 report\n0\n0\n1\n"
     gone = sh("rm given; xos flow f.toml")
-    assert (gone.returncode, gone.stderr) == (2, b"xos: f.toml:4: step fetch reads given, which is not there and which no step makes\n")
+    assert (gone.returncode, gone.stderr) == (
+        2,
+        b"xos: f.toml:4: step fetch reads given, which is not there and which no step makes\n",
+    )
 
 
 def test_on_a_terminal_the_picture_is_live_and_the_flow_outlives_it(grid, sh, own_shell):
@@ -129,15 +132,20 @@ def test_on_a_terminal_the_picture_is_live_and_the_flow_outlives_it(grid, sh, ow
     until(lambda: b"bad luck" in grid.sh(f"xos logs {job}").stderr, "it runs on")
     assert own_shell.do("xos flow --all live.toml").startswith("xos: step two has to run anew, and has not ended")
     assert own_shell.do("xos flow --stop live.toml") == "flow live.toml: 2 jobs are told to end\n"
-    assert re.fullmatch(rf"xos: job {job} failed on n\d: killed by SIGTERM \(somebody sent that\): bad luck\n", own_shell.do(f"xos wait {job}"))
-    assert own_shell.do("ls") .split() == ["go", "live.toml"]
+    assert re.fullmatch(
+        rf"xos: job {job} failed on n\d: killed by SIGTERM \(somebody sent that\): bad luck\n", own_shell.do(f"xos wait {job}")
+    )
+    assert own_shell.do("ls").split() == ["go", "live.toml"]
 
 
 def test_a_service_starts_again_when_it_ends_or_is_unwell_until_it_is_killed(grid, sh):
     serve = "trap 'echo reload >> starts' HUP; echo start >> starts; test -e once || { touch once; sleep 1000 & exit 0; }; rm -f sick; while :; do sleep 0.05; done"
     job = out(sh(f"xos sub --always --check '! test -e sick' --check-every 300ms -- sh -c {shlex.quote(serve)}")).strip()
     starts = grid.home("n1", "t5-flows/starts")
-    until(lambda: starts.exists() and starts.read_text() == "start\n" * 2 and grid.row(job)["state"] == "running", "it is started again")
+    until(
+        lambda: starts.exists() and starts.read_text() == "start\n" * 2 and grid.row(job)["state"] == "running",
+        "it is started again",
+    )
     out(sh(f"xos kill -HUP {job}; until grep -q reload starts; do sleep 0.05; done; touch sick"))
     until(lambda: starts.read_text() == "start\nstart\nreload\nstart\n", "it is started again")
     assert sh(f"xos kill {job}; xos wait {job}").returncode == 143
@@ -150,13 +158,19 @@ def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid
     script = f"./xos event loss=0.5 first part; ./xos event loss=.25; python3 -c {shlex.quote(work)}; exit 1"
     job = out(sh(f'cp "$(readlink -f "$(which xos)")" xos; xos sub --node n2 -- sh -c {shlex.quote(script)}')).strip()
     until(lambda: any(one["points"][-1]["cpu_s"] >= 0.25 for one in stat(grid, job)["processes"]), "it is looked at")
-    stranger = grid.sh(f'cd $(mktemp -dp ~); cp "$(readlink -f "$(which xos)")" xos; r env XOS_JOB={job} ./xos event loss=9; rm -r $PWD; cd; xos stat {job}', user="bob")
+    stranger = grid.sh(
+        f'cd $(mktemp -dp ~); cp "$(readlink -f "$(which xos)")" xos; r env XOS_JOB={job} ./xos event loss=9; rm -r $PWD; cd; xos stat {job}',
+        user="bob",
+    )
     assert stranger.stderr.decode().count(f"no job {job} of yours") == 2
     assert sh(f"touch go; xos wait {job}").returncode == 1
     told = stat(grid, job)
     [last] = [one["points"][-1] for one in told["processes"] if one["name"] == "python3"]
     assert (40 << 20 < last["memory_bytes"] < 80 << 20, 3e6 < last["io_bytes"] < 6e6) == (True, True), last
-    assert ([value for _, value in told["metrics"]["loss"]["points"]], [text for _, text in told["events"]]) == ([0.5, 0.25], ["first part"])
+    assert ([value for _, value in told["metrics"]["loss"]["points"]], [text for _, text in told["events"]]) == (
+        [0.5, 0.25],
+        ["first part"],
+    )
     page = grid.out(f"xos stat {job}")
     assert page.startswith(f"job {job} failed on n2: exit code 1 (the program's fault)\n")
     assert "node     n2: you named it\n" in page
@@ -168,13 +182,19 @@ def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid
 def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
     address, web, smtp, sent = server
     options = f"--on node==n2 --notify http://me:p%40ss@{address}:{web}/hook --notify alice@example.invalid"
-    job = out(sh(f"XOS_SMTP={address}:{smtp} xos sub {options} -- sh -c 'exit 3' $'\\nBcc: x@example.invalid =?utf-8?q?=0A?='")).strip()
+    job = out(
+        sh(f"XOS_SMTP={address}:{smtp} xos sub {options} -- sh -c 'exit 3' $'\\nBcc: x@example.invalid =?utf-8?q?=0A?='")
+    ).strip()
     came = {one["kind"]: one for one in (sent(), sent())}
     line = f"job {job} failed on n2: exit code 3 (the program's fault)"
     posted = json.loads(came["POST"]["body"])
     assert (posted["text"], posted["ok"], posted["jobs"][0]["code"], came["POST"]["login"]) == (line, False, 3, "me:p@ss")
     mail = email.message_from_string(came["mail"]["body"], policy=email.policy.default)
-    assert (came["mail"]["to"], mail["Subject"], mail["Bcc"]) == (["<alice@example.invalid>"], f"xos: job {job} failed in demo", None)
+    assert (came["mail"]["to"], mail["Subject"], mail["Bcc"]) == (
+        ["<alice@example.invalid>"],
+        f"xos: job {job} failed in demo",
+        None,
+    )
     assert mail.get_content().startswith(line)
     assert "hook" not in out(sh("xos ps -a --json"))
 
@@ -204,10 +224,15 @@ def test_a_jsdl_document_runs_and_stages_its_files(sh, server):
         + staging("all out", "Target", f"http://{address}:{web}/result", "<DeleteOnTermination>true</DeleteOnTermination>")
     )
     run = "cat > j.jsdl; job=$(xos sub j.jsdl) || exit; xos wait $job; echo $?; xos logs $job"
-    assert out(sh(f"echo mine > 'my file'; {run}; ls", stdin=definition(text).encode("utf-16"))) == "0\nb\nin put\nj.jsdl\nmy file\n"
+    assert (
+        out(sh(f"echo mine > 'my file'; {run}; ls", stdin=definition(text).encode("utf-16"))) == "0\nb\nin put\nj.jsdl\nmy file\n"
+    )
     assert sent() == {"kind": "PUT", "body": "Grüße aus n2\n/hello\nmine\n", "login": ""}
     assert out(sh(run, stdin=definition(program("echo", "a  b", "$HOME")).encode())) == "0\na  b $HOME\n"
     failed = sh(run, stdin=definition(text.replace(f"//{address}:{web}/hello", f"//me:secret@{address}:{web}/missing")).encode())
-    assert (failed.stdout, failed.stderr.decode().splitlines()[-1]) == (b"74\n", f"xos: in put/a could not be staged from http://{address}:{web}/missing")
+    assert (failed.stdout, failed.stderr.decode().splitlines()[-1]) == (
+        b"74\n",
+        f"xos: in put/a could not be staged from http://{address}:{web}/missing",
+    )
     wrong = sh(run, stdin=definition("\n\n" + program("true", more="\n<p:UserName>root</p:UserName>")).encode())
     assert (wrong.returncode, wrong.stderr) == (2, b"xos: j.jsdl:4: UserName in POSIXApplication is not supported\n")

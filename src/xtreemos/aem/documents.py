@@ -47,7 +47,9 @@ def text_of(data: bytes, name: str, declared: str = "utf-8") -> str:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         line = data[: error.start].decode(encoding, errors="replace").count("\n") + 1
-        raise BadDocument(f"{name}:{line}: this line is no {encoding.removesuffix('-sig').upper()}", "save the file as UTF-8") from error
+        raise BadDocument(
+            f"{name}:{line}: this line is no {encoding.removesuffix('-sig').upper()}", "save the file as UTF-8"
+        ) from error
     except (LookupError, UnicodeError) as error:
         raise BadDocument(f"{name}:1: the encoding {encoding} is not known", "save the file as UTF-8") from error
     return text.replace("\r\n", "\n").replace("\r", "\n")

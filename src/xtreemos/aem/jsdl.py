@@ -169,7 +169,8 @@ class _Reader:
             cpus=self._least("TotalCPUCount", "IndividualCPUCount"),
             memory_bytes=memory_bytes and -(-memory_bytes >> 20) << 20,
             wall_s=self._least("WallTimeLimit"),
-            where=" and ".join(filter(None, (self._one_of("CPUArchitectureName", "arch"), self._one_of("HostName", "node")))) or None,
+            where=" and ".join(filter(None, (self._one_of("CPUArchitectureName", "arch"), self._one_of("HostName", "node"))))
+            or None,
             staged=staged,
         )
 
@@ -210,9 +211,16 @@ class _Reader:
         for element in self._all(*names):
             if len(element) and all(_name(one) == "UpperBound" for one in element.iter() if len(one) == 0):
                 continue
-            bounds = [(one, _attribute(one, "exclusiveBound")) for one in element.iter() if len(one) == 0 and _name(one) != "UpperBound"]
+            bounds = [
+                (one, _attribute(one, "exclusiveBound")) for one in element.iter() if len(one) == 0 and _name(one) != "UpperBound"
+            ]
             try:
-                found.append(min(math.floor(float(_text(one))) + 1 if open_ in ("true", "1") else math.ceil(float(_text(one))) for one, open_ in bounds))
+                found.append(
+                    min(
+                        math.floor(float(_text(one))) + 1 if open_ in ("true", "1") else math.ceil(float(_text(one)))
+                        for one, open_ in bounds
+                    )
+                )
             except (ValueError, OverflowError):
                 raise self._bad(element, f"{_name(element)} is no number", "write it as 2 or 1.5E9, without a unit") from None
             if not 0 < found[-1] < 1 << 60:
@@ -241,8 +249,12 @@ class _Reader:
         except ValueError:
             raise self._bad(element[0], "this is no URI") from None
         if parts.scheme not in SCHEMES:
-            raise self._lacks(element[0], f"files are not staged by {parts.scheme[:20] or 'a name without a scheme'}", f"use {', '.join(SCHEMES)}")
-        is_place = parts.netloc in ("", "localhost") and parts.path.startswith("/") if parts.scheme == "file" else bool(parts.hostname)
+            raise self._lacks(
+                element[0], f"files are not staged by {parts.scheme[:20] or 'a name without a scheme'}", f"use {', '.join(SCHEMES)}"
+            )
+        is_place = (
+            parts.netloc in ("", "localhost") and parts.path.startswith("/") if parts.scheme == "file" else bool(parts.hostname)
+        )
         if not is_place or not unquote(url).isprintable():
             raise self._bad(element[0], "this is no URI", "write file:///PATH or SCHEME://HOST/PATH")
         return parts.scheme + url[len(parts.scheme) :]
@@ -278,7 +290,10 @@ def script(job: Described) -> str:
     run = f"exec {shlex.join(job.argv or ['true'])} {streams}"
     if not job.staged:
         return f"{{\n{run}\n}}\n"
-    lines = [_CURL, *(f"{{ {_stage_in(one)}; }} || {{ {_failed(one, 'from', one.source)}; exit 74; }}\n" for one in job.staged if one.source)]
+    lines = [
+        _CURL,
+        *(f"{{ {_stage_in(one)}; }} || {{ {_failed(one, 'from', one.source)}; exit 74; }}\n" for one in job.staged if one.source),
+    ]
     lines += [f"chmod u+x {_path(one.name)}\n" for one in job.staged if one.source and _path(one.name) in map(_path, job.argv[:1])]
     lines.append(f"({run})\n_code=$?\n")
     for one in job.staged:  # what could not be staged out is not deleted

@@ -82,6 +82,8 @@ class Wanted:
     where: str | None = None
     node: str | None = None
     retry: int = 0
+    after: Sequence[str] = ()
+    """What it waits for, each as for `xos sub --after`."""
 
     @property
     def label(self) -> Label:

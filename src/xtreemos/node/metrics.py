@@ -77,7 +77,10 @@ async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> None:
     room = asyncio.Semaphore(OPEN_MAX)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.closing(writer), contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError):  # no request, or none in time
+        with (
+            contextlib.closing(writer),
+            contextlib.suppress(OSError, EOFError, asyncio.LimitOverrunError),
+        ):  # no request, or none in time
             if room.locked():
                 return
             async with room, asyncio.timeout(REQUEST_S):

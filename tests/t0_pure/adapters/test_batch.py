@@ -68,7 +68,7 @@ def test_options_of_sbatch(options, fields):
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ("-d afterok:1", "do not wait for each other"),
+        ("-d afternotok:1", "dependency afternotok:1 is not possible"),
         ("-N 2", "one node"),
         ("--begin now+1hour", "as soon as they can"),
         ("--array 1-9%2", "cannot be limited"),
@@ -179,10 +179,18 @@ def test_options_of_pbs(options, fields):
     assert {name: getattr(got, name) for name in fields} == fields
 
 
-@pytest.mark.parametrize("options", ["-W depend=afterok:1", "-l nodes=2:ppn=1", "-l licence=1", "-h", "-I", "-J 1-9%3"])
+@pytest.mark.parametrize("options", ["-W depend=before:1", "-l nodes=2:ppn=1", "-l licence=1", "-h", "-I", "-J 1-9%3"])
 def test_what_pbs_has_and_the_grid_has_not_is_refused(options):
     with pytest.raises(UsageError):
         pbs.qsub([*options.split(), "s.sh"], "", "/work", ENV)
+
+
+def test_dependencies_name_the_jobs_that_the_numbers_were_made_of():
+    task = task_id(ARRAY, 5)
+    after = [f"{ONE[:-3]}:ok", f"{task}:ok", f"{ARRAY[:-3]}:any"]
+    assert sbatch(f"--dependency=afterok:{NUMBER}:{job_number(task)},afterany:{NUMBERS}").after == after
+    depend = f"depend=afterok:{NUMBER}.grid:{job_number(task)},afterany:{NUMBERS}[].grid"
+    assert pbs.qsub(["-W", depend, "s.sh"], "", "/work", ENV).wanted.after == after
 
 
 def test_what_clients_read_of_qstat():

@@ -57,6 +57,7 @@ def test_a_file_from_another_editor_is_the_same_flow(encoding):
     [
         ('run = "get"', "run = get", "f:16: this is no TOML"),
         ('run = "get"', 'run = " "', "f:16: step fetch runs nothing"),
+        ('run = "get"', 'run = "get\xa0> raw"', "f:16: there is a no-break space"),
         ('run = "get"', "run = 3", "f:16: run is a text"),
         ('run = "get"', 'run = """\n[tidy]\nmemroy = 1"""\nmemroy = 1', "f:19: step fetch has no key 'memroy'; is it memory?"),
         ('"2G"', '"lots"', "f:13: memory: 'lots' is no size"),
@@ -93,11 +94,18 @@ def test_a_file_that_is_no_text_too_large_or_no_file_is_refused(tmp_path):
 
 @pytest.mark.parametrize(
     ("run", "code", "said"),
-    [("touch -- -a\\ 7 # made", 0, ""), ("true", 1, "xos: the step did not make -a 7\n"), ("false\ntouch -- -a\\ 7", 1, ""), ("true && exit 4", 4, "")],
+    [
+        ("touch -- -a\\ 7 # made", 0, ""),
+        ("true", 1, "xos: the step did not make -a 7\n"),
+        ("false\ntouch -- -a\\ 7", 1, ""),
+        ("true && exit 4", 4, ""),
+    ],
 )
 def test_a_step_fails_at_its_first_failing_line_and_if_it_does_not_make_its_files(tmp_path, run, code, said):
     [step] = file.read(f"[a]\nrun = '''{run}'''\nmakes = '-a $XOS_INDEX'".encode(), "f").steps
-    done = subprocess.run(step.chosen.argv, cwd=tmp_path, env={"XOS_INDEX": "7", "PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        step.chosen.argv, cwd=tmp_path, env={"XOS_INDEX": "7", "PATH": "/usr/bin:/bin"}, capture_output=True, text=True, check=False
+    )
     assert (done.returncode, done.stderr) == (code, said)
 
 
@@ -132,11 +140,18 @@ def test_what_is_due(known, files, due):
 
 def test_more_memory_makes_no_step_due_and_another_command_does():
     for old, new, count in (('"2G"', '"8G"', 0), ('"a b"', '"c"', 4)):
-        assert sum(map(len, plan.due(file.read(TEXT.replace(old, new).encode(), "f"), tasks(), SAME, failed=True).values())) == count
+        assert (
+            sum(map(len, plan.due(file.read(TEXT.replace(old, new).encode(), "f"), tasks(), SAME, failed=True).values())) == count
+        )
 
 
 def test_the_picture_for_a_terminal():
-    steps = plan.shown(FLOW, tasks(fit={"exit": {"code": 1}}, report={"state": "queued", "reason": "waiting: no node matches gpus>0"}), {"tidy": [0]}, 0)
+    steps = plan.shown(
+        FLOW,
+        tasks(fit={"exit": {"code": 1}}, report={"state": "queued", "reason": "waiting: no node matches gpus>0"}),
+        {"tidy": [0]},
+        0,
+    )
     assert picture.lines(steps) == [
         "✓   fetch   done     jaaaaaaaaaaaa  n1",
         "├─✗ fit     failed   jaeaqcaiba     1 failed, 1 done",
@@ -147,7 +162,11 @@ def test_the_picture_for_a_terminal():
 
 def test_text_of_users_stays_text_in_pictures():
     nasty = '</text><script>"&\x1b[2J\x00\n\ufffe'
-    steps = [plan.Shown(nasty, (), "failed", nasty, ()), plan.Shown("b", (nasty,), "due", "", ()), plan.Shown("c", (nasty, "b"), "due", "", ())]
+    steps = [
+        plan.Shown(nasty, (), "failed", nasty, ()),
+        plan.Shown("b", (nasty,), "due", "", ()),
+        plan.Shown("c", (nasty, "b"), "due", "", ()),
+    ]
     drawing = fromstring(picture.svg(steps, nasty))
     assert {one.tag.partition("}")[2] for one in drawing.iter()} == {"svg", "title", "rect", "marker", "path", "g", "text"}
     assert (drawing.findtext("{*}g/{*}text"), len(drawing.findall("{*}path"))) == ('</text><script>"&?[2J???', 3)
@@ -156,6 +175,8 @@ def test_text_of_users_stays_text_in_pictures():
 
 def test_text_of_users_is_in_no_header_of_a_mail():
     nasty = "x\r\nBcc: y@example.invalid\r\n=?utf-8?q?=0A?="
-    told = notice.notice({"count": 3, "failed": 1, "jobs": [{"job": "jaaaaaaaaaaaa", "text": nasty, "command": nasty}]}, nasty, "demo")
+    told = notice.notice(
+        {"count": 3, "failed": 1, "jobs": [{"job": "jaaaaaaaaaaaa", "text": nasty, "command": nasty}]}, nasty, "demo"
+    )
     head = notice.mail(told, "a@example.invalid").as_string().partition("\n\n")[0]
     assert ("Subject: xos: a flow failed in demo\n" in head, "Bcc" in head) == (True, False)

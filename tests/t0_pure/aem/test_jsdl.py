@@ -28,7 +28,10 @@ TEXT = """<JobDefinition xmlns="http://schemas.ggf.org/jsdl/2005/11/jsdl">
 </JobDefinition>
 """
 JOB = jsdl.Described(
-    ["/opt/my tools/fit", "Größe 2"], env={"A": "1"}, wall_s=60, staged=(jsdl.Staged("in put", "overwrite", False, "file:///data/a%20b", ""),)
+    ["/opt/my tools/fit", "Größe 2"],
+    env={"A": "1"},
+    wall_s=60,
+    staged=(jsdl.Staged("in put", "overwrite", False, "file:///data/a%20b", ""),),
 )
 
 
@@ -48,7 +51,10 @@ FORMS = {
     "pasted below an empty line": f"\n {declared('UTF-8')}".encode(),
     "prefixes": re.sub(r"<(/?)", r"<\1ns1:", TEXT).replace("xmlns=", "xmlns:ns1=").replace(" name=", " ns1:name=").encode(),
     "pretty": re.sub(r">(/opt[^<]*|60|in put|overwrite|file:[^<]*)<", r">\n  \1\n  <", TEXT).encode(),
-    "other spellings": TEXT.replace("Größe 2", "Gr&#246;ß<!-- x --><![CDATA[e 2]]>").replace("%20", " ").replace("60", "6.0E1").encode(),
+    "other spellings": TEXT.replace("Größe 2", "Gr&#246;ß<!-- x --><![CDATA[e 2]]>")
+    .replace("%20", " ")
+    .replace("60", "6.0E1")
+    .encode(),
 }
 
 

@@ -17,8 +17,15 @@ def test_a_trail_spans_the_whole_run_within_its_bounds():
         kept.hear([f"m{second % 2}={second}", "text"], second)
         if kept.is_due(second):
             point = Point(second, second, 0, 0)
-            kept.add(point, {"main": Process(1, "make", 0, [point]), str(second): Process(second, "cc", second, [Point(second, 0.5, 0, 0)])})
-    for times in ([one.at for one in kept.points], [one.at for one in kept.processes["main"].points], [at for at, _ in kept.metrics["m1"].points]):
+            kept.add(
+                point,
+                {"main": Process(1, "make", 0, [point]), str(second): Process(second, "cc", second, [Point(second, 0.5, 0, 0)])},
+            )
+    for times in (
+        [one.at for one in kept.points],
+        [one.at for one in kept.processes["main"].points],
+        [at for at, _ in kept.metrics["m1"].points],
+    ):
         assert (trail.POINTS_MAX / 2 <= len(times) <= trail.POINTS_MAX, times[0] < 300, times[-1] > 19_700) == (True, True, True)
     assert (len(kept.processes), len(kept.events), kept.metrics["m1"].last) == (trail.PROCESSES_MAX, trail.EVENTS_MAX, 19_999)
     assert len(msgspec.msgpack.encode(kept)) < 20_000
@@ -38,7 +45,16 @@ def test_the_page_of_a_job():
         point = Point(second, cpu_s, second << 20, 3 << 20)
         kept.add(point, {"p": Process(7, "a\x1b[2Jb", 0.0, [point])} if second < 4 else {})
         kept.hear([f"loss={1 / second}", f"wide={(-1) ** second * 1e308}"], second)
-    row = {"job": "j1", "node": "n2", "state": "running", "command": "fit", "started_at": 0.001, "among": 3, "cpu_s": 1.5, "memory_bytes": 4 << 20}
+    row = {
+        "job": "j1",
+        "node": "n2",
+        "state": "running",
+        "command": "fit",
+        "started_at": 0.001,
+        "among": 3,
+        "cpu_s": 1.5,
+        "memory_bytes": 4 << 20,
+    }
     assert stat.page(row, {}, kept, 4.0).splitlines() == [
         "job j1: running",
         "command  fit",
@@ -66,16 +82,28 @@ def test_the_page_of_a_job():
     ],
 )
 def test_a_failure_is_one_line(end, told):
-    assert verdict.line({"job": "j1", "node": "n2", **end}, "", "first\n\x1b[31mlast\n\n") == f"job j1 failed on n2: {told}: ?[31mlast"
+    assert (
+        verdict.line({"job": "j1", "node": "n2", **end}, "", "first\n\x1b[31mlast\n\n") == f"job j1 failed on n2: {told}: ?[31mlast"
+    )
 
 
 def test_text_of_users_stays_within_its_label():
     text = metrics.exposition([("xos_job_value", {"name": 'a"} 1\nxos_node_slots{x="\\'}, 0.5)])
-    assert [line for line in text.splitlines() if not line.startswith("#")] == [r'xos_job_value{name="a\"} 1\nxos_node_slots{x=\"\\"} 0.5']
+    assert [line for line in text.splitlines() if not line.startswith("#")] == [
+        r'xos_job_value{name="a\"} 1\nxos_node_slots{x=\"\\"} 0.5'
+    ]
 
 
 @pytest.mark.parametrize(
-    ("said", "address"), [("", None), ("9176", None), ("host:1", None), ("127.0.0.1:0", None), ("127.0.0.1:9176", ("127.0.0.1", 9176)), ("[::1]:1", ("::1", 1))]
+    ("said", "address"),
+    [
+        ("", None),
+        ("9176", None),
+        ("host:1", None),
+        ("127.0.0.1:0", None),
+        ("127.0.0.1:9176", ("127.0.0.1", 9176)),
+        ("[::1]:1", ("::1", 1)),
+    ],
 )
 def test_metrics_are_served_only_where_the_owner_says(said, address):
     assert metrics_at(NodeConfig(name="n1", address="10.0.0.1", metrics=said)) == address

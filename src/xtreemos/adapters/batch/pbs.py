@@ -15,7 +15,7 @@ from typing import Any
 from xtreemos.adapters.batch.slurm import ONE_NODE, Order
 from xtreemos.adapters.batch.slurm_looking import is_user, named
 from xtreemos.adapters.batch.tables import PARTITION, clock, moment
-from xtreemos.adapters.batch.words import BatchParser, both, clock_s, directives, has_interpreter, size_bytes, taken
+from xtreemos.adapters.batch.words import BatchParser, awaited, both, clock_s, directives, has_interpreter, size_bytes, taken
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import Job, State
 from xtreemos.jobs.script import Wanted, Word, inside, word
@@ -78,10 +78,11 @@ def qsub(words: Sequence[str], text: str, folder: str, caller: Mapping[str, str]
         UsageError: an option is unknown, wrong, or not possible on the grid.
     """
     chosen = qsub_parser().understand(words, directives(text, "#PBS"))
+    after = []
     for more in (part for one in chosen.W for part in one.split(",")):
-        if more.startswith("depend"):
-            raise UsageError(f"-W {more} is not possible on the grid: jobs do not wait for each other", "wait for the first: xos wait JOB")
-        if more != "block=true" and not more.startswith(("umask", "group_list", "sandbox")):
+        if more.startswith(("depend=", "after")):
+            after += awaited([more.removeprefix("depend=")])
+        elif more != "block=true" and not more.startswith(("umask", "group_list", "sandbox")):
             raise UsageError(f"-W {more} is not possible on the grid")
     if "%" in chosen.tasks:
         raise UsageError(f"an array of {chosen.tasks}: how many tasks run at once cannot be limited")
@@ -101,6 +102,7 @@ def qsub(words: Sequence[str], text: str, folder: str, caller: Mapping[str, str]
         stdout=err if chosen.j == "eo" else out,
         stderr=None if chosen.j != "n" else err,
         retry=3 if chosen.r == "y" else 0,
+        after=after,
         **need,
     )
     return Order(wanted, tuple(chosen.notes), quiet=chosen.z, wait="block=true" in ",".join(chosen.W))

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from xtreemos.adapters.batch.words import BatchParser, both, clock_s, directives, file_word, size_bytes, taken
+from xtreemos.adapters.batch.words import BatchParser, awaited, both, clock_s, directives, file_word, size_bytes, taken
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import ranges
 from xtreemos.jobs.script import Wanted, Word
@@ -75,7 +75,6 @@ def _common(parser: BatchParser) -> None:
     parser.ignore("--cpu-bind --cpu_bind,--mem-bind,--hint,-m --distribution,--cores-per-socket,--sockets-per-node,--threads-per-core,--kill-on-bad-exit,--mpi")
     parser.note("--exclusive", "other jobs may run on the same node; say --mem and -c", flag=True)
     parser.note("--tmp", "see `xos run -- df -h /tmp`")
-    parser.refuse("-d --dependency", "jobs do not wait for each other; wait for the first: sbatch --wait")
     parser.refuse("-b --begin", "jobs start as soon as they can")
     parser.refuse("-H --hold", "jobs start as soon as they can")
     parser.refuse("-L --licenses", "nobody counts licences")
@@ -89,6 +88,7 @@ def sbatch_parser() -> BatchParser:
     _common(parser)
     parser.add_argument("-a", "--array", default="")
     parser.add_argument("--wrap")
+    parser.add_argument("-d", "--dependency", default="")
     parser.add_argument("--parsable", action="store_true")
     parser.add_argument("-W", "--wait", action="store_true")
     parser.add_argument("--requeue", action="store_true")
@@ -103,6 +103,7 @@ def srun_parser() -> BatchParser:
     _common(parser)
     parser.ignore("-l --label,-u --unbuffered,-K --preserve-env", flag=True)
     parser.add_argument("--pty", action="store_true")
+    parser.refuse("-d --dependency", "only jobs of sbatch wait for others")
     return parser
 
 
@@ -147,6 +148,7 @@ def sbatch(words: Sequence[str], text: str | None, folder: str, caller: Mapping[
         stderr=file(chosen.error),
         append=chosen.open_mode == "append",
         retry=3 if chosen.requeue else 0,
+        after=awaited(chosen.dependency.split(",")),
         **need,
     )
     return Order(wanted, tuple(chosen.notes), chosen.parsable, chosen.quiet, chosen.wait)

@@ -11,8 +11,19 @@ from typing import NoReturn
 from xtreemos.aem.options import Parser, split
 from xtreemos.errors import UsageError
 from xtreemos.jobs.script import Word, word
+from xtreemos.names import name_of_number
 
 _UNITS = {"b": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
+
+
+def awaited(dependencies: Iterable[str]) -> list[str]:
+    """Return `afterok:12:13` and `afterany:14.grid` as words for `xos sub --after`. Raises UsageError for other kinds."""
+    after = []
+    for one in filter(None, dependencies):
+        if not (found := re.fullmatch(r"after(ok|any)(?:array)?((?::\d{1,19}(?:\[\])?(?:\.grid)?)+)", one)):
+            raise UsageError(f"the dependency {one} is not possible on the grid", "write afterok:JOB or afterany:JOB, of whole jobs")
+        after += [f"{name_of_number(int(number))}:{found[1]}" for number in re.findall(r"\d+", found[2])]
+    return after
 
 
 class BatchParser(Parser):

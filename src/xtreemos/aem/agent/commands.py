@@ -40,7 +40,6 @@ from xtreemos.aem.agent.tables import (
     since,
     top_screen,
 )
-from xtreemos.aem.flow.command import FlowCommand
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import EXIT_FAILURE, NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
@@ -339,6 +338,8 @@ class Commands:
         return await stat.show(words, self.core.pool, self._rows_named, out.write)
 
     async def _flow(self, words: list[str], hello: Hello, out: Out) -> int:
+        from xtreemos.aem.flow.command import FlowCommand
+
         return await FlowCommand(self.core, self.detached, out, self._waiting).run(words, hello)
 
     async def _wait(self, words: list[str], hello: Hello, out: Out) -> int:

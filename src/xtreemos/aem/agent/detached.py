@@ -30,7 +30,7 @@ class Detached:
     async def submit(self, spec: JobSpec) -> str:
         """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""
         if spec.course is not None:
-            await self._client.flow("")
+            await self.check_manager()
         spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         return await self._client.submit(record)
@@ -42,6 +42,10 @@ class Detached:
     async def rows_of(self, jobs: Iterable[str]) -> list[dict[str, Any]]:
         """Return listing rows of those of `jobs` that are detached ones of the user."""
         return [_row(row) for row in await self._client.known(jobs)]
+
+    async def check_manager(self) -> None:
+        """Raise OldManager if the VO's manager knows no `JobSpec.course`."""
+        await self._client.flow("")
 
     async def flow(self, flow: str) -> list[dict[str, Any]]:
         """Return the listing row of the latest job of each task of a flow, with its `step` and its place among submissions, `seq`."""

@@ -48,9 +48,16 @@ async def failure(pool: NodePool, row: Row, called: str) -> str:
     return verdict.line(row, called, (await _of_node(pool, row, trail=False)).get("stderr", ""))
 
 
-async def show(words: list[str], pool: NodePool, rows_named: Callable[[list[str]], Awaitable[list[Row]]], write: Callable[[str], Awaitable[None]]) -> int:
+async def show(
+    words: list[str],
+    pool: NodePool,
+    rows_named: Callable[[list[str]], Awaitable[list[Row]]],
+    write: Callable[[str], Awaitable[None]],
+) -> int:
     """Carry out `xos stat`."""
-    parser = options.Parser(prog="xos stat", description="Show what a job used over time, where it ran and why, and what it told by `xos event`.")
+    parser = options.Parser(
+        prog="xos stat", description="Show what a job used over time, where it ran and why, and what it told by `xos event`."
+    )
     parser.add_argument("job", metavar="JOB", help="a job, or a task as ARRAY.7")
     parser.add_argument("--json", action="store_true", help="one JSON value for programs")
     parser.add_argument("--vo", help=argparse.SUPPRESS)
@@ -65,8 +72,17 @@ async def show(words: list[str], pool: NodePool, rows_named: Callable[[list[str]
         return 0
     processes = [{**msgspec.structs.asdict(one), "points": _maps(one.points)} for one in trail.processes.values()]
     metrics = {name: {"last": one.last, "count": one.count, "points": one.points} for name, one in trail.metrics.items()}
-    known = {"why": why_there(row, told), "points": _maps(trail.points), "processes": processes, "metrics": metrics, "events": trail.events}
-    ended = {"failure": verdict.line(row, "", told.get("stderr", "")) if has_failed(row) else None, "stderr": told.get("stderr", "")}
+    known = {
+        "why": why_there(row, told),
+        "points": _maps(trail.points),
+        "processes": processes,
+        "metrics": metrics,
+        "events": trail.events,
+    }
+    ended = {
+        "failure": verdict.line(row, "", told.get("stderr", "")) if has_failed(row) else None,
+        "stderr": told.get("stderr", ""),
+    }
     await write(json.dumps({**row, **known, **ended, "unknown": told.get("unknown")}, indent=1) + "\n")
     return 0
 
@@ -81,7 +97,9 @@ def why_there(row: Row, told: Row) -> str:
     if not row.get("node"):
         return ""
     if among is not None:
-        return {0: "you named it", 1: "no other node fitted and had room"}.get(among, f"it had the most room of {among} nodes that fitted")
+        return {0: "you named it", 1: "no other node fitted and had room"}.get(
+            among, f"it had the most room of {among} nodes that fitted"
+        )
     if row.get("moves"):
         return "it has moved there"
     if asked is None or row.get("detached"):
@@ -92,7 +110,11 @@ def why_there(row: Row, told: Row) -> str:
 def page(row: Row, told: Row, trail: Trail, now_at: float) -> str:
     """Return what `xos stat` prints. Pure."""
     took_s, why = elapsed_s(row, now_at), why_there(row, told)
-    state = verdict.line(row, "", told.get("stderr", "")) if has_ended(row) else f"job {row['job']}: {row.get('reason') or row['state']}"
+    state = (
+        verdict.line(row, "", told.get("stderr", ""))
+        if has_ended(row)
+        else f"job {row['job']}: {row.get('reason') or row['state']}"
+    )
     lines = [state, f"command  {row.get('command', '')}"]
     lines += [f"node     {row['node']}" + (f": {why}" if why else "")] if row.get("node") else []
     lines += [f"restarts {row['restarts']}"] if row.get("restarts") else []
@@ -117,7 +139,10 @@ def _usage(trail: Trail, began_at: float) -> list[str]:
     """Return a line for the whole job and one for each process, all on the same axis of time; figures are the highest, of I/O the total."""
     count = min(WIDTH, len(trail.points))
     edges = [began_at, *(trail.points[(place + 1) * len(trail.points) // count - 1].at for place in range(count))]
-    series = [("", "all", began_at, trail.points), *((str(one.pid), one.name, one.started_at, one.points) for one in trail.processes.values())]
+    series = [
+        ("", "all", began_at, trail.points),
+        *((str(one.pid), one.name, one.started_at, one.points) for one in trail.processes.values()),
+    ]
     lines = [f"{'PID':>7} {'PROCESS':<15} {'CPU':<{count + 6}} {'MEMORY':<{count + 8}} I/O"]
     for pid, name, started_at, points in series:
         steps = list(itertools.pairwise([Point(min(started_at, points[0].at - 0.01), 0.0, 0, 0), *points]))
@@ -148,4 +173,6 @@ def sparkline(values: Sequence[float]) -> str:
 
 def _bars(values: Sequence[float | None], low: float, high: float) -> str:
     size = high / 2 - low / 2  # halves, as the whole may be beyond the largest number
-    return "".join(" " if one is None else BARS[round((one / 2 - low / 2) / size * (len(BARS) - 1)) if size else 0] for one in values)
+    return "".join(
+        " " if one is None else BARS[round((one / 2 - low / 2) / size * (len(BARS) - 1)) if size else 0] for one in values
+    )

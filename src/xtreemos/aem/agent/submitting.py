@@ -35,6 +35,11 @@ _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
 _FOR_NOTICES = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")
 
 
+def names_document(chosen: RunOptions) -> bool:
+    """Tell whether `job_of` opens a file by a name of the caller's, with the rights and the view of this process."""
+    return len(chosen.argv) == 1 and chosen.argv[0].lower().endswith(".jsdl")
+
+
 async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: Detached) -> JobSpec:
     """Describe the job of a command line of `xos sub`.
 
@@ -42,7 +47,7 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
         UsageError: the options or the document are off. NotFound: there is no such job to wait for.
     """
     script = None
-    if len(chosen.argv) == 1 and chosen.argv[0].lower().endswith(".jsdl"):
+    if names_document(chosen):
         data = await asyncio.to_thread(documents.read, os.path.join(hello.cwd, bytes_of(chosen.argv[0])), chosen.argv[0])
         chosen, script = _with_document(chosen, jsdl.read(data, chosen.argv[0]))
     if chosen.always and chosen.keep_s is not None:
@@ -50,12 +55,18 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
     if chosen.check_s != CHECK_S and not chosen.check:
         raise UsageError("--check-every says how often --check runs", "add --check COMMAND")
     spec = describe(chosen, hello, core.vo, core.user, detached=True)
+    if chosen.notify:
+        await detached.check_manager()  # before the job is submitted, not only before its notice
     if script is not None:
         spec = msgspec.structs.replace(spec, input=Input(data=script.encode()))
     if not (chosen.after or chosen.always or chosen.check):
         return spec
-    course = Course(after=await _awaited(chosen.after, detached, core.vo), always=chosen.always, check=chosen.check, check_s=chosen.check_s)
-    if chosen.always:  # with retry its node kills it before it starts elsewhere; with `shown` nothing that it leaves behind stands in for it
+    course = Course(
+        after=await _awaited(chosen.after, detached, core.vo), always=chosen.always, check=chosen.check, check_s=chosen.check_s
+    )
+    if (
+        chosen.always
+    ):  # with retry its node kills it before it starts elsewhere; with `shown` nothing that it leaves behind stands in for it
         return msgspec.structs.replace(spec, course=course, retry=spec.retry or 1, shown=(1, 2))
     return msgspec.structs.replace(spec, course=course)
 

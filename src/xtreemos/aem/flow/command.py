@@ -89,7 +89,9 @@ def _look_at(step: file.Step, folder: str | None) -> plan.Files:
 class FlowCommand:
     """One command line. `waiting` asks until there is a manager."""
 
-    def __init__(self, core: AgentCore, detached: Detached, out: Screen, waiting: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]) -> None:
+    def __init__(
+        self, core: AgentCore, detached: Detached, out: Screen, waiting: Callable[[Callable[[], Awaitable[Any]]], Awaitable[Any]]
+    ) -> None:
         self._core, self._detached, self._out, self._waiting = core, detached, out, waiting
         self._name = self._key = ""
         self._flow = file.Flow((), ())
@@ -106,7 +108,9 @@ class FlowCommand:
         specs = {step.name: self._describe(step, hello, text_of(os.path.dirname(path))) for step in self._flow.steps}
         rows = await self._detached.flow(self._key)  # before the files: what a job that has ended made is there then
         tasks = plan.by_step(self._flow, rows)
-        files = await asyncio.to_thread(lambda: {step.name: _look_at(step, self._folder(specs[step.name])) for step in self._flow.steps})
+        files = await asyncio.to_thread(
+            lambda: {step.name: _look_at(step, self._folder(specs[step.name])) for step in self._flow.steps}
+        )
         once, stale = chosen.show or chosen.svg or chosen.json, {}
         if once or chosen.watch:
             stale = plan.due(self._flow, tasks, files, failed=False)
@@ -119,13 +123,17 @@ class FlowCommand:
         if chosen.json:
             await self._out.write(json.dumps([dataclasses.asdict(step) for step in steps], indent=1) + "\n")
         else:
-            await self._out.write(picture.svg(steps, self._name) if chosen.svg else "".join(f"{line}\n" for line in picture.lines(steps)))
+            await self._out.write(
+                picture.svg(steps, self._name) if chosen.svg else "".join(f"{line}\n" for line in picture.lines(steps))
+            )
         return 0
 
     def _describe(self, step: file.Step, hello: Hello, folder: str) -> JobSpec:
         """A step runs in the folder of the file, wherever the command was typed."""
         try:
-            return describe(step.chosen, dataclasses.replace(hello, cwd=bytes_of(folder)), self._core.vo, self._core.user, detached=True)
+            return describe(
+                step.chosen, dataclasses.replace(hello, cwd=bytes_of(folder)), self._core.vo, self._core.user, detached=True
+            )
         except UsageError as error:
             raise BadDocument(f"{step.place}step {step.name}: {error.message}", error.hint) from error
 
@@ -141,34 +149,47 @@ class FlowCommand:
             missing = step.sources[files.sources.index(None)]
             raise BadDocument(f"{step.place}step {step.name} reads {missing}, which is not there and which no step makes")
         if not all(map(has_ended, rows)):
-            raise TryLater(f"step {step.name} has to run anew, and has not ended", f"wait: xos flow --watch {self._name}, or end it with --stop")
+            raise TryLater(
+                f"step {step.name} has to run anew, and has not ended",
+                f"wait: xos flow --watch {self._name}, or end it with --stop",
+            )
         try:
             await self._core.check(spec)
         except UsageError as error:
             raise BadDocument(f"{step.place}step {step.name}: {error.message}", error.hint) from error
 
-    async def _submit(self, specs: dict[str, JobSpec], tasks: plan.Tasks, files: dict[str, plan.Files], due: dict[str, list[int]]) -> None:
+    async def _submit(
+        self, specs: dict[str, JobSpec], tasks: plan.Tasks, files: dict[str, plan.Files], due: dict[str, list[int]]
+    ) -> None:
         """Submit the tasks that are due. If this is cut short, the next command submits the rest."""
         jobs = {name: {index: row["job"] for index, row in rows.items()} for name, rows in tasks.items()}
         well = {row["job"] for rows in tasks.values() for row in rows.values() if has_ended(row) and not has_failed(row)}
         groups = []
         for step in (step for step in self._flow.steps if due[step.name]):
             spec, indexes = specs[step.name], due[step.name]
-            await self._check(step, spec, files[step.name], [tasks[step.name][index] for index in indexes if index in tasks[step.name]])
+            await self._check(
+                step, spec, files[step.name], [tasks[step.name][index] for index in indexes if index in tasks[step.name]]
+            )
             after = {job: when for need, when in step.needs.items() for job in jobs[need].values() if job not in well}
-            spec = msgspec.structs.replace(spec, course=Course(after=after, step=FlowStep(self._key, step.name, plan.digest(step, files[step.name]))))
+            spec = msgspec.structs.replace(
+                spec, course=Course(after=after, step=FlowStep(self._key, step.name, plan.digest(step, files[step.name])))
+            )
             jobs[step.name] |= {index: task_id(spec.job, index) for index in indexes}
             groups.append([spec] if len(indexes) == spec.count else [spec.task(jobs[step.name][index]) for index in indexes])
         if groups:
             every = [job for step in jobs.values() for job in step.values()]
-            like = groups[0][0] if len({spec.where for spec in specs.values()}) == 1 else msgspec.structs.replace(groups[0][0], where=None)
+            like = (
+                groups[0][0]
+                if len({spec.where for spec in specs.values()}) == 1
+                else msgspec.structs.replace(groups[0][0], where=None)
+            )
             try:
                 groups.append(submitting.notices(self._flow.notify, like, every, self._name))
             except UsageError as error:
                 raise BadDocument(self._flow.notify_place + error.message.removeprefix("--"), error.hint) from error
         for group in groups:
-            for error in (await again.submit_all(self._detached, group))[1]:
-                raise error
+            if errors := (await again.submit_all(self._detached, group))[1]:
+                raise errors[0]
 
     async def _stop(self) -> int:
         """End the latest first: else a step that needs another only to end would start."""
@@ -195,7 +216,9 @@ class FlowCommand:
             if self._out.terminal:
                 drawn = await self._draw(steps, drawn, whole=over, colour=colour)
             else:
-                await self._out.write("".join(f"{step.name}: {step.state}{f' ({step.note})' * bool(step.note)}\n" for step in changed))
+                await self._out.write(
+                    "".join(f"{step.name}: {step.state}{f' ({step.note})' * bool(step.note)}\n" for step in changed)
+                )
             if over:
                 await self._tell_failures(rows)
                 return int(any(step.state != "done" for step in steps))
@@ -209,7 +232,11 @@ class FlowCommand:
         lines = picture.lines(steps, width=(size.cols or 80) - 1, colour=colour)
         room = max(1, (size.rows or 24) - 1)
         if not whole and len(lines) > room:
-            first = min((at for at, step in enumerate(steps) if step.state in ("running", "waiting")), key=lambda at: steps[at].state, default=0)
+            first = min(
+                (at for at, step in enumerate(steps) if step.state in ("running", "waiting")),
+                key=lambda at: steps[at].state,
+                default=0,
+            )
             lines = lines[min(first, len(lines) - room) :][:room]
         await self._out.write(f"\x1b[{drawn}A" * bool(drawn) + "".join(f"\r{line}\x1b[K\n" for line in lines) + "\x1b[J")
         return len(lines)

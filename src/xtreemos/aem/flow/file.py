@@ -60,6 +60,9 @@ def of_task(name: str, index: int) -> str:
 def read(data: bytes, name: str) -> Flow:
     """Return the flow in a file that its user calls `name`. Raises BadDocument."""
     text = text_of(data, name)
+    if pasted := re.search(r"^[^#\n]*\xa0", text, re.MULTILINE):  # looks like a space, and is none to TOML or to a shell
+        number = text.count("\n", 0, pasted.end()) + 1
+        raise BadDocument(f"{name}:{number}: there is a no-break space", "type a space, or write \\u00a0")
     try:
         document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
@@ -73,7 +76,9 @@ class _Reader:
     def __init__(self, name: str, text: str, document: dict[str, Any]) -> None:
         self._name = name
         self._lines = _lines(text)
-        self._tables = {key: value for key, value in document.items() if isinstance(value, dict) and (key != "env" or "run" in value)}
+        self._tables = {
+            key: value for key, value in document.items() if isinstance(value, dict) and (key != "env" or "run" in value)
+        }
         self._common = {key: value for key, value in document.items() if key not in self._tables}
 
     def _place(self, step: str, key: str = "") -> str:
@@ -107,12 +112,16 @@ class _Reader:
             if key not in known:
                 near = difflib.get_close_matches(key.lower(), known, 1)
                 whose = f"step {step}" if step else "a flow"
-                raise self._bad(step, key, f"{whose} has no key {key[:40]!r}", f"is it {near[0]}?" if near else f"there are {', '.join(known)}")
+                raise self._bad(
+                    step, key, f"{whose} has no key {key[:40]!r}", f"is it {near[0]}?" if near else f"there are {', '.join(known)}"
+                )
 
     def _texts(self, step: str, key: str) -> tuple[str, ...]:
         value = (self._tables[step] if step else self._common).get(key, [])
         texts = [value] if isinstance(value, str) else value
-        if not isinstance(texts, list) or not all(isinstance(one, str) and "\0" not in one and (one or key == "run") for one in texts):
+        if not isinstance(texts, list) or not all(
+            isinstance(one, str) and "\0" not in one and (one or key == "run") for one in texts
+        ):
             raise self._bad(step, key, f"{key} is a text in quotes, or a list of them")
         return tuple(texts)
 
@@ -167,7 +176,10 @@ class _Reader:
         return Step(name, self._place(name), chosen, needs, sources, self._texts(name, "makes"))
 
     def _ordered(self, steps: dict[str, Step]) -> tuple[Step, ...]:
-        sorter, places = graphlib.TopologicalSorter({name: step.needs for name, step in steps.items()}), {name: at for at, name in enumerate(steps)}
+        sorter, places = (
+            graphlib.TopologicalSorter({name: step.needs for name, step in steps.items()}),
+            {name: at for at, name in enumerate(steps)},
+        )
         try:
             sorter.prepare()
         except graphlib.CycleError as error:

@@ -28,7 +28,9 @@ def notice(ended: dict[str, Any], flow: str, vo: str) -> dict[str, Any]:
     lines = [job["text"] for job in ended["jobs"]]
     if flow or ended["count"] != 1:
         whole = f"flow {flow}" if flow else "array"
-        lines = [f"{whole}: {ended['failed']} of {ended['count']} jobs failed", *lines] if ended["failed"] else [f"{whole} ended well"]
+        lines = (
+            [f"{whole}: {ended['failed']} of {ended['count']} jobs failed", *lines] if ended["failed"] else [f"{whole} ended well"]
+        )
     return {"text": "\n".join(lines), "ok": not ended["failed"], "vo": vo, "flow": flow or None, **ended}
 
 
@@ -38,8 +40,15 @@ def mail(told: dict[str, Any], to: str) -> EmailMessage:
     what = "a flow" if told["flow"] else f"job {told['jobs'][0]['job']}" if told["count"] == 1 else "an array"
     message["Subject"] = f"xos: {what} {'ended well' if told['ok'] else 'failed'} in {told['vo']}"
     message["From"] = message["To"] = to
-    message["Date"], message["Message-ID"], message["Auto-Submitted"] = formatdate(), make_msgid(domain="xtreemos.invalid"), "auto-generated"
-    message.set_content(told["text"] + "\n\n" + "".join(f"xos stat {job['job']}    # {job['command']}\n" for job in told["jobs"]), cte="quoted-printable")
+    message["Date"], message["Message-ID"], message["Auto-Submitted"] = (
+        formatdate(),
+        make_msgid(domain="xtreemos.invalid"),
+        "auto-generated",
+    )
+    message.set_content(
+        told["text"] + "\n\n" + "".join(f"xos stat {job['job']}    # {job['command']}\n" for job in told["jobs"]),
+        cte="quoted-printable",
+    )
     return message
 
 

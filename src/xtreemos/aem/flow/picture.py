@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from xml.sax.saxutils import escape
+from html import escape
 
 from xtreemos.aem.flow.plan import Shown
 from xtreemos.aem.verdict import plain
@@ -29,7 +29,9 @@ def lines(steps: Sequence[Shown], *, width: int | None = None, colour: bool = Fa
     for ways, step in zip(graph, steps, strict=True):
         job = "" if not step.jobs else step.jobs[0] if len(step.jobs) == 1 else step.jobs[0][:-3]
         one_array = all(other[:-3] == step.jobs[0][:-3] for other in step.jobs)
-        text = plain(f"{ways:<{graph_width}} {step.name:<{name_width}}  {step.state:<7}  {job if one_array else 'see --json':<13}  {step.note}")
+        text = plain(
+            f"{ways:<{graph_width}} {step.name:<{name_width}}  {step.state:<7}  {job if one_array else 'see --json':<13}  {step.note}"
+        )
         mark, code = LOOKS[step.state][:2]
         found.append(text.rstrip()[:width].replace(mark, f"\x1b[{code}m{mark}\x1b[0m" if colour else mark, 1))
     return found
@@ -67,7 +69,9 @@ def svg(steps: Sequence[Shown], title: str) -> str:
     for step in steps:
         column = max((places[need][0] + 1 for need in step.needs), default=0)
         places[step.name] = column, sum(other == column for other, _ in places.values())
-    corners = {name: (_GAP_Y + column * (_WIDE + _GAP_X), _GAP_Y + row * (_HIGH + _GAP_Y)) for name, (column, row) in places.items()}
+    corners = {
+        name: (_GAP_Y + column * (_WIDE + _GAP_X), _GAP_Y + row * (_HIGH + _GAP_Y)) for name, (column, row) in places.items()
+    }
     wide, high = max(x for x, _ in corners.values()) + _WIDE + _GAP_Y, max(y for _, y in corners.values()) + _HIGH + _GAP_Y
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{wide}" height="{high}" viewBox="0 0 {wide} {high}" font-family="monospace" font-size="12">',

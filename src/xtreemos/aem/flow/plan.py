@@ -94,10 +94,17 @@ def shown(flow: Flow, tasks: Tasks, stale: Mapping[str, list[int]], now_at: floa
     steps = []
     for step in flow.steps:
         rows, void = tasks[step.name], set(stale.get(step.name, ()))
-        states = ["due" if at not in rows or (at in void and state_of(rows[at]) == "done") else state_of(rows[at]) for at in range(step.chosen.count)]
+        states = [
+            "due" if at not in rows or (at in void and state_of(rows[at]) == "done") else state_of(rows[at])
+            for at in range(step.chosen.count)
+        ]
         count = Counter(states)
         state = next(one for one in STATES if count[one])
-        note = ", ".join(f"{count[one]} {one}" for one in STATES if count[one]) if len(states) > 1 else _note(rows.get(0), state, now_at)
+        note = (
+            ", ".join(f"{count[one]} {one}" for one in STATES if count[one])
+            if len(states) > 1
+            else _note(rows.get(0), state, now_at)
+        )
         steps.append(Shown(step.name, tuple(step.needs), state, note, tuple(row["job"] for _, row in sorted(rows.items()))))
     return steps
 
@@ -106,7 +113,9 @@ def _note(row: Row | None, state: str, now_at: float) -> str:
     if row is None or state in ("due", "skipped"):
         return ""
     if state == "waiting" or row["state"] == "away":
-        return "" if row["reason"].startswith(("waiting: for job", "waiting: just")) else str(row["reason"]).removeprefix("waiting: ")
+        return (
+            "" if row["reason"].startswith(("waiting: for job", "waiting: just")) else str(row["reason"]).removeprefix("waiting: ")
+        )
     took_s = elapsed_s(row, now_at)
     took = "" if took_s is None else f"{int(took_s) // 60}:{int(took_s) % 60:02d}"
     return " ".join(filter(None, (row["node"], took, verdict.judge(row)[0] if state == "failed" else "")))

@@ -111,11 +111,20 @@ class Gates:
         gate = self._gates.get(row.seq)
         rows = [one for name in (gate.after if gate else ()) if (one := self._row_of(name)) is not None and one.user == row.user]
         failed = [one for one in rows if one.state is not State.ENDED or has_failed(one)]
-        return json.dumps({"count": len(rows), "failed": len(failed), "jobs": [_end(one) for one in failed[:FAILURES_TOLD] or rows[:1]]})
+        return json.dumps(
+            {"count": len(rows), "failed": len(failed), "jobs": [_end(one) for one in failed[:FAILURES_TOLD] or rows[:1]]}
+        )
 
 
 def _end(row: Row) -> dict[str, object]:
     record = row.exit or {}
     job = {"job": row.job, "node": row.node, "exit": record, "outcome": row.outcome, "reason": row.reason}
     text = verdict.line(job, f"step {row.step.name}" if row.step else "")
-    return {"job": row.job, "command": row.name, "node": row.node, "code": record.get("code"), "signal": record.get("signal"), "text": text}
+    return {
+        "job": row.job,
+        "command": row.name,
+        "node": row.node,
+        "code": record.get("code"),
+        "signal": record.get("signal"),
+        "text": text,
+    }

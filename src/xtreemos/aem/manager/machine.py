@@ -99,7 +99,7 @@ class _Waiter:
 
 def _with(row: Row, what: str) -> tuple[tuple[str, str], ...]:
     """Return `Row.before` when this has happened to the present attempt."""
-    return (*row.before, (row.node, what[: model.NAME_CHARS_MAX]))[-model.BEFORE_MAX :]
+    return (*row.before, (row.node, what[: model.BEFORE_CHARS_MAX]))[-model.BEFORE_MAX :]
 
 
 class Machine:

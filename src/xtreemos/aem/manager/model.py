@@ -51,6 +51,7 @@ KEEP_STEPS_MAX = 20_000
 REST_S_MAX = 60.0
 """A job that is kept alive starts again at once, then after 1 s, 2 s and so on up to this; anew when it has run for so long."""
 BEFORE_MAX = 3
+BEFORE_CHARS_MAX = 80
 MESSAGE_BYTES_MAX = 900_000
 """Below the 1 MiB that the message servers take."""
 LIVE_JOBS_MAX = 200_000

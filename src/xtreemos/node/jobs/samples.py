@@ -83,7 +83,11 @@ class Samples:
             pause_s = max(LOOK_S, took_s / SHARE)
 
     def _is_due(self, running: Running, now_at: float) -> bool:
-        if running.attempt == SANDBOX or running.state not in ("running", "stopped") or abs(now_at - running.started_at) < LOOK_S / 2:
+        if (
+            running.attempt == SANDBOX
+            or running.state not in ("running", "stopped")
+            or abs(now_at - running.started_at) < LOOK_S / 2
+        ):
             return False
         trail = self.known(running)
         return trail is None or trail.is_due(now_at)
@@ -115,7 +119,9 @@ class Samples:
     async def _put_away(self) -> None:
         """Save what has changed a while ago or is over, and let go of what is over."""
         over = [key for key, (running, _) in self._live.items() if running.exit is not None or key not in self._jobs.live]
-        due = {key for key, since_s in self._unsaved.items() if time.monotonic() - since_s >= SAVE_S} | (self._unsaved.keys() & over)
+        due = {key for key, since_s in self._unsaved.items() if time.monotonic() - since_s >= SAVE_S} | (
+            self._unsaved.keys() & over
+        )
         records = {key: msgspec.msgpack.encode(self._live[key][1]) for key in due}
         for key in due:
             del self._unsaved[key]

@@ -26,7 +26,13 @@ class Vo:
     def take_over(self):
         rows = msgspec.msgpack.decode(msgspec.msgpack.encode(list(self.rows.values())), type=list[Row])
         self.machine = Machine(
-            epoch=1, seq=len(self.records), rows=rows, records=self.records, matches=lambda *_: True, withdrawn_at=lambda _: 0, now_s=self.now_s
+            epoch=1,
+            seq=len(self.records),
+            rows=rows,
+            records=self.records,
+            matches=lambda *_: True,
+            withdrawn_at=lambda _: 0,
+            now_s=self.now_s,
         )
         self.beat()
 
@@ -43,22 +49,39 @@ class Vo:
 
     def beat(self, seconds=0.0, ended=()):
         self.now_s += seconds
-        live = [Live(row.job, row.attempt, 1.0) for row in self.rows.values() if row.state is State.PLACED and row.job not in {one.job for one in ended}]
-        report = Report(node="n1", store="s", clock_id="b", clock_s=self.now_s, capacity=Capacity(99, 8, 1 << 30), live=live, ended=list(ended))
+        live = [
+            Live(row.job, row.attempt, 1.0)
+            for row in self.rows.values()
+            if row.state is State.PLACED and row.job not in {one.job for one in ended}
+        ]
+        report = Report(
+            node="n1", store="s", clock_id="b", clock_s=self.now_s, capacity=Capacity(99, 8, 1 << 30), live=live, ended=list(ended)
+        )
         self.on(Reported(report, None))
 
     def submit(self, user="alice", **course):
         job = names.array_id((len(self.records) + 1).to_bytes(8, "little"))
-        spec = JobSpec(job=job, vo="demo", user=user, argv=["x"], detached=True, retry=1, course=Course(**course) if course else None)
+        spec = JobSpec(
+            job=job, vo="demo", user=user, argv=["x"], detached=True, retry=1, course=Course(**course) if course else None
+        )
         self.records[job] = spec, b"record"
         self.on(Submitted(len(self.records), user, job, b"record", spec))
         return job
 
     def end(self, job, code=0, took_s=0.0, cause=Cause.EXITED):
-        self.beat(ended=[Ended(job, self.rows[job].attempt, cause, "", {"code": code, "started_at": 1.0, "ended_at": 1.0 + took_s})])
+        self.beat(
+            ended=[Ended(job, self.rows[job].attempt, cause, "", {"code": code, "started_at": 1.0, "ended_at": 1.0 + took_s})]
+        )
 
     def ask(self, method, user="alice", **params):
-        return next((one.message for one in self.on(Asked(user, False, Query(method=method, params=params), None)) if isinstance(one, AnswerUser)), None)
+        return next(
+            (
+                one.message
+                for one in self.on(Asked(user, False, Query(method=method, params=params), None))
+                if isinstance(one, AnswerUser)
+            ),
+            None,
+        )
 
 
 @pytest.mark.parametrize("new_manager", [False, True])
@@ -154,21 +177,36 @@ def test_a_flow_has_the_latest_job_of_each_step_for_a_month_and_for_its_user_onl
 
 @pytest.mark.parametrize("node", [None, "n2"])
 def test_who_skips_the_course_of_a_submission_finds_no_node_for_it(node):
-    spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["x"], detached=True, node=node, course=Course(after={"jbbbbbbbbbbbb": "ok"}))
+    spec = JobSpec(
+        job="jaaaaaaaaaaaa",
+        vo="demo",
+        user="alice",
+        argv=["x"],
+        detached=True,
+        node=node,
+        course=Course(after={"jbbbbbbbbbbbb": "ok"}),
+    )
     record = signed.sign_submission(spec, [b"chain"], ec.generate_private_key(ec.SECP256R1()))
     assert signed._open(record)[1]["node"] == signed.NO_NODE
     assert signed.peek_spec(record) == spec
 
 
 def test_a_row_of_the_first_release_is_read():
-    stored = msgspec.msgpack.encode(["jaaaaaaaaaaaa", "alice", 7, "true", 0, 1.5, "placed", 1, 0, "n1", "s", False, None, "", None, False])
+    stored = msgspec.msgpack.encode(
+        ["jaaaaaaaaaaaa", "alice", 7, "true", 0, 1.5, "placed", 1, 0, "n1", "s", False, None, "", None, False]
+    )
     assert model.decode(stored, Row) == Row(
         job="jaaaaaaaaaaaa", user="alice", seq=7, name="true", submitted_at=1.5, state=State.PLACED, attempt=1, node="n1", store="s"
     )
 
 
 def test_a_course_has_bounds():
-    for wrong in ({"after": {"../x": "ok"}}, {"after": dict.fromkeys(map(str, range(AFTER_MAX + 1)), "ok")}, {"check_s": 0.0}, {"always": True, "check": "\0"}):
+    for wrong in (
+        {"after": {"../x": "ok"}},
+        {"after": dict.fromkeys(map(str, range(AFTER_MAX + 1)), "ok")},
+        {"check_s": 0.0},
+        {"always": True, "check": "\0"},
+    ):
         with pytest.raises(UsageError):
             Course(**wrong)
     with pytest.raises(UsageError, match="only one with retry"):
