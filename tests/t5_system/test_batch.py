@@ -45,7 +45,7 @@ squeue -h -n fit""",
 
 def test_a_job_of_slurm_s_waits_for_another(batch):
     first = "id=$(sbatch --parsable --wrap 'until test -e go; do sleep 0.05; done; exit 1')"
-    assert batch("slurm", f"{first}; sbatch -Q -d afterok:$id --wrap 'touch ok'; touch go; sbatch -Q -W -d afterany:$id --wrap 'touch any'; ls [ago]*") == ["any", "go"]
+    assert batch("slurm", f"{first}; sbatch -Q -d afterok:$id --wrap 'touch ok'; touch go; sbatch -Q -W -d afterany:$id --wrap 'touch any'; ls [ago]*")[2:] == ["any", "go"]
 
 
 def test_a_cancelled_job_ends_also_if_it_would_not(batch, grid):

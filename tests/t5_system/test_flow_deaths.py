@@ -1,4 +1,4 @@
-"""A flow and a service outlive the machine that submitted them, every daemon and every core node in turn. Minutes: `make soak` (XOS_DEATHS=1)."""
+"""A flow and a service outlive the machine that submitted them, every daemon and every core node in turn. Minutes: `make soak` (XOS_DEATHS=1, or some: xosd,n2)."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from kits.grid import Grid, until
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not os.environ.get("XOS_DEATHS"), reason="takes minutes: make soak")]
 
 CORE = ("n1", "n2", "n3")
+DEATHS = ("n4", "xosd", "jobd", "nats-server", "userdb", "mount.demo", "osd.demo", "mrc.demo", "standby.demo", *CORE, "its own node")
 STEP = """
 [s{0}]
 run = "until test -e go{0}; do sleep 0.2; done; {{ cat out{1}; echo {0}; }} > out{0}"
@@ -64,6 +65,7 @@ def wait_serving(grid, node, service):
 
 def kill_all(grid, name):
     """SIGKILL to one daemon on each node in turn; each is back before the next dies."""
+    assert grid.pid("n1", name)
     for node in (*CORE, "n4"):
         if pid := grid.pid(node, name):
             grid.out(f"kill -9 {pid}", user=None, node=node)
@@ -76,7 +78,7 @@ def power_on(grid, node):
 
 
 def test_a_flow_and_a_service_outlive_every_death(four):
-    deaths = ["n4", "xosd", "jobd", "nats-server", *CORE, "the service's node"]
+    deaths = [one for one in DEATHS if os.environ["XOS_DEATHS"] == "1" or one in os.environ["XOS_DEATHS"].split(",")]
     text = "retry = 10\n" + "".join(STEP.format(number, number - 1) for number in range(1, len(deaths) + 1))
     four.out(
         'cd; cat > f.toml; cp "$(readlink -f "$(which xos)")" xos; touch out0; sync f.toml xos out0 .',
@@ -88,7 +90,7 @@ def test_a_flow_and_a_service_outlive_every_death(four):
     here = "n1"
     for number, death in enumerate(deaths, 1):
         wait_step(four, here, number, "running")
-        victim = wait_serving(four, here, service)["node"] if death == deaths[-1] else death
+        victim = wait_serving(four, here, service)["node"] if death == DEATHS[-1] else death
         if is_node := re.fullmatch(r"n\d", victim):
             here = "n2" if victim == "n1" else "n1"
             four.lab("kill", victim)

@@ -153,6 +153,10 @@ def test_a_service_starts_again_when_it_ends_or_is_unwell_until_it_is_killed(gri
     assert (told["restarts"], [one["what"] for one in told["before"]]) == (2, ["exit code 0", "its health check failed"])
 
 
+def test_the_output_of_a_service_that_ends_at_once_is_followed_from_start_to_start(sh):
+    assert out(sh("xos logs -f $(xos sub --always -- echo again) | head -2")) == "again\nagain\n"
+
+
 def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid, sh):
     work = "import os, time\nx = bytearray(40 << 20)\nopen('/dev/null', 'w').write('x' * 3000000)\nwhile time.process_time() < 0.3: pass\nwhile not os.path.exists('go'): time.sleep(0.05)"
     script = f"./xos event loss=0.5 first part; ./xos event loss=.25; python3 -c {shlex.quote(work)}; exit 1"

@@ -87,7 +87,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     _upgrade(new, "n1")
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
-    follower = new.out(f"xos sub --after {running}:any -- test -e go").strip()
+    follower = new.out(f"xos sub --after {running}:any -- test -e go", node="n3").strip()
     assert follower in old.out("xos ps", node="n2")
     assert old.out(f"touch go; xos wait {running}; echo $?", node="n2") == "5\n"
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"

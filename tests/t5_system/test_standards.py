@@ -82,9 +82,16 @@ def test_without_the_password_nothing_is_done_or_told(grid, password):
     assert grid.out("ss -Hltn sport = :8108", user=None).split()[3::5] == ["127.0.0.1:8108"]
 
 
+def test_an_activity_stages_its_files(grid, password):
+    target = "<Target><URI>file:///home/alice.demo/t5-staged</URI></Target>"
+    staging = f"<DataStaging><FileName>t5-made</FileName><DeleteOnTermination>true</DeleteOnTermination>{target}</DataStaging>"
+    made = ask(grid, password, "CreateActivity", activity(program("echo", "hi", more="<p:Output>t5-made</p:Output>") + staging))
+    assert grid.out(f"xos wait {made.findtext('.//x:Job', '', SPACES)} && cat t5-staged && rm t5-staged && ! test -e t5-made") == "hi\n"
+
+
 def test_what_cannot_be_done_is_refused_by_name(grid, password):
-    staging = ask(grid, password, "CreateActivity", activity(f"{program('true')}<DataStaging/>"))
-    assert "DataStaging" in staging.findtext("detail/b:UnsupportedFeatureFault/b:Feature", "", SPACES)
+    refused = ask(grid, password, "CreateActivity", activity(f"{program('true')}<Resources><FileSystem/></Resources>"))
+    assert "FileSystem" in refused.findtext("detail/b:UnsupportedFeatureFault/b:Feature", "", SPACES)
     assert ask(grid, password, "CreateActivity").find("detail/b:InvalidRequestMessageFault", SPACES) is not None
     assert ask(grid, password, "Reboot").findtext("faultstring") == "there is no operation Reboot"
     assert grid.out(f"{CURL} -o /dev/null -H 'Content-Length: 262145'") == "413"

@@ -610,11 +610,6 @@ static void end_the_rest(const struct options *o, const sigset_t *child, int sta
 
 /* ---- the health check ---- */
 
-static void pause_until(int64_t end_ms)
-{
-    for (int64_t left; (left = end_ms - now_ms()) > 0;) poll(NULL, 0, (int)left);
-}
-
 /* Run the check once; 1 if it ended well by `end_ms`. Only the last try may write to the job's standard error: a server that just starts is no news. */
 static int is_well(const struct options *o, const sigset_t *child, int64_t end_ms, int last_try)
 {
@@ -649,13 +644,14 @@ static pid_t call_doctor(const struct options *o, const sigset_t *child, pid_t j
     sigprocmask(SIG_BLOCK, &all, NULL);
     int64_t next_ms = now_ms() + o->check_ms;
     for (int failed = 0; failed < CHECKS_FAILED;) {
-        pause_until(next_ms);
+        int64_t left = next_ms - now_ms();
+        if (left > 0) poll(NULL, 0, (int)(left < o->check_ms ? left : o->check_ms)); /* after a move the clock may be another */
         next_ms = now_ms() + o->check_ms;
         failed = is_well(o, child, next_ms, failed == CHECKS_FAILED - 1) ? 0 : failed + 1;
     }
     tell(o, "unwell\n");
     kill(-job, SIGTERM);
-    pause_until(now_ms() + UNWELL_GRACE_MS);
+    poll(NULL, 0, UNWELL_GRACE_MS);
     kill(job, SIGKILL);
     _exit(0);
 }

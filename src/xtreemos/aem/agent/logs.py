@@ -130,6 +130,8 @@ async def follow_log(pool: NodePool, log: Log, streams: Sequence[int], *, row_of
     row, place, starts, broken, silence = log.row, None, 0, False, Silence()
     windows: dict[int, ReceiveWindow] = {}
     while True:
+        if row.get("restarts") and row["state"] == "queued" and (place is None or place[1] != row["attempt"]):
+            row = {**row, "state": "running", "node": row["before"][-1]["node"]}  # it was over before anybody saw it run
         if not has_ended(row) and why_none(row, log.name) is not None:
             await asyncio.sleep(LOOK_S)  # the manager tells of ends, not of starts
             row = await row_of(row["job"])
