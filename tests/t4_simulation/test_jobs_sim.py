@@ -63,6 +63,10 @@ def test_seeds_that_once_found_bugs_stay_clean(seed):
         simulate(Plan(**{**{name: getattr(plan, name) for name in Plan.__slots__}, "seed": seed}))
 
 
+def test_a_late_report_of_a_node_that_was_set_up_anew_starts_nothing_twice():
+    simulate(dataclasses.replace(with_courses(0, 1)[0], seed=5135))
+
+
 def test_a_quiet_grid_ends_every_job_at_its_first_attempt():
     plan = Plan(1, jobs=40, lost=0, doubled=0, late=0, fault_every_s=1e9, refusal=0, rough_s=20)
     rows = simulate(plan)

@@ -13,7 +13,19 @@ from kits.grid import Grid, until
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not os.environ.get("XOS_DEATHS"), reason="takes minutes: make soak")]
 
 CORE = ("n1", "n2", "n3")
-DEATHS = ("n4", "xosd", "jobd", "nats-server", "userdb", "mount.demo", "osd.demo", "mrc.demo", "standby.demo", *CORE, "its own node")
+DEATHS = (
+    "n4",
+    "xosd",
+    "jobd",
+    "nats-server",
+    "userdb",
+    "mount.demo",
+    "osd.demo",
+    "mrc.demo",
+    "standby.demo",
+    *CORE,
+    "its own node",
+)
 STEP = """
 [s{0}]
 run = "until test -e go{0}; do sleep 0.2; done; {{ cat out{1}; echo {0}; }} > out{0}"

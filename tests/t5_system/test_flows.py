@@ -203,6 +203,14 @@ def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
     assert "hook" not in out(sh("xos ps -a --json"))
 
 
+def test_a_flow_sends_one_notice_at_its_end(sh, server):
+    address, web, _, sent = server
+    text = f'on = "node==n2"\nnotify = "http://{address}:{web}/"\n[a]\nrun = "true"\n[b]\nrun = "exit 4"\nneeds = "a"'
+    out(sh("cat > told.toml; xos flow -d --all told.toml", stdin=text.encode()))
+    told = "flow told.toml: 1 of 2 jobs failed\nstep b failed on n2: exit code 4 (the program's fault)"
+    assert json.loads(sent()["body"])["text"] == told
+
+
 def test_a_webhook_reaches_no_more_than_a_job(grid, sh, server):
     """The server is on the very node, where a daemon would reach it and no job does."""
     address, web, _, _ = server

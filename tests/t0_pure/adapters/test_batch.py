@@ -218,7 +218,7 @@ def test_options_of_grid_engine():
     array = gridengine.qsub(["-t", "3", "-pe", "smp", "2", "-b", "y", "sleep", "-c", "1"], "", "/work", ENV)
     assert (array.wanted.text, array.wanted.argv, array.wanted.tasks) == (None, ["sleep", "-c", "1"], "1-3")
     assert gridengine.submitted(array, 12) == 'Your job-array 12.1-3:1 ("sleep") has been submitted'
-    with pytest.raises(UsageError, match="do not wait"):
+    with pytest.raises(UsageError, match="xos sub --after"):
         gridengine.qsub(["-hold_jid", "1", "s.sh"], "", "/work", ENV)
 
 

@@ -80,6 +80,7 @@ WAITERS_MAX: Final = 10_000
 WAIT_JOBS_MAX: Final = 5000
 AGAIN_MAX: Final = 1000
 """Of so many latest submissions those that failed are kept, so that their user may run them once more."""
+FORMER_S: Final = 60.0
 SPARED_LOOKS: Final = 500
 """So many ended jobs that others had named are looked at again at a time."""
 _ORDER_OVERHEAD_BYTES: Final = 64
@@ -288,6 +289,8 @@ class Machine:
         node = self._node(report.node)
         if node.clock_id == report.clock_id and report.clock_s < node.clock_s:
             return  # overtaken by a later one: its sender no longer waits, and its lists are old
+        if node.former.get(report.store, self._now_s) > self._now_s:
+            return  # else what runs there by now would count as lost, and start a second time
         self._take_report(node, report)
         acks = [(end.job, end.attempt) for end in report.ended]
         for end in report.ended:
@@ -308,6 +311,8 @@ class Machine:
     def _take_report(self, node: NodeView, report: Report) -> None:
         was_fresh = node.is_fresh(self._now_s)
         if node.store != report.store:
+            node.former = {store: until_s for store, until_s in node.former.items() if until_s > self._now_s}
+            node.former[node.store] = self._now_s + FORMER_S
             for job in [job for job in node.jobs.values() if job.row.store != report.store]:
                 self._lose(job, f"node {node.name} was set up anew and forgot it")
         if (node.capacity, node.draining) != (report.capacity, report.draining) or not was_fresh:

@@ -87,6 +87,8 @@ class NodeView:
 
     name: str
     store: str = ""
+    former: dict[str, float] = field(default_factory=dict)
+    """Stores that it had before it was set up anew, and until when a report of each counts as one that was long on its way."""
     clock_id: str = ""
     clock_s: float = 0.0
     last_s: float = -math.inf
