@@ -21,6 +21,7 @@ nav:
       - Programs: use/programs.md
       - The grid shell: use/shell.md
       - Parallel jobs and services: use/network.md
+      - Flows: use/flows.md
       - Programs that move: use/moving.md
       - Files: use/files.md
       - Plain ssh: use/ssh.md

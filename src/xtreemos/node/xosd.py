@@ -47,7 +47,7 @@ from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.facts import live_facts, read_tags, static_facts
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
-from xtreemos.node import start
+from xtreemos.node import metrics, start
 from xtreemos.node.address import moving, reaching
 from xtreemos.node.address.calling import Calling
 from xtreemos.node.address.moving import Moving
@@ -66,12 +66,14 @@ from xtreemos.node.jobs import orphans, queries
 from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.displays import Displays
+from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.host import Host, ensure_home
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService, guarded
 from xtreemos.node.jobs.topic_door import keeper_for
@@ -138,6 +140,7 @@ class Xosd:
         self.displays = Displays(self.jobs)
         self.parts = Parts(self.jobs, self.vos)
         self.arrays = Arrays(self.jobs)
+        self.samples = Samples(self.jobs)
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
         self.service = JobService(self.jobs, self.deposits, self.moves)
@@ -180,6 +183,7 @@ class Xosd:
             origin_of=self.moves.checkpoints.origin_of,
             prepare_part=self.parts.prepare,
             ended=self._ended,
+            entered=self.samples.wake,
             detached_ended=self._detached_ended,
             jobd_knows=self._jobd_knows,
         )
@@ -295,6 +299,8 @@ class Xosd:
         self.spawn(orphans.reap(self.jobs), "orphans")
         self.spawn(self.parts.recover(), "networks of parallel jobs")
         self.spawn(self.jobs.sweep(), "sweep")
+        self.spawn(self.samples.run(), "what jobs use")
+        self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
@@ -413,6 +419,7 @@ class Xosd:
         self.spawn(runtime.run(self.spawn), f"vo {entry.vo}")
         self.spawn(reaching.look_for_ever(runtime, self.calling[entry.vo]), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
+        self.spawn(serve_events(entry.vo, self.jobs, self.samples), f"events {entry.vo}")
         if core:
             self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
             await runtime.fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
@@ -556,6 +563,7 @@ class Xosd:
             "files.delegate": guarded(user, self.delegate),
             "files.ask": guarded(user, self.files.ask),
             "files.leave": guarded(user, self.home_rule.leave),
+            "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),
         }
         rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts)

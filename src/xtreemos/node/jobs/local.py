@@ -394,6 +394,7 @@ class LocalJobs:
             has_display=spec.display, part=spec.part,
         )  # fmt: skip
         self.live[running.key] = running
+        self.host.entered()
         return running
 
     async def start(
