@@ -42,17 +42,6 @@ def usage_below(pid: int, proc: Path = Path("/proc")) -> Usage:
     return Usage(ticks / _TICKS, pages * _PAGE_BYTES, count)
 
 
-def pids_below(pid: int, proc: Path = Path("/proc")) -> list[int]:
-    """Return the descendants of a process."""
-    found = [pid]
-    for at in found:  # it grows meanwhile
-        try:
-            found += _children(proc / str(at))
-        except _GONE:
-            continue
-    return found[1:]
-
-
 def _stat(folder: Path) -> tuple[int, int, int]:
     """Return CPU ticks of a process, those of the children that it waited for, and its resident pages. Source: proc_pid_stat(5)."""
     fields = (folder / "stat").read_bytes().rpartition(b")")[2].split()  # the name before may hold anything
