@@ -60,6 +60,13 @@ def check_vo(text: str) -> str:
     return _check("VO name", _NAME, text, "use 1 to 31 of a-z, 0-9, _ and -, starting with a letter or _")
 
 
+def check_service(text: str) -> str:
+    """Return `text` if it may name a service: a host name of one word that no job has by itself."""
+    if not re.fullmatch(r"[a-z]([a-z0-9-]{0,61}[a-z0-9])?", text) or re.fullmatch(r"p\d+|localhost", text):
+        raise UsageError(f"{text[:64]!r} is no name for a service", "use a-z, 0-9 and -, beginning with a letter; not localhost or p0, p1, ...")
+    return text
+
+
 def check_node(text: str) -> str:
     """Return `text` if it may name a node; raise BadName otherwise."""
     return _check("node name", _NODE, text, "use 1 to 63 of a-z, 0-9 and -")

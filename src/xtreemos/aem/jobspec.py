@@ -22,6 +22,7 @@ from xtreemos.names import (
     check_checkpoint,
     check_job,
     check_node,
+    check_service,
     check_user,
     check_vo,
     task_id,
@@ -136,6 +137,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     display: bool = False
     """Its X11 display is its agent's, see `node.jobs.displays`."""
     part: Part | None = None
+    service: str = ""
+    """The name under which it is reached, see `vo.model.Service`."""
     course: Course | None = None
     """Of a detached job that waits for others, is kept alive, or is a step of a flow."""
     resume: str = ""
@@ -173,6 +176,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"--keep is below {KEEP_S_MIN:g}s", "write for example --keep 10m")
         if self.course and not (self.detached and (self.retry or not self.course.always)):
             raise BadSpec("only a detached job waits for others, and only one with retry is kept alive")
+        if self.service:
+            check_service(self.service)
         if self.resume:
             check_checkpoint(self.resume)
         if not 1 <= self.count <= ARRAY_TASKS_MAX:

@@ -8,16 +8,18 @@ from __future__ import annotations
 import argparse
 import functools
 import re
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 from xtreemos.aem.course import CHECK_S
 from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
-from xtreemos.names import ARRAY_TASKS_MAX
+from xtreemos.names import ARRAY_TASKS_MAX, check_service
 
 OPTIONS_KEPT = 32
+COPIES_MAX = 100
+HIDDEN = argparse.SUPPRESS
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)?")
 _COUNT = re.compile(r"\d+")
@@ -112,6 +114,34 @@ class RunOptions:
     check: str = ""
     check_s: float = CHECK_S
     notify: list[str] = field(default_factory=list)
+    name: str = ""
+    """Of the service that it is, with `port`, `share` and `standby`."""
+    port: int = 0
+    share: str = "owner"
+    standby: bool = False
+
+
+def _add_service(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--name", default="", metavar="NAME", help="it is a service: jobs and `xos forward` reach its --port by this name")
+    add("--port", type=int, default=0, metavar="PORT", help="on which it listens")
+    add("--share", default="owner", metavar="WHO", help="who may connect: owner (the default), group:NAME or vo")
+    add("--copies", type=int, metavar="N", help="keep N of it alive under the one name")
+    add("--standby", action="store_true", help="keep one alive, and never two: the next starts when this one is surely dead")
+
+
+def _service(found: Any) -> dict[str, Any]:
+    """Return what the options of a service change in RunOptions."""
+    if not hasattr(found, "name") or not (found.name or found.port or found.copies is not None or found.standby or found.share != "owner"):
+        return {}
+    if not found.name or not 0 < found.port < 65536:
+        raise UsageError("a service needs a name and a port", "write for example --name wiki --port 8080")
+    if not re.fullmatch(r"owner|vo|group:[a-z0-9_-]{1,64}", found.share):
+        raise UsageError(f"--share {found.share[:64]} is none of owner, group:NAME and vo")
+    if found.count is not None or found.nodes or (found.copies is not None and (found.standby or not 1 <= found.copies <= COPIES_MAX)):
+        raise UsageError(f"a service has 1 to {COPIES_MAX} --copies, or --standby; neither --count nor --nodes")
+    kept = {"always": True, "count": found.copies or 1, "array": found.copies is not None} if found.copies or found.standby else {}
+    return {"name": check_service(found.name), "port": found.port, "share": found.share, "standby": found.standby, **kept}
 
 
 def _add_course(parser: argparse.ArgumentParser) -> None:
@@ -190,6 +220,7 @@ def _parser(name: str) -> Parser:
             help="instead of a program name jobs or arrays: what failed of them runs once more, as it was, tasks with the same XOS_INDEX",
         )
         _add_course(parser)
+        _add_service(parser)
         parser.add_argument(
             "--lost-after",
             type=duration_s,
@@ -278,7 +309,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
     if count > 1 and any(row.partition("=")[0] == "XOS_INDEX" for row in found.env):
         raise UsageError("XOS_INDEX is each task's own number with --count", "give your variable another name")
     _check_parts(found)
-    return RunOptions(
+    chosen = RunOptions(
         argv=argv,
         vo=found.vo,
         cpus=found.cpus,
@@ -308,3 +339,4 @@ def parse(name: str, words: list[str]) -> RunOptions:
         each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
     )
+    return replace(chosen, **_service(found))

@@ -28,6 +28,9 @@ from xtreemos.foundation.paths import NODE_PORTS
 PREFIX = "xj"  # our interfaces, and nobody else's
 GATEWAY = "10.244.0.1"
 SUBNET = "10.244.0.0/16"
+SERVICES = "10.246.0.0/16"
+"""Addresses of services. What jobs send there comes to SERVICE_PORT of the gateway."""
+SERVICE_PORT = NODE_PORTS[0]
 FIRST, LAST = 2, 65534
 TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
@@ -62,12 +65,17 @@ def address_of(number: int) -> str:
     return f"10.244.{number >> 8}.{number & 0xFF}"
 
 
+def address_at(path: str) -> str:
+    """Return the address of the job network at this path."""
+    return address_of(int(Path(path).name.removeprefix(PREFIX)))
+
+
 def add_tun(path: str, name: str, address: str) -> None:
     """Give a job's network a lasting tun device in a /24, and move its other address to loopback, where no program takes it for one to tell others.
 
     The network must not serve another job afterwards. Raises NetworkFailed.
     """
-    own = address_of(int(Path(path).name.removeprefix(PREFIX)))
+    own = address_at(path)
     lines = [
         f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {GATEWAY} dev eth0 scope link src {own}",
         f"route replace default via {GATEWAY} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
@@ -89,6 +97,7 @@ table inet {TABLE} {{
     type filter hook input priority -5; policy accept;
     iifname "{PREFIX}*" ct state established,related accept
     iifname "{PREFIX}*" icmp type echo-request accept
+    iifname "{PREFIX}*" ct status dnat tcp dport {SERVICE_PORT} accept
     {allowed}
     iifname "{PREFIX}*" reject with icmpx admin-prohibited
   }}
@@ -106,6 +115,10 @@ table inet {TABLE} {{
     type filter hook output priority -5; policy accept;
     oifname "{PREFIX}*" ct state established,related accept
     oifname "{PREFIX}*" drop
+  }}
+  chain services {{
+    type nat hook prerouting priority -100; policy accept;
+    iifname "{PREFIX}*" ip daddr {SERVICES} meta l4proto tcp redirect to :{SERVICE_PORT}
   }}
   chain leaving {{
     type nat hook postrouting priority 100; policy accept;

@@ -85,6 +85,8 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.services.reaching import Reaching
+from xtreemos.node.services.serving import Serving
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.vo.founding import GridSecrets, load_grid
@@ -139,6 +141,8 @@ class Xosd:
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.displays = Displays(self.jobs)
         self.parts = Parts(self.jobs, self.vos)
+        self.serving = Serving(self.jobs, self.vos)
+        self.reaching = Reaching(self.jobs, self.vos)
         self.arrays = Arrays(self.jobs)
         self.samples = Samples(self.jobs)
         self.deposits = Deposits(self.vos)
@@ -175,6 +179,8 @@ class Xosd:
     def _host(self) -> Host:
         host = Host(
             scratch=self.scratch.binds,
+            hosts=self.reaching.hosts,
+            quiet=self.serving.quiet,
             gids=self.guests.gids,
             shown=self.guests.shown,
             adopt_net=lambda path: None if self.nets is None else self.nets.adopt(path),
@@ -206,7 +212,8 @@ class Xosd:
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
         network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
-        return {**self._facts, **self._live_facts[1], **own, **network, **self.moves.facts()}
+        network |= {"serves": self.nets is not None}
+        return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts()}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node at its address. A program that comes all the same has come, and is taken."""
@@ -226,6 +233,7 @@ class Xosd:
         if wishes.is_paused(self.paths):
             raise NodeLeaves(f"the owner of node {self.config.name} has paused it", "use another node")
         self.policy.check_run(spec)
+        self.serving.check(spec)
 
     def _note_program(self, spec: JobSpec, error: XosError | None, submission: Submission | None = None) -> None:
         """Write down that a program was taken or refused. Of an array there is one line, whose `submission` says how large it is."""
@@ -298,6 +306,7 @@ class Xosd:
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
         self.spawn(self.parts.recover(), "networks of parallel jobs")
+        self.spawn(self.reaching.run(), "the way to services")
         self.spawn(self.jobs.sweep(), "sweep")
         self.spawn(self.samples.run(), "what jobs use")
         self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
@@ -413,6 +422,7 @@ class Xosd:
             renewed=functools.partial(self._present, runtime),
         )
         self._present(runtime)
+        self.reaching.follow(runtime)
         self.guests.add_vo(entry.vo)
         if self.config.files == "grid":
             self.spawn(self.files.follow(entry.vo, runtime.watchers), f"homes {entry.vo}")
@@ -547,6 +557,7 @@ class Xosd:
             "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
             "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
             "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
+            "services", "claim_service", "release_service",
         )  # fmt: skip
         table = {f"cda.{name}": self._cda(name) for name in names}
         anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})
@@ -560,13 +571,13 @@ class Xosd:
             "core.enlist": guarded(node, self._enlist),
             "core.moved": guarded(node, self.moving.hear),
             "dir.put": guarded(node, self.dir.put_remote),
-            "files.delegate": guarded(user, self.delegate),
+            "files.delegate": guarded(user, self.reaching.keeping_tickets(self.delegate)),
             "files.ask": guarded(user, self.files.ask),
             "files.leave": guarded(user, self.home_rule.leave),
             "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),
         }
-        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts)
+        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving)
         return table | {name: handler for room in rooms for name, handler in room.methods().items()} | own
 
     def _cda(self, name: str) -> Handler:

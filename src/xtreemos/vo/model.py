@@ -159,6 +159,26 @@ class JobSettings(Record, frozen=True, kw_only=True):
     catalogue: str = ""
 
 
+class Service(Record, frozen=True, kw_only=True):
+    """A name by which jobs of one user are reached, key `service.NAME` in bucket `pub`. It is his until he gives it up.
+
+    `share`: who else may connect: `owner` (nobody), `vo`, or `group:NAME`. `number`: makes its address in jobs. `job`: the last job or array
+    that was submitted for it; `alone`: no other may run beside that.
+    """
+
+    name: str
+    user: str
+    port: int
+    share: str
+    number: int
+    job: str
+    alone: bool = False
+
+    def admits(self, user: PublicUser) -> bool:
+        """Tell whether a member may connect."""
+        return user.state == "active" and (user.name == self.user or self.share in ("vo", *(f"group:{group}" for group in user.groups)))
+
+
 class TopicsVoid(Record, frozen=True, kw_only=True):
     """Every token for the VO's topics that was issued at or before `at` is void, key `topics.void` in bucket `vo`."""
 

@@ -25,6 +25,7 @@ from xtreemos.vo.model import (
     Record,
     Revocation,
     Rules,
+    Service,
     Session,
     SignedDocument,
     TokenRecord,
@@ -184,6 +185,7 @@ class Registry:
         self.public_nodes = Shelf(pub, "node", PublicNode)
         self.rules = Shelf(pub, "rules", Rules)
         self.settings = Shelf(pub, "settings", JobSettings)
+        self.services = Shelf(pub, "service", Service)
         self.trust = Shelf(pub, "trust", SignedDocument)
         self._vo = vo
         self._pub = pub

@@ -24,6 +24,7 @@ from xtreemos.aem.agent.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import GATHER_S, Candidate, NodePool, candidate, gather
 from xtreemos.aem.agent.ports import GoTo, Hello, NotMine, Run
+from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
 from xtreemos.aem.agent.tickets import Tickets
@@ -91,7 +92,8 @@ class Agent:
     async def _serve(self) -> None:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets)
-        self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config)
+        services = Services(self.pool, detached, self.session.cda.call, self.local.name)
+        self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config, services=services)
         self.core.offer(self.commands.start)
         handlers = {"cda": self._cda, "files": self._files, "logout": self._logout, "prolong": self._prolong, "sit": self._sit, "whoami": self._whoami}
         handlers |= {"shell": lambda _call: self.shells.open(), "ssh": self._ssh_door}

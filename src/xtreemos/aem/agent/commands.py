@@ -26,6 +26,7 @@ from xtreemos.aem.agent.named import Named, ids_of, mark_arrays, resolve
 from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.agent.ports import Done, Ended, Hello, Output, Run, RunEvent
 from xtreemos.aem.agent.remote import Placement
+from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.since import since_at
 from xtreemos.aem.agent.tables import (
     add_rows,
@@ -173,11 +174,13 @@ class Commands:
         whoami: Callable[[], dict[str, Any]],
         detached: Any = None,
         ssh_config: Callable[[], Awaitable[str]] | None = None,
+        services: Services | None = None,
     ) -> None:
         self.core = core
         self.whoami = whoami
         self.detached = detached
         self.ssh_config = ssh_config
+        self._offered_services = services
         self._moving = moving.Moving(core, detached, self._row_named)
 
     async def start(self, name: str, words: list[str], hello: Hello) -> Run | Done:
@@ -477,6 +480,8 @@ class Commands:
                 read = await input_for(given, hello.pid, spec.user, spec.vo, out.error)
                 spec = msgspec.structs.replace(spec, input=read)
             await self.core.check(spec)
+            if chosen.name:
+                spec = await self._named().claim(spec, chosen)
             await self.detached.submit(spec)
             jobs, errors = spec.tasks(), (await again.submit_all(self.detached, notices))[1]
         await out.write("".join(f"{job}\n" for job in jobs))
@@ -485,6 +490,22 @@ class Commands:
         for error in errors[:1]:
             raise error
         return 0
+
+    # -- services --------------------------------------------------------------------------------------------------------
+
+    def _named(self) -> Services:
+        if self._offered_services is None:
+            raise UsageError("services are not offered here", "do that in your own log-in")
+        return self._offered_services
+
+    async def _services(self, words: list[str], _hello: Hello, out: Out) -> int:
+        return await self._named().show(words, out.write)
+
+    async def _forward(self, words: list[str], hello: Hello, out: Out) -> int:
+        return await self._named().forward("forward", words, hello, out.write, out.error)
+
+    async def _open(self, words: list[str], hello: Hello, out: Out) -> int:
+        return await self._named().forward("open", words, hello, out.write, out.error)
 
     # -- the VO ----------------------------------------------------------------------------------------------------------
 

@@ -59,7 +59,7 @@ ELSEWHERE = frozenset(
         "not-trusted",
     }
 )
-COMMANDS: tuple[str, ...] = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart")
+COMMANDS: tuple[str, ...] = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart", "services", "forward", "open")
 COMMANDS += ("stat", "flow")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 

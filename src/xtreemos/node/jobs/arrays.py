@@ -40,7 +40,7 @@ class _Shared:
 
 def may_share(spec: JobSpec) -> bool:
     """Tell whether a task of an array may run in the array's sandbox."""
-    return spec.cpus is None and spec.memory_bytes is None and spec.keep_s is None and not (spec.course and spec.course.always)
+    return spec.cpus is None and spec.memory_bytes is None and spec.keep_s is None and not spec.service and not (spec.course and spec.course.always)
 
 
 class Arrays:

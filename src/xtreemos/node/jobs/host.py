@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -59,6 +60,9 @@ class Host:
     shared: Callable[[str], Awaitable[tuple[Bind, ...]]] = _no_binds
     scratch: Callable[[str, str, int], Awaitable[tuple[Bind, ...]]] = _no_binds
     """Without any, a job's /tmp is its own, in memory."""
+    hosts: Callable[[str], tuple[Bind, ...]] = lambda _vo: ()
+    quiet: Callable[..., AbstractAsyncContextManager[None]] = lambda _running, **_how: contextlib.nullcontext()
+    """Around the move of a job: see `Serving.quiet`."""
     gids: Callable[[str, str], tuple[int, ...]] = lambda _user, _vo: ()
     shown: Callable[[str, str], str] = lambda user, _vo: user
     """What a member of a VO is called in jobs on this machine."""

@@ -391,7 +391,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            has_display=spec.display, part=spec.part,
+            has_display=spec.display, part=spec.part, service=spec.service,
         )  # fmt: skip
         self.live[running.key] = running
         self.host.entered()
@@ -425,7 +425,7 @@ class LocalJobs:
                 self.host.open_display(running.netns)
             if spec.part is not None:
                 await self.host.prepare_part(spec.part, running.netns)
-            work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid))
+            work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid), *self.host.hosts(spec.vo))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made

@@ -59,6 +59,7 @@ class Running:
     """It has its caller's very descriptors."""
     has_display: bool = False
     part: Part | None = None
+    service: str = ""
     follower: ServerCall | None = None
     """The call of who has its streams."""
     keep_s: float | None = None
@@ -179,7 +180,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
-        "display": running.has_display, "part": msgspec.to_builtins(running.part),
+        "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
     }  # fmt: skip
 
 
@@ -205,6 +206,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         own_streams=row.get("stdio") == "fds",
         has_display=bool(meta.get("display")),
         part=msgspec.convert(meta.get("part"), Part | None),
+        service=str(meta.get("service", "")),
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

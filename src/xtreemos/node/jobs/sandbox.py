@@ -98,7 +98,7 @@ class Sandboxes:
         if spec.input is not None and not spec.input.path:
             work = (*work, keep_input(folder, spec.input.data, uid))
         if spec.part is not None:
-            work = (*work, *layout.binds(spec.part, folder))
+            work = (*work, *layout.binds(spec.part, folder, next((one.source for one in work if one.target == "/etc/hosts"), "/etc/hosts")))
         return SandboxSpec(
             uid=uid,
             gid=uid,

@@ -35,11 +35,11 @@ def variables(part: Part) -> dict[str, str]:
     }  # fmt: skip
 
 
-def binds(part: Part, folder: Path) -> tuple[Bind, ...]:
-    """Write the part's files into its folder on this node; return how it sees them."""
+def binds(part: Part, folder: Path, hosts: str) -> tuple[Bind, ...]:
+    """Write the part's files into its folder on this node; return how it sees them. `hosts`: the file of other jobs."""
     names = "".join(f"{address(index)} p{index}\n" for index in range(part.count))
     with contextlib.suppress(FileNotFoundError):
-        names += Path("/etc/hosts").read_text(encoding="utf-8", errors="replace")
+        names += Path(hosts).read_text(encoding="utf-8", errors="replace")
     for name, text in {"hosts": names, "hostfile": "".join(f"p{index}\n" for index in range(part.count))}.items():
         (folder / name).write_text(text, encoding="utf-8")
         (folder / name).chmod(0o444)

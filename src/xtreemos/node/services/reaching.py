@@ -1,0 +1,156 @@
+"""The way from this node's jobs to services. Each name has an address in their /etc/hosts, and the node's rules bring connections to it here.
+
+Where a connection comes from tells its job and user; where it was meant for, the service. The service's node believes a ticket of that user, not us.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import os
+import socket
+import struct
+from collections.abc import Mapping
+from pathlib import Path
+
+from xtreemos.aem.agent.dialing import Dialer
+from xtreemos.aem.agent.nodes import NodePool, gather
+from xtreemos.errors import XosError
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import jobnet
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.listener import accept_each
+from xtreemos.foundation.sandbox import Bind
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.document import Trust
+from xtreemos.vo.model import Service
+
+log = logging.getLogger(__name__)
+
+HOSTS = Path("/etc/hosts")
+CONNECTIONS_MAX = 250
+SO_ORIGINAL_DST = 80
+IP_FREEBIND = 15
+
+
+def address_of(record: Service) -> str:
+    """Return where jobs find a service. Pure."""
+    return f"{jobnet.SERVICES.removesuffix('0.0/16')}{record.number >> 8}.{record.number & 0xFF}"
+
+
+class Reaching:
+    """Of one node."""
+
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime]) -> None:
+        self._jobs = jobs
+        self._vos = vos
+        self._known: dict[str, dict[str, Service]] = {}
+        """By VO and address."""
+        self._written: dict[str, int] = {}
+        """By VO: of when the machine's own file was, that is in its file."""
+        self._dialers: dict[str, tuple[Trust, Dialer]] = {}
+        self._tickets: dict[tuple[str, str], bytes] = {}
+        self._joined = Tasks()
+
+    def follow(self, runtime: VoRuntime) -> None:
+        """Keep the names of a VO's services true in its jobs, from now on."""
+
+        def changed(key: str, _value: bytes | None) -> None:
+            if key.startswith("service."):
+                records = [Service.from_bytes(value) for name, value in runtime.public.items() if name.startswith("service.")]
+                self._known[runtime.vo] = {address_of(one): one for one in records}
+                self._written.pop(runtime.vo, None)
+                self.hosts(runtime.vo)
+
+        runtime.watchers.add(changed)
+
+    def _dialer(self, vo: str) -> Dialer:
+        """Return the way to a VO's services, made anew when the VO has another document."""
+        runtime = self._vos[vo]
+        if vo not in self._dialers or self._dialers[vo][0] is not runtime.issued.trust:
+            pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric))
+            self._dialers[vo] = runtime.issued.trust, Dialer(pool, self._jobs.node)
+        return self._dialers[vo][1]
+
+    def hosts(self, vo: str) -> tuple[Bind, ...]:
+        """Return the /etc/hosts of a VO's jobs: the machine's, and behind it the services. None if the machine's is no plain file."""
+        path = self._jobs.paths.run / f"hosts-{vo}"
+        try:
+            changed_ns = HOSTS.lstat().st_mtime_ns
+            if self._written.get(vo) != changed_ns:
+                with open(os.open(HOSTS, os.O_RDONLY | os.O_NOFOLLOW), "rb") as own, open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
+                    os.fchmod(file.fileno(), 0o644)
+                    file.write(own.read() + "".join(f"\n{at} {one.name}" for at, one in self._known.get(vo, {}).items()).encode() + b"\n")
+                    file.truncate()  # in place: running jobs have this very file
+                self._written[vo] = changed_ns
+        except OSError as error:
+            log.debug("jobs do not find services by name: %s", error)
+            return ()
+        return (Bind(str(path), str(HOSTS), writable=False),)
+
+    def keeping_tickets(self, delegate: Handler) -> Handler:
+        """Return `files.delegate`, which also leaves the caller's ticket here."""
+
+        @functools.wraps(delegate)
+        async def keep(call: ServerCall) -> object:
+            answer = await delegate(call)
+            if isinstance(ticket := call.params.get("ticket"), bytes):
+                self._tickets[call.caller.vo, call.caller.name] = ticket
+            return answer
+
+        return keep
+
+    async def run(self) -> None:
+        """Take the connections of jobs, for ever."""
+        listener = socket.socket()
+        try:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            listener.setsockopt(socket.SOL_IP, IP_FREEBIND, 1)
+            listener.bind((jobnet.GATEWAY, jobnet.SERVICE_PORT))
+            listener.listen(CONNECTIONS_MAX)
+        except OSError as error:
+            listener.close()
+            log.warning("jobs here reach no services: port %d: %s", jobnet.SERVICE_PORT, error.strerror)
+            return
+        stop = accept_each(listener, self._taken)
+        try:
+            await asyncio.get_running_loop().create_future()
+        finally:
+            stop()
+            await self._joined.close()
+
+    def _taken(self, sock: socket.socket, source: tuple[str, int]) -> None:
+        running = next((one for one in self._jobs.live.values() if one.netns and jobnet.address_at(one.netns) == source[0]), None)
+        record = None
+        with contextlib.suppress(OSError):  # it was not meant for a service
+            port, address = struct.unpack("!2xH4s8x", sock.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16))
+            record = self._known.get(running.vo if running else "", {}).get(socket.inet_ntoa(address))
+        if running is None or record is None or record.port != port or len(self._joined) >= CONNECTIONS_MAX:
+            _reset(sock)
+        else:
+            self._joined.start(self._join(sock, running, record.name), f"{running.key} to {record.name}").add_done_callback(lambda _task: sock.close())
+
+    def _ticket(self, running: Running) -> bytes:
+        if not running.detached:
+            return self._tickets.get((running.vo, running.user), b"")
+        tasks = (one for one in self._jobs.live.values() if one.array == running.job) if running.attempt == SANDBOX else iter(())
+        return self._jobs.spec_of(next(tasks, running)).files
+
+    async def _join(self, sock: socket.socket, running: Running, name: str) -> None:
+        sock.setblocking(False)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        try:
+            await self._dialer(running.vo).join(sock, name, {"ticket": self._ticket(running)})
+        except XosError as error:
+            running.say(error.line())
+            _reset(sock)
+
+
+def _reset(sock: socket.socket) -> None:
+    """End a connection so that its program sees an error, not an empty answer."""
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.close()

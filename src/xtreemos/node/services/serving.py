@@ -1,0 +1,125 @@
+"""The copies of services that run on this node: who may connect, and the connections, which are made in each job's own network."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import socket
+import time
+from collections.abc import AsyncIterator, Mapping
+from typing import Any
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import NotFound, PermissionRefused, TryLater
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.tunnel import Tunnel
+from xtreemos.foundation.netsockets import tcp_socket_in
+from xtreemos.names import array_of
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.model import Service
+from xtreemos.xtreemfs.ticket import chain_judge, verify_ticket
+
+CONNECT_S = 2.0
+QUIET_S = 10.0  # a job that is to move has so long to finish its connections
+CONNECTIONS_MAX = 500  # of the 1024 descriptors that xosd may have
+
+
+def record_of(runtime: VoRuntime, name: str) -> Service | None:
+    """Return what the VO knows of a service."""
+    held = runtime.public.get(f"service.{name}")
+    return None if held is None else Service.from_bytes(held)
+
+
+class Serving:
+    """Of one node."""
+
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime]) -> None:
+        self._jobs = jobs
+        self._vos = vos
+        self._open = collections.Counter[str]()
+        self._quiet: set[str] = set()
+        self._closed = asyncio.Condition()
+
+    def methods(self) -> dict[str, Handler]:
+        """Return the table for the TLS listener."""
+        return {"service.connect": guarded(frozenset({"user", "node"}), after(self._jobs.wait_life, self._connect))}
+
+    def _copies(self, vo: str) -> list[Running]:
+        """Return the jobs that may get connections. A name counts only for jobs of the user who has it."""
+        here = (one for one in self._jobs.live.values() if one.service and one.vo == vo and one.state == "running" and one.key not in self._quiet)
+        return [one for one in here if (record := record_of(self._vos[vo], one.service)) is not None and record.user == one.user]
+
+    def names(self, vo: str) -> list[str]:
+        """Return the services of a VO that run here."""
+        return sorted({one.service for one in self._copies(vo)}) if vo in self._vos else []
+
+    def check(self, spec: JobSpec) -> None:
+        """Refuse a job whose name is by now that of another one which must be alone. Raises TryLater: the VO's word may be on its way."""
+        record = record_of(self._vos[spec.vo], spec.service) if spec.service else None
+        if record is not None and record.alone and array_of(record.job) != array_of(spec.job):
+            raise TryLater(f"job {record.job} has taken over service {spec.service}", f"xos kill {spec.job}")
+
+    @contextlib.asynccontextmanager
+    async def quiet(self, running: Running, *, drop: bool) -> AsyncIterator[None]:
+        """Give a job no new connections meanwhile, and wait for the end of those that it has. Raises TryLater: they do not end."""
+        self._quiet.add(running.key)
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(QUIET_S), self._closed:
+                    await self._closed.wait_for(lambda: not self._open[running.key])
+            if self._open[running.key] and not drop:
+                raise TryLater(f"serves {self._open[running.key]} connections", "say --drop-connections if it can do without")
+            yield
+        finally:
+            self._quiet.discard(running.key)
+
+    def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
+        user = call.caller.name
+        if call.caller.kind == "node":
+            if record.share == "vo":
+                return
+            judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
+            user = verify_ticket(bytes(call.params.get("ticket") or b""), vo=runtime.vo, node=user, now_s=time.time(), verify_chain=judge).user
+        if user not in runtime.users or not record.admits(runtime.users[user]):
+            runtime.admission.refuse(str(call.caller), "service.connect", f"{record.name} is not for {user}", call.caller.address)
+            raise PermissionRefused(f"service {record.name} is not for {user}", f"{record.user} decides that, by `xos sub --share`")
+
+    async def _connect(self, call: ServerCall) -> Any:
+        """`service.connect {name, ticket?}` of a user, or of a node with his ticket for files: EVENT `connected`, then bytes both ways as stream 0."""
+        runtime, name = self._vos[call.caller.vo], str(call.params.get("name"))
+        record = record_of(runtime, name)
+        if record is None:
+            raise NotFound(f"there is no service {name[:64]}", "see `xos services`")
+        self._admit(call, runtime, record)
+        if self._open.total() >= CONNECTIONS_MAX:
+            raise TryLater(f"node {self._jobs.node} has {CONNECTIONS_MAX} connections to services")
+        why = f"service {name} does not run on node {self._jobs.node}"
+        for running in sorted((one for one in self._copies(runtime.vo) if one.service == name), key=lambda one: self._open[one.key]):
+            if await self._serve(call, running, record.port):
+                return {}
+            why = f"job {running.job} of service {name} has not opened port {record.port}"
+        raise TryLater(why, "see `xos logs`")
+
+    async def _serve(self, call: ServerCall, running: Running, port: int) -> bool:
+        """Carry one connection to its end; False: the job does not take it."""
+        if running.netns is None or running.key in self._quiet:
+            return False
+        self._open[running.key] += 1
+        try:
+            with tcp_socket_in(running.netns) as sock:
+                try:
+                    await asyncio.wait_for(asyncio.get_running_loop().sock_connect(sock, ("127.0.0.1", port)), CONNECT_S)
+                except OSError:
+                    return False
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                call.send_event({"type": "connected"})
+                await Tunnel(call, sock).run()
+                return True
+        finally:
+            self._open -= collections.Counter([running.key])
+            async with self._closed:
+                self._closed.notify_all()
