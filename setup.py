@@ -52,6 +52,7 @@ class Modules(build_py):
         if compiles() and not self.editable_mode:
             for name in ("init", "sshfront"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
+            build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             build("preload/criu", Path(self.build_lib) / "xtreemos/native/libxoscriu.so", "-shared", "-fPIC")
 

@@ -32,6 +32,8 @@ ARGV_BYTES_MAX = 128 * 1024
 ENV_BYTES_MAX = 256 * 1024
 CPUS_MAX = 4096.0
 RETRY_MAX = 100
+DEPTH_MAX = 8
+"""Ancestors of one job."""
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
@@ -66,6 +68,14 @@ class Input(msgspec.Struct, frozen=True):
     path: str = ""
     offset: int = 0
     data: bytes = b""
+
+
+class Ancestor(msgspec.Struct, frozen=True, array_like=True):
+    """The attempt of a job that another one descends from. `adopts`: it wants the orphans below it."""
+
+    job: str
+    attempt: int
+    adopts: bool = False
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -119,11 +129,17 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The checkpoint from which it goes on, in place of a start."""
     seen: Seen | None = None
     """Of a foreground job that goes on from a checkpoint."""
+    ancestors: tuple[Ancestor, ...] = ()
+    """The job that has started it, last, and those above that one (see `family`)."""
+    adopts: bool = False
+    into: str = ""
+    """The job beside whose processes it runs."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
         check_vo(self.vo)
         check_user(self.user)
+        self._check_family()
         if self.node is not None:
             check_node(self.node)
         if not self.argv or not self.argv[0]:
@@ -154,6 +170,19 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"--count {self.count} is not between 1 and {ARRAY_TASKS_MAX}")
         if self.count > 1 and (task_index(self.job) != 0 or not self.detached):
             raise BadSpec("an array is detached, and its id is that of its first task")
+
+    def _check_family(self) -> None:
+        for job in (*(one.job for one in self.ancestors), *([self.into] if self.into else ())):
+            check_job(job)
+        if len(self.ancestors) > DEPTH_MAX:
+            raise BadSpec(f"a job has at most {DEPTH_MAX} ancestors")
+        if self.into and (self.detached or self.retry):
+            raise BadSpec("a program beside a job runs in the foreground, and once")
+
+    @property
+    def parent(self) -> str:
+        """The job that has started it; "" if a log-in has."""
+        return self.ancestors[-1].job if self.ancestors else ""
 
     def tasks(self) -> list[str]:
         """Return the job ids that this describes: one, or one for each task of the array, in order."""

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from xtreemos.aem.contact import Contact
+from xtreemos.aem.family import lent_to
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import BadSpec
 from xtreemos.aem.manager import model
@@ -308,7 +309,7 @@ class NodeJobs:
             if is_new and start.arrives:
                 self._check_arrived(start)
             elif is_new:
-                self._check_room()
+                self._check_room(len(spec.ancestors))
                 if not judged.admitted:
                     await self._hooks.admit(submission, start.attempt)
                     judged.admitted = True
@@ -323,10 +324,10 @@ class NodeJobs:
         if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):
             raise NotFound(f"node {self._node} went down meanwhile")
 
-    def _check_room(self) -> None:
+    def _check_room(self, depth: int) -> None:
         if self._hooks.draining():
             raise TryLater(f"node {self._node} takes no new jobs")
-        if len(self._held) >= self._offered_slots() + AHEAD_MAX:
+        if len(self._held) >= self._offered_slots() + AHEAD_MAX and not lent_to(depth, self._hooks.capacity().drivers):
             raise TryLater(f"node {self._node} is full")
 
     def _offered_slots(self) -> int:
@@ -384,11 +385,23 @@ class NodeJobs:
         while True:
             free = self._hooks.capacity().slots - self._running_count()
             batch = [self._pending.popleft() for _ in range(min(free, len(self._pending)))] if free > 0 else []
+            batch = batch or self._for_lent_slots()
             if batch:
                 await self._launch_all(batch)
                 continue
             self._wake_launch.clear()
             await self._wake_launch.wait()
+
+    def _for_lent_slots(self) -> list[Key]:
+        """Take the first one out of the line that may have the slot of a job which starts jobs."""
+        capacity = self._hooks.capacity()
+        free = capacity.slots - self._running_count()
+        for key in self._pending if capacity.drivers else ():
+            held = self._held.get(key)
+            if held is not None and held.submission is not None and free + lent_to(len(held.submission.spec.ancestors), capacity.drivers) > 0:
+                self._pending.remove(key)
+                return [key]
+        return []
 
     async def _launch_all(self, batch: list[Key]) -> None:
         noted = [key for key in batch if key in self._held and self._held[key].handed]
@@ -479,7 +492,7 @@ class NodeJobs:
             store=self._store.store_id,
             clock_id=self._clock_id,
             clock_s=self._hooks.clock_s(),
-            capacity=Capacity(capacity.slots + ahead, capacity.cpus, capacity.memory_bytes),
+            capacity=Capacity(capacity.slots + ahead, capacity.cpus, capacity.memory_bytes, capacity.drivers),
             draining=self._hooks.draining(),
             facts_id=facts_id,
             facts=facts if self._want_facts else None,

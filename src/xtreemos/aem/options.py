@@ -97,6 +97,8 @@ class RunOptions:
     """`argv` are names of jobs, of which those that failed run once more."""
     keep_s: float | None = None
     drop_connections: bool = False
+    adopt: bool = False
+    into: str | None = None
 
 
 def _add_common(parser: argparse.ArgumentParser) -> None:
@@ -122,6 +124,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         "--keep", type=duration_s, nargs="?", const=0.0, metavar="TIME", help="save it so often, and go on from there elsewhere if the node dies"
     )
     parser.add_argument("--drop-connections", action="store_true", help="it may move though it has connections to others, which end then")
+    parser.add_argument("--adopt", action="store_true", help="jobs below it whose parent has ended become its children")
 
 
 @functools.cache  # making one costs a tenth of a start
@@ -140,6 +143,7 @@ def _parser(name: str) -> Parser:
             default=None,
             help="a terminal on the far side even if only one side is one",
         )
+        parser.add_argument("--into", metavar="JOB", help="beside a running job of yours: with its processes, its network and its folder")
         parser.add_argument("-T", "--no-tty", dest="tty", action="store_false", help="no terminal on the far side")
         parser.add_argument(
             "--times",
@@ -260,4 +264,6 @@ def parse(name: str, words: list[str]) -> RunOptions:
         again=bool(getattr(found, "again", False)),
         keep_s=found.keep,
         drop_connections=found.drop_connections,
+        adopt=found.adopt,
+        into=getattr(found, "into", None),
     )

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 CallerKind = Literal["anonymous", "user", "node", "local"]
+JOB_ROLE = "job:"
+"""Before a job's id, the role of credentials that are that job's (see `vo.children`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,6 +34,14 @@ class Caller:
     def has_role(self, role: str) -> bool:
         """Tell whether a verified credential gives `role`."""
         return role in self.roles
+
+    @property
+    def job(self) -> str:
+        """The job whose credentials these are; "" for those of a log-in or a node."""
+        for role in self.roles:
+            if role.startswith(JOB_ROLE):
+                return role.removeprefix(JOB_ROLE)
+        return ""
 
     def __str__(self) -> str:
         """Say it as the audit does: `user alice@demo`, `node n2@demo`, `local uid 0`, `anonymous`."""

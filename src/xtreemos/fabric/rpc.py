@@ -678,8 +678,8 @@ class Server:
 
 
 def _who(caller: Caller) -> tuple[object, ...]:
-    """Return whose connections count together."""
-    return caller.kind, caller.vo, caller.name, caller.uid, caller.address if caller.kind == "anonymous" else ""
+    """Return whose connections count together. A user's jobs cannot keep the user out."""
+    return caller.kind, caller.vo, caller.name, caller.uid, bool(caller.job), caller.address if caller.kind == "anonymous" else ""
 
 
 async def serve_unix(

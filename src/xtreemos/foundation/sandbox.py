@@ -121,6 +121,8 @@ class SandboxSpec:
     netns: str | None = None
     hidden: tuple[str, ...] = ()
     tmp_bytes: int = TMP_BYTES
+    beside: tuple[tuple[str, str], ...] = ()
+    """Namespaces of another job that it joins, rows of (kind, path); one of them is that of the processes."""
 
     def __post_init__(self) -> None:
         if not self.argv or any(b"\0" in bytes_of(word) for word in (*self.argv, self.cwd)):
@@ -196,6 +198,8 @@ def _init_argv(spec: SandboxSpec) -> list[str]:
         argv += ["--stdio-from", str(FDS_FROM)]
     if spec.outlives:
         argv += ["--outlive"]
+    if spec.beside:
+        argv += ["--beside"]
     for number in spec.shown:
         argv += ["--shown", str(number)]
     return [*argv, "--", *spec.argv]
@@ -215,6 +219,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
     args, env = _for_crun(_init_argv(spec), [f"{name}={value}" for name, value in spec.env])
     network = {"type": "network", "path": spec.netns} if spec.netns else {"type": "network"}
     spaces: list[dict[str, str]] = [{"type": kind} for kind in ("pid", "mount", "ipc", "uts", "cgroup")]
+    spaces = [space | {"path": path} if (path := dict(spec.beside).get(space["type"])) else space for space in spaces]
     return {
         "ociVersion": "1.0.0",
         "process": {
@@ -230,7 +235,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
         "root": {"path": spec.root or "rootfs", "readonly": True},
         "hostname": spec.hostname,
         "mounts": _mounts(spec, resolver),
-        "hooks": {"createRuntime": [{"path": spec.init_path, "args": ["init", "--scatter"]}]},
+        "hooks": {"createRuntime": [] if spec.beside else [{"path": spec.init_path, "args": ["init", "--scatter"]}]},
         "linux": {
             "namespaces": [*spaces, network],
             "devices": [

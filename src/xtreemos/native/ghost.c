@@ -85,6 +85,12 @@ static char **given_argv;            /* not to be read any more after be_called_
 static char called_as_program;       /* by a link with its name: our words are the program's already */
 static char starts_program;          /* the command is `run` or `sub` */
 
+static char in_job;                  /* our node takes the call, and finds an agent for it */
+static char asks_again;              /* in a job, the command is `wait`: the next agent can do it as well */
+static int64_t knock_until_ms;
+
+#define JOB_FOLDER "/run/xos/app"
+
 /* ---- small things ---- */
 
 static int64_t now_ms(void)
@@ -165,6 +171,9 @@ static int find_agent_folder(char *folder, size_t n)
 {
     const char *own = getenv("XOS_AGENT_DIR"), *runtime = getenv("XDG_RUNTIME_DIR");
     struct stat st;
+    in_job = !(own && *own) && access(JOB_FOLDER "/ghost.sock", F_OK) == 0;
+    if (in_job)
+        return snprintf(folder, n, JOB_FOLDER) > 0;
     if (own && *own)
         snprintf(folder, n, "%s", own);
     else if (snprintf(folder, n, "/run/xtreemos/seats/%u", (unsigned)getuid()), stat(folder, &st) == 0)
@@ -668,6 +677,9 @@ static void on_accepted(const char *data, size_t n)
         return;
     accepted = 1;
     dying_signal = 0;
+    knock_until_ms = 0;
+    if (asks_again)
+        return;
     free(hello);
     hello = NULL;
     for (int i = 0; i < 2; i++)
@@ -765,6 +777,28 @@ static void on_message(size_t n)
     }
 }
 
+/* In a job: say hello until somebody accepts it. The node's daemon, or our agent there, may be starting anew; nothing was begun yet. */
+static void knock(void)
+{
+    if (!knock_until_ms)
+        knock_until_ms = now_ms() + RECONNECT_MS;
+    accepted = 0;
+    do {
+        struct pollfd p = {signals, POLLIN, 0};
+        close(agent);
+        agent = -1;
+        if (now_ms() > knock_until_ms) {
+            say("this job's node has not taken the command for 30 s; try again");
+            _exit(EXIT_TRY_LATER);
+        }
+        if (poll(&p, 1, RECONNECT_EVERY_MS) > 0)
+            read_signals();
+        if (dying_signal)
+            die_by(dying_signal, 0);
+        agent = connect_agent(socket_path);
+    } while (agent < 0 || send_hello() < 0);
+}
+
 /* The agent is gone without a word. With only terminals in hand its successor can take us up again. */
 static void reconnect(void)
 {
@@ -772,6 +806,10 @@ static void reconnect(void)
     close(agent);
     agent = -1;
     leave_raw();
+    if (in_job && (!accepted || asks_again)) {
+        knock();
+        return;
+    }
     if (!accepted) {
         say("the session's agent ended before the program was started; try again");
         _exit(EXIT_TRY_LATER);
@@ -883,6 +921,7 @@ static int is_fast(char **argv)
     for (size_t k = 0; argv[i] && k < sizeof names / sizeof *names; k++)
         if (!strcmp(argv[i], names[k])) {
             starts_program = k < 2;
+            asks_again = !strcmp(argv[i], "wait");
             return 1;
         }
     return 0;
@@ -957,16 +996,17 @@ int main(int argc, char **argv)
         become_program(argv);
     if (!is_fast(given_argv) || !find_agent_folder(folder, sizeof folder))
         exec_python(given_argv);
+    asks_again &= in_job;
     look_at_descriptors();
     snprintf(socket_path, sizeof socket_path, "%s/ghost.sock", folder);
     agent = connect_agent(socket_path);
-    if (agent < 0)
+    if (agent < 0 && !in_job)
         exec_python(given_argv);
     const char *here = working_folder(); /* may wait for a server: signals must end that */
     size_t ignored_count = take_signals(ignored);
     make_hello(given_argv, here, ignored, ignored_count);
     if (signals < 0 || send_hello() < 0)
-        exec_python(given_argv);
+        in_job ? knock() : exec_python(given_argv);
     open_terminals();
     mirror();
 }

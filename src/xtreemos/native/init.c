@@ -2,7 +2,7 @@
  *
  *   init [--tty] [--umask OCTAL] [--nice N] [--rlimit RESOURCE=SOFT:HARD]... [--ignore SIG]... [--fifo PATH]
  *        [--own-folder] [--cwd DIR] [--input FILE [--input-at OFFSET]] [--stdio-from FD | --stderr-from FD] [--winsize ROWSxCOLS]
- *        [--shown FD]... [--outlive] -- PROG [ARG]...
+ *        [--shown FD]... [--outlive] [--beside] -- PROG [ARG]...
  *
  * The job must not be PID 1 itself (the kernel drops default-action signals there) and must not be in an orphaned process
  * group (the kernel drops its stops); so init stays the session leader and the job is its child in a group of its own.
@@ -15,6 +15,8 @@
  * The end of the program is told before it is reaped: until jobd has read that, the first child of init is the program.
  *
  * With --own-folder the program starts in a new folder below DIR, named by XOS_JOB; at the end it goes if nothing was left in it.
+ *
+ * With --beside init is not PID 1 but a guest in another job's PID namespace: it keeps, and ends, only what is below itself.
  *
  * With --latin-1 as the first word, all others and the environment hold each byte as the character with its number: crun takes only UTF-8.
  *
@@ -96,7 +98,7 @@ struct limit { int resource; rlim_t soft, hard; };
 struct file { uint32_t major, minor; uint64_t inode; };
 
 struct options {
-    int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, shown;
+    int tty, nice, mask, own_folder, no_folder, stdio_from, stderr_from, serve, outlive, shown, beside;
     long task;
     const char *fifo, *cwd, *input;
     off_t input_at;
@@ -169,6 +171,7 @@ static void parse(struct options *o, int argc, char **argv)
         if (!strcmp(name, "--tty")) { o->tty = 1; continue; }
         if (!strcmp(name, "--own-folder")) { o->own_folder = 1; continue; }
         if (!strcmp(name, "--outlive")) { o->outlive = 1; continue; }
+        if (!strcmp(name, "--beside")) { o->beside = 1; continue; }
         if (i + 1 >= argc) usage(name);
         const char *value = argv[++i];
         if (!strcmp(name, "--umask")) o->mask = (int)number(value, 8) & 0777;
@@ -469,7 +472,7 @@ static int reap_ended(void)
 /* Send a signal to all that is left of the program. For a job that is all but ourselves, which the kernel does in one go. */
 static void signal_rest(const struct options *o, int sig)
 {
-    if (o->serve < 0) kill(-1, sig);
+    if (o->serve < 0 && !o->beside) kill(-1, sig);
     else signal_below(getpid(), sig);
 }
 
@@ -635,6 +638,7 @@ static int keep_job(struct options *o)
     sigset_t child;
     prctl(PR_SET_DUMPABLE, 0); /* the job has our uid: it must not trace us */
     block_child_signal(&child);
+    if (o->beside) prctl(PR_SET_CHILD_SUBREAPER, 1);
     if (o->tty && o->size.ws_row && ioctl(0, TIOCSWINSZ, &o->size)) die("TIOCSWINSZ");
     note_outputs(o);
     pid_t job = begin_job(o);

@@ -76,6 +76,7 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.tree.service import Trees
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.vo.founding import GridSecrets, load_grid
@@ -132,6 +133,7 @@ class Xosd:
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
         self.service = JobService(self.jobs, self.deposits, self.moves)
+        self.trees = Trees(self.jobs, self.vos, self._wake_detached)
         self.moving = Moving(self)
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
@@ -166,6 +168,8 @@ class Xosd:
             decided=self._note_program,
             origin_of=self.moves.checkpoints.origin_of,
             ended=self.moves.ended,
+            drivers=self.trees.drivers,
+            beside=self.trees.beside.sandbox,
             detached_ended=self._detached_ended,
             jobd_knows=self._jobd_knows,
         )
@@ -183,7 +187,7 @@ class Xosd:
         users = sorted({one.user for one in self.jobs.live.values() if one.vo == vo})
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
-        return {**self._facts, **self._live_facts[1], **own, **self.moves.facts()}
+        return {**self._facts, **self._live_facts[1], **own, **self.moves.facts(), "trees": True}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node, so that no program may be sent to it. One that comes all the same has come, and is taken."""
@@ -269,6 +273,7 @@ class Xosd:
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
         self.spawn(self.jobs.sweep(), "sweep")
+        self.spawn(self.trees.run(), "jobs that start jobs")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
@@ -384,6 +389,7 @@ class Xosd:
         self.spawn(runtime.run(self.spawn), f"vo {entry.vo}")
         self.spawn(reaching.look_for_ever(runtime), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
+        self.spawn(self.trees.serve(entry.vo), f"ghosts of jobs {entry.vo}")
         if core:
             self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
             await runtime.fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
@@ -432,7 +438,7 @@ class Xosd:
             launch=functools.partial(self._launch_detached, runtime),
             signal=functools.partial(self._signal_detached, runtime.vo),
             capacity=lambda: Capacity(
-                self.jobs.slots_left(runtime.vo), float(self._facts["cpus"]) * SLOTS_PER_CPU, int(self._facts["memory"])
+                self.jobs.slots_left(runtime.vo), float(self._facts["cpus"]) * SLOTS_PER_CPU, int(self._facts["memory"]), self.trees.drivers()
             ),
             facts=lambda: (int(self._live_facts[0]), dict(self.facts(runtime.vo))),
             draining=lambda: self._takes_none(runtime.vo),
@@ -446,6 +452,10 @@ class Xosd:
         return DetachedJobs(
             FabricPort(runtime.fabric), self.config.name, runtime.vo, self.store, self.commit, hooks, clock_id=boot, contact=contact
         )
+
+    def _wake_detached(self) -> None:
+        for detached in self.detached.values():
+            detached.wake()
 
     async def _jobd_knows(self, known: dict[tuple[str, int], float | None], life: str) -> None:
         for detached in self.detached.values():
@@ -525,7 +535,7 @@ class Xosd:
             "files.leave": guarded(user, self.home_rule.leave),
             "seat.take": guarded(user, self.seats.take),
         }
-        return {**table, **self.service.methods(), **self.moves.methods(), **own}
+        return self.trees.methods({**table, **self.service.methods(), **self.moves.methods(), **own})
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

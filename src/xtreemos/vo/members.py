@@ -13,6 +13,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
+from xtreemos.vo import children
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, BadToken, LoginRefused, NoSuchMember, NotAllowed
 from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, PublicUser, TokenRecord, User
@@ -267,6 +268,7 @@ class Members:
         await self.desk.revoke_user(name, who, standing=standing)
         for sid in await self.desk.registry.sessions(name).names():
             await self.sessions.end(name, sid, who)
+        await children.end_all(self.desk, name, who)
         await self.desk.registry.void_topics(self.desk.now())  # nodes have tokens for this user, by keys of their own
         await self.desk.publish_account()
 

@@ -112,6 +112,13 @@ class Session(Record, frozen=True, kw_only=True):
     issues: tuple[Issue, ...] = ()
 
 
+class JobIssues(Record, frozen=True, kw_only=True):
+    """What was issued to a job that starts jobs, key `jobissues.USER.JOB-LINE` in bucket `vo`, gone when the last of it has expired. `line`: see `children`."""
+
+    line: str
+    issues: tuple[Issue, ...]
+
+
 class Node(Record, frozen=True, kw_only=True):
     """A machine of the VO, key `node.NAME` in bucket `vo`. `owner` is the base64 Ed25519 key that signed the consent."""
 

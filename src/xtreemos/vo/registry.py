@@ -18,6 +18,7 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.vo.model import (
     Accepted,
     AuditHead,
+    JobIssues,
     JobSettings,
     Node,
     PublicNode,
@@ -232,6 +233,10 @@ class Registry:
     def sessions(self, user: str) -> Shelf[Session]:
         """Sessions of one user by id; the key names the user, so that suspending one need not read everybody's."""
         return Shelf(self._vo, f"session.{names.check_user(user)}", Session)
+
+    def job_issues(self, user: str) -> Shelf[JobIssues]:
+        """What was issued to the jobs of one user."""
+        return Shelf(self._vo, f"jobissues.{names.check_user(user)}", JobIssues)
 
     async def session_owner(self, sid: str) -> str | None:
         """Whose session `sid` is, None if there is none."""

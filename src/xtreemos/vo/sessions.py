@@ -18,7 +18,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.vo import pop
+from xtreemos.vo import children, pop
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_issue, kinds
 from xtreemos.vo.errors import Busy, LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -241,6 +241,7 @@ class Sessions:
             except RevisionMismatch:
                 continue
             break
+        await children.end(self.desk, user, sid, who, jobs=jobs)
 
     async def logout(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
         """End the caller's own session everywhere; answers `{sid}`."""

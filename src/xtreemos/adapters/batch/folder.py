@@ -18,7 +18,6 @@ SYSTEMS = {"slurm": ("sbatch", "scancel", "squeue", "sacct", "sinfo", "srun"), "
 
 _COMMAND = """\
 #!/bin/sh
-[ -z "$XOS_JOB" ] || { echo "NAME: error: a job of the grid cannot ask for jobs" >&2; exit 1; }
 exec xos batch SYSTEM NAME "$@"
 """
 _SRUN = """\

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -27,6 +28,7 @@ from xtreemos.aem.agent.ports import Hello, Run
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
 from xtreemos.aem.agent.tickets import Tickets
+from xtreemos.aem.agent.vouching import vouch
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.connection import Fabric
@@ -65,7 +67,7 @@ class Agent:
         self.tickets = Tickets(session)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, self.tickets.give)
         self.local = local
-        self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local)
+        self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool))
         self.ghosts = GhostServer(chooser=lambda hello: choose(hello.words, session.entry.vo), resumer=self._resume)
         self._named = True
         self.home_problem = ""

@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import again, killing, moving
+from xtreemos.aem.agent import again, killing, moving, trees
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.input import Given, input_for
@@ -214,7 +214,7 @@ class Commands:
                 raise answer
             add_rows(rows, answer["jobs"])
         mark_arrays(rows.values())
-        return sorted(rows.values(), key=lambda row: (row.get("started_at") or row.get("submitted_at") or 0.0, row["job"]))
+        return sorted(trees.mark_parents(list(rows.values())), key=lambda row: (row.get("started_at") or row.get("submitted_at") or 0.0, row["job"]))
 
     async def named(self, words: list[str]) -> list[Named]:
         """Understand names of jobs: ids, tasks as `ARRAY.7`, whole arrays."""
@@ -248,20 +248,25 @@ class Commands:
         parser.add_argument(
             "--since", type=lambda text: since_at(text, time.time()), metavar="TIME", help="ended ones since then: 2h, yesterday, 2026-12-01 (up to 7 days)"
         )
+        parser.add_argument("--tree", action="store_true", help="each job below the one that has started it; with names, those and their descendants")
         parser.add_argument("jobs", nargs="*", metavar="JOB", help="a job, an array, or a task as ARRAY.7")
         chosen = parser.parse_args(words)
         ended = chosen.all or chosen.since is not None
-        if chosen.jobs:
+        if chosen.jobs and not chosen.tree:
             rows = await self._rows_named(chosen.jobs)
         else:
             wanted = None if not ended else time.time() - DAY_S if chosen.since is None else chosen.since
             rows = await self.rows(everybody=chosen.all and "admin" in self.whoami()["roles"], since_at=wanted, moves=True)
             rows = rows if chosen.since is None else since(rows, chosen.since)
+            rows = trees.below(rows, ids_of(await self.named(chosen.jobs))) if chosen.jobs else rows
         if chosen.json:
             shown = [row for row in rows if ended or chosen.jobs or not has_ended(row)]
-            await out.write(json.dumps([{**row, "elapsed_s": elapsed_s(row, time.time())} for row in shown], indent=1) + "\n")
+            await out.write(json.dumps([{**trees.for_programs(row), "elapsed_s": elapsed_s(row, time.time())} for row in shown], indent=1) + "\n")
             return 0
-        rows = name_tasks(rows) if chosen.jobs else fold_arrays(rows, ended=ended)
+        if chosen.tree:
+            rows = name_tasks(trees.draw([row for row in rows if ended or not has_ended(row)]))
+        else:
+            rows = name_tasks(rows) if chosen.jobs else fold_arrays(rows, ended=ended)
         others = any(row["user"] != self.core.user for row in rows)
         await out.write(ps_table(rows, out.size.cols if out.terminal else None, users=others, dates=chosen.since is not None))
         return 0
@@ -278,7 +283,7 @@ class Commands:
             live = [row for row in rows if not has_ended(row)]
             nodes = await self._ask_nodes("")
             if chosen.json:
-                await out.write(json.dumps({"jobs": live, "nodes": [_node_row(one) for one in nodes]}, indent=1) + "\n")
+                await out.write(json.dumps({"jobs": [trees.for_programs(row) for row in live], "nodes": [_node_row(one) for one in nodes]}, indent=1) + "\n")
                 return 0
             screen = top_screen(name_tasks(live) if chosen.jobs else fold_arrays(rows, ended=False), nodes, out.size.cols if out.terminal else None)
             await out.write(("\x1b[H\x1b[2J" if out.terminal else "") + screen)
@@ -333,6 +338,12 @@ class Commands:
     async def _kill(self, words: list[str], hello: Hello, out: Out) -> int:
         order = killing.understand(words)
         await out.write(order.answer)
+        if order.descendants:
+            signaller, jobs = trees.Signaller(self.core.pool, self.detached), ids_of(await self.named(list(order.jobs)))
+            errors = await signaller.send_down(self.rows, jobs, order.signal, processes=order.tree)
+            for error in errors[:ERRORS_TOLD]:
+                await out.error(error.line())
+            return errors[-1].exit_code if errors else 0
         return await killing.Killer(order, self.core.pool, self.detached).kill(self._rows_to_kill, out.error, patient=hello.isatty[2])
 
     async def _wait(self, words: list[str], _hello: Hello, out: Out) -> int:
@@ -502,6 +513,7 @@ class Commands:
             valid = f"valid until {moment(me['ends_at'])}"
             if me["revoked"]:
                 valid = f"{'over' if me['over'] else 'revoked'}: log in again"
+            valid = f"in job {me['job']}" if "job" in me else valid
             await out.write(f"{me['user']}@{me['vo']}  session {me['sid'][:8]}  roles {','.join(me['roles'])}  {valid}\n")
             if me["others"]:
                 await out.write(f"also logged in to {', '.join(me['others'])}: xos --vo VO ..., or xos vo default VO\n")

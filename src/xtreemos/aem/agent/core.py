@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.aem import options
+from xtreemos.aem.agent import trees
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
@@ -59,19 +60,21 @@ COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoa
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
+Vouch = Callable[[str, str], Awaitable[None]]
 Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 
 
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None) -> None:
-        """`grid`: the folder of the grid that the session is of."""
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None) -> None:
+        """`grid`: the folder of the grid that the session is of. `vouch(job, node)` tells a node that we follow that job there."""
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
         self.local = local
+        self._vouch = vouch
         self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
         self._trials = itertools.count(1)
@@ -106,6 +109,8 @@ class AgentCore:
         if chosen.vo not in (None, self.vo):
             raise UsageError(f"this session is of VO {self.vo}, not {chosen.vo}", f"log in first: xos login USER@{chosen.vo}")
         spec = describe(chosen, hello, self.vo, self.user)
+        if chosen.into is not None:
+            spec = await trees.beside(spec, chosen, self.pool)
         await self.check(spec)
         placement = await self._place_here(spec, chosen, hello)
         # if placed: it has the descriptors itself
@@ -123,7 +128,7 @@ class AgentCore:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
-            spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce,
+            spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
             retryable=retryable, joined=joined, no_stdin=no_stdin, times=times,
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
@@ -138,6 +143,13 @@ class AgentCore:
                 log.info("job %s is not followed to node %s: %s", job, other, error)
 
         self._beside.start(introduce(), f"follow {job} to {other}")
+
+    def _vouch_for(self, job: str, node: str) -> None:
+        async def vouch() -> None:
+            if self._vouch is not None:
+                await self._vouch(job, node)
+
+        self._beside.start(vouch(), f"vouch for {job}")
 
     async def _place_here(self, spec: JobSpec, chosen: options.RunOptions, hello: Hello) -> Placement | None:
         """Start a program with the caller's own descriptors if this machine's node is the best place for it; else None.

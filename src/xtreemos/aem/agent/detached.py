@@ -85,6 +85,7 @@ def _row(row: dict[str, Any]) -> dict[str, Any]:
         "started_at": row.get("started_at") or (record or {}).get("started_at"),
         "attempt": row.get("attempt", 0),
         "moves": row.get("moves", 0),
+        "ancestors": row.get("ancestors", ()),
         "detached": True,
         "tty": False,
         "exit": record,

@@ -129,6 +129,13 @@ class GhostServer:
             ghost = _Ghost(self, connection, pid)
             self._beside.start(self._attend(ghost), f"ghost {pid}")
 
+    def adopt(self, connection: socket.socket, launcher: Launcher) -> None:
+        """Serve a ghost that somebody else has accepted and judged."""
+        self.launcher = launcher
+        connection.setblocking(False)
+        pid, _uid = peer_ids(connection)
+        self._beside.start(self._attend(_Ghost(self, connection, pid)), f"ghost {pid}")
+
     async def _attend(self, ghost: _Ghost) -> None:
         self.ghosts.add(ghost)
         if self._watcher is None or self._watcher.done():
@@ -306,6 +313,7 @@ class _Ghost:
                 os.close(fd)
             raise
         self._parts.clear()
+        self._hello = replace(self._hello, pid=self._pid or self._hello.pid)  # in a job it knows itself by another number
         return self._hello, self._first_fds
 
     def _on_first(self, value: wire.FromGhost, fds: list[int]) -> None:

@@ -99,6 +99,7 @@ class RemoteRun:
         unwanted: Callable[[ClientCall, JobSpec], None],
         retryable: bool,
         introduce: Introduce = lambda _job, _node, _other: None,
+        vouch: Callable[[str, str], None] = lambda _job, _node: None,
         joined: bool = False,
         no_stdin: bool = False,
         times: bool = False,
@@ -116,6 +117,7 @@ class RemoteRun:
         self._reattach = reattach
         self._unwanted = unwanted
         self._introduce = introduce
+        self._vouch = vouch
         self._losses = 0
         self._times = times
         self._began = time.monotonic()
@@ -383,6 +385,8 @@ class RemoteRun:
             self._on_attached(body)
         elif kind == "moving":
             self._introduce(self.spec.job, self.node, str(body.get("node")))
+        elif kind == "vouch":
+            self._vouch(self.spec.job, self.node)
         elif kind == "kept":
             self._stdin.on_saved(int(body.get("stdin", 0)))
         elif kind == "stdin-closed":

@@ -212,7 +212,7 @@ class Machine:
                 self._end(job, Outcome.REJECTED, bad)
                 continue
             job.need, job.record, job.lost_after_s = need, event.record, spec.lost_after_s
-            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at)
+            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, ancestors=spec.ancestors)
             self._queue.add(job)
         self._dirty = True
 
@@ -692,6 +692,7 @@ class Machine:
             "attempt": row.attempt, "losses": row.losses, "retry": row.retry, "cancelled": row.cancelled,
             "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
             "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
+            "ancestors": row.ancestors,
         }  # fmt: skip
 
     def _shown_state(self, job: Job) -> str:

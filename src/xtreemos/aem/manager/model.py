@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from xtreemos.aem.jobspec import Ancestor
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation.words import readable
 
@@ -156,6 +157,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     signalled: bool = False
     arrives: str = ""
     moves: int = 0
+    ancestors: tuple[Ancestor, ...] = ()
 
 
 class MovedTo(msgspec.Struct, frozen=True):
@@ -203,6 +205,8 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     slots: int = 0
     cpus: float = 0.0
     memory_bytes: int = 0
+    drivers: tuple[int, ...] = ()
+    """Jobs there that start jobs, by depth: they lend their slots (`family.lent_to`)."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

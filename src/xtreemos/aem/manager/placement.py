@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from xtreemos.aem.family import lent_to
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import AWAY_S, Capacity, Row
 
@@ -28,10 +29,12 @@ class Need:
     memory_bytes: int | None = None
     where: str | None = None
     node: str | None = None
+    depth: int = 0
+    """How many ancestors it has."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Need:
-        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node)
+        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors))
 
     def describe(self) -> str:
         """Say it as a user would write it."""
@@ -127,7 +130,13 @@ class NodeView:
             len(self.jobs) < self.capacity.slots
             and self.cpus_used + (need.cpus or 0) <= self.capacity.cpus + 1e-9
             and self.memory_used + (need.memory_bytes or 0) <= self.capacity.memory_bytes
-        )
+        ) or self._has_lent_room(need)
+
+    def _has_lent_room(self, need: Need) -> bool:
+        """Whether drivers there have room for a deeper job. Those of their own depth do not count: they may wait for these very drivers' slots."""
+        lent = lent_to(need.depth, self.capacity.drivers)
+        deep = [job.need for job in self.jobs.values() if job.need.depth >= need.depth] if lent else []
+        return len(deep) < lent and sum(one.memory_bytes or 0 for one in (*deep, need)) <= self.capacity.memory_bytes
 
     def rank(self) -> tuple[float, float]:
         return (self.capacity.slots - len(self.jobs), self.capacity.cpus - self.cpus_used)

@@ -70,6 +70,8 @@ def verify_submission(record: bytes, verify_chain: VerifyChain) -> Submission:
     caller = verify_chain(opened.chain, spec.submitted_at)
     if caller.kind != "user" or (caller.vo, caller.name) != (spec.vo, spec.user):
         raise BadSubmission(f"{caller.name}@{caller.vo} signed a job of {spec.user}@{spec.vo}")
+    if caller.job and spec.parent != caller.job:
+        raise BadSubmission(f"job {caller.job} signed a job that is not its child")
     check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
     return Submission(spec, caller, record)
 

@@ -15,7 +15,7 @@ from typing import Any
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
 from xtreemos.errors import XosError
-from xtreemos.foundation.sandbox import Bind
+from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.names import unix_name
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import OwnerRefuses
@@ -46,6 +46,10 @@ async def _no_binds(*_whose: object) -> tuple[Bind, ...]:
     return ()
 
 
+def _alone(spec: JobSpec, _own: SandboxSpec) -> SandboxSpec:
+    raise OwnerRefuses(f"this node runs nothing beside job {spec.into}")
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Host:
     """Users are named by (user, VO), some functions also get their uid on this node."""
@@ -63,6 +67,10 @@ class Host:
     """Told of each program in the foreground that is taken, or refused with an error."""
     origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
     """Where a job comes from that goes on instead of starting."""
+    drivers: Callable[[], tuple[int, ...]] = tuple
+    """How many jobs here start jobs, by depth."""
+    beside: Callable[[JobSpec, SandboxSpec], SandboxSpec] = _alone
+    """Makes of a sandbox that of a job with `into`."""
     ended: Callable[[Running], None] = lambda _running: None
     detached_ended: Callable[[str, int, dict[str, Any], Cause], Awaitable[None]] | None = None
     jobd_knows: Callable[[dict[tuple[str, int], float | None], str], Awaitable[Any]] | None = None

@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.family import lent_to
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, short_name
@@ -53,6 +54,7 @@ FIND_OUT_EVERY_S = 0.1
 FIND_OUT_S = 10.0  # a jobd that went away in the midst of a start is back after this, or nobody can say what became of it
 SLOTS_PER_CPU = 16
 VOID_MAX = 10_000
+BESIDE_SPARE = 4  # a full node is when somebody wants to look into a job
 SWEEP_S = 120.0
 
 
@@ -302,8 +304,12 @@ class LocalJobs:
                 f"node {self.node} has {int(facts['memory']) >> 20} MiB of memory, {spec.memory_bytes >> 20} are wanted"
             )
         self.allowed(spec)
-        if self.free <= 0 and not spec.detached:
+        if self.free <= 0 and not spec.detached and self.running_count >= self.slots + self._spare(spec):
             raise NodeFull(f"node {self.node} is full ({self.slots} jobs)", "wait, or ask for another node")
+
+    def _spare(self, spec: JobSpec) -> int:
+        """How many slots a job may have beyond those that all have."""
+        return BESIDE_SPARE if spec.into else lent_to(len(spec.ancestors), self.host.drivers())
 
     async def make_void(self, vo: str, user: str, job: str, attempt: int, trial: int) -> None:
         """Refuse this start of a user's attempt, which is not here, if it still comes; another trial of it may start.
@@ -391,6 +397,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
+            ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives and spec.keep_s is None and not spec.resume, into=spec.into,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -564,6 +571,7 @@ class LocalJobs:
             stdio_fds=fds,
             serves_tasks=stdio == "tasks",
         )
+        described = self.host.beside(spec, described) if spec.into else described
         bundle = sandbox.write_bundle(folder, described)
         return {
             "job": running.key,
@@ -682,7 +690,7 @@ class LocalJobs:
         row: dict[str, Any] = {
             "job": running.job, "attempt": running.attempt, "user": running.user, "vo": running.vo, "node": self.node, "state": running.state,
             "command": running.name, "started_at": running.started_at, "tty": running.tty, "detached": running.detached, "exit": running.exit,
-            "cpu_s": 0.0, "memory_bytes": 0, "pids": 0,
+            "cpu_s": 0.0, "memory_bytes": 0, "pids": 0, "ancestors": running.ancestors,
         }  # fmt: skip
         if running.exit is not None:
             return row | history.used(running.exit)

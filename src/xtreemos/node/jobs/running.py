@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from signal import SIGKILL
 from typing import TYPE_CHECKING, Any
 
+from xtreemos.aem.family import ancestors_in
+from xtreemos.aem.jobspec import Ancestor
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
@@ -62,6 +64,10 @@ class Running:
     """Lines for whoever follows it first."""
     arrives: str = ""
     """It is the copy of a job that moves here, and runs when its manager names this word."""
+    ancestors: tuple[Ancestor, ...] = ()
+    again: bool = False
+    """An attempt before it may have run, and it starts from the beginning."""
+    into: str = ""
 
     @property
     def has_moved(self) -> bool:
@@ -174,6 +180,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "user": running.user, "vo": running.vo, "sid": running.sid, "name": running.name, "leased": running.leased,
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
+        "ancestors": running.ancestors, "again": running.again, "into": running.into,
     }  # fmt: skip
 
 
@@ -200,6 +207,9 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
+        ancestors=ancestors_in(meta.get("ancestors")),
+        again=bool(meta.get("again")),
+        into=str(meta.get("into", "")),
     )
     found.started.set()
     return found

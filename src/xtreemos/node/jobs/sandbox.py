@@ -29,7 +29,7 @@ _TEMPORARY = ("/tmp", "/var/tmp")  # noqa: S108  # the job's own, empty, where n
 _MADE = ("/proc", "/sys", "/dev", "/run")
 """Made for each job: what is in them is not known before."""
 INNER_INPUT = "/run/xos/input"
-JOB_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+JOB_PATH = f"/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:{INNER_FOLDER}/bin"
 
 
 def search_path(of_caller: str, user: str, vo: str) -> str:

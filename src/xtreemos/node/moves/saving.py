@@ -96,9 +96,12 @@ class Saver:
             return f"node {self.jobs.node} cannot save programs: {self.trouble}"
         if running.array:
             return "shares its sandbox with other tasks of its array"
+        if running.into:
+            return f"runs beside job {running.into}"
         if running.own_streams:
             return "reads and writes its caller's own descriptors"
-        return obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+        found = obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+        return "waits for a command of xos" if found.endswith("ghost.sock") else found
 
     async def check(self, running: Running, *, drop: bool) -> None:
         """Raise CannotMove if something is known to be in the way."""

@@ -1,0 +1,220 @@
+"""What the agent of jobs is to one job that calls `xos`: a log-in's parts, narrowed.
+
+All that it starts is its child, all that it sees descends from it, and of the commands it has those of OFFERED. The keys stay here, outside of the sandbox.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import logging
+import signal
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.aem import family
+from xtreemos.aem.agent import trees, whereabouts
+from xtreemos.aem.agent.commands import Commands, Out
+from xtreemos.aem.agent.core import AgentCore, split_command, wanted_grid
+from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.nodes import NodePool, gather
+from xtreemos.aem.agent.ports import Done, Hello, Run
+from xtreemos.aem.agent.remote import Placement, RemoteRun
+from xtreemos.aem.agent.session import Session
+from xtreemos.aem.agent.tables import has_ended
+from xtreemos.aem.agent.tickets import Tickets
+from xtreemos.aem.agent.vouching import vouch
+from xtreemos.aem.family import Parent, Row
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import PermissionRefused, TryLater, UsageError
+from xtreemos.fabric.connection import Fabric
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.vo.client import Issued
+from xtreemos.vo.grid import VoEntry
+
+log = logging.getLogger(__name__)
+
+OFFERED: Final = ("run", "sub", "ps", "kill", "wait", "logs", "top", "nodes", "whoami")
+"""This process sees the machine, which the job must not: no command belongs here that opens a file by a name that its caller gives."""
+OWN_MAX: Final = 10_000
+LOOK_S: Final = 0.2
+LEFT_OVER_S: Final = 30.0
+
+
+class NotInJobs(PermissionRefused):
+    """A job cannot use this command or option; it is for a log-in. Nothing was done."""
+
+    code = "not-in-jobs"
+
+
+class JobSession(Session):
+    """Credentials of a job. They are renewed the way they came, and kept nowhere: the next agent gets its own."""
+
+    def __init__(self, entry: VoEntry, issued: Issued, ask: Callable[[], Awaitable[Issued]]) -> None:
+        super().__init__(entry, issued)
+        self._ask = ask
+
+    async def _renew(self, password: str = "") -> Issued:  # noqa: ARG002  # a job has none
+        return await self._ask()
+
+    def keep(self) -> None:
+        """Keep nothing."""
+
+
+class Kin:
+    """Makes children of one job, and knows its descendants."""
+
+    def __init__(self, parent: Parent, tickets: Tickets) -> None:
+        self.parent = parent
+        self._tickets = tickets
+        self._own: deque[JobSpec] = deque(maxlen=OWN_MAX)
+        """The latest children, without their words: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
+
+    def child(self, wish: JobSpec) -> JobSpec:
+        """Return what is started for a wish. Its files it has by a ticket for jobs: those of sessions would crowd the log-in's out of a node."""
+        if wish.into:
+            raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
+        spec = family.inherit(wish, self.parent, time.time())
+        self._own.append(msgspec.structs.replace(spec, argv=["-"], env={}, input=None))
+        return msgspec.structs.replace(spec, files=self._tickets.for_job(self.parent.spec.job))
+
+    def among(self, rows: list[Row]) -> list[Row]:
+        """Return the rows of descendants."""
+        if not all(row.get("ancestors") for row in rows):
+            own = {job: spec.ancestors for spec in self._own for job in spec.tasks()}
+            rows = [{**row, "ancestors": own[row["job"]]} if row["job"] in own else row for row in rows]
+        return [row for row in rows if family.is_below(row, [self.parent.spec.job])]
+
+
+class _Core(AgentCore):
+    def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session) -> None:
+        spec = kin.parent.spec
+        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool))
+        self._kin = kin
+
+    def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
+        return super().follow(spec if joined else self._kin.child(spec), placement, joined=joined, no_stdin=no_stdin, times=times)
+
+
+class _Detached(Detached):
+    def __init__(self, kin: Kin, fabric: Fabric, session: Session, tickets: Tickets) -> None:
+        super().__init__(fabric, session, tickets)
+        self._kin = kin
+
+    async def submit(self, spec: JobSpec) -> str:
+        return await super().submit(self._kin.child(spec))
+
+    async def rows_of(self, jobs: Iterable[str]) -> list[Row]:
+        return self._kin.among(await super().rows_of(jobs))
+
+
+class _Commands(Commands):
+    def __init__(self, kin: Kin, core: AgentCore, detached: Detached, whoami: Callable[[], dict[str, Any]]) -> None:
+        super().__init__(core, whoami=whoami, detached=detached)
+        self._kin = kin
+
+    async def rows(self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False) -> list[Row]:  # noqa: ARG002  # no job is an administrator
+        return trees.mark_parents(self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job])
+
+    async def _wait(self, words: list[str], hello: Hello, out: Out) -> int:
+        """Without words wait for all children, and end with 0, as a shell does."""
+        if words:
+            return await super()._wait(words, hello, out)
+        own = self._kin.parent.spec
+        looks = empty_max = 2 if own.adopts else 1  # a listing is not of one moment: it may have the end of a child, and lack that one's last submission
+        while True:
+            children = [row for row in await self._waiting(self.rows) if row["parent"] == own.job and not has_ended(row)]
+            looks = empty_max if children else looks - 1
+            if not looks:
+                return 0
+            if detached := [row["job"] for row in children if row["detached"]]:
+                await self.detached.wait(detached, out.error)
+            else:
+                await asyncio.sleep(LOOK_S)
+
+
+class JobAgent:
+    """The agent of one job. Make it by `open`."""
+
+    def __init__(self, parent: Parent, session: Session, fabric: Fabric, grid: Path) -> None:
+        self._parent = parent
+        self._session = session
+        self._fabric = fabric
+        tickets = Tickets(session)
+        kin = Kin(parent, tickets)
+        self.pool = NodePool(session.issued.trust, lambda: session.identity, functools.partial(gather, fabric))
+        self._core = _Core(kin, grid, self.pool, session)
+        self._detached = _Detached(kin, fabric, session, tickets)
+        self._commands = _Commands(kin, self._core, self._detached, self._whoami)
+        self._core.offer(self._commands.start)
+        session.tell(self._renewed)
+        self._beside = Tasks()
+        self._beside.start(session.renew_for_ever(), f"renew {parent.key}")
+        self._beside.start(whereabouts.follow(session, fabric, grid), "where core nodes are")
+
+    @classmethod
+    async def open(cls, parent: Parent, session: Session, grid: Path) -> JobAgent:
+        """Connect. If an attempt of the job was lost, return only when what that one had started has ended."""
+        agent = cls(parent, session, await session.fabric(), grid)
+        try:
+            if parent.again:
+                await agent._end_left_overs()
+        except BaseException:
+            await agent.close()
+            raise
+        return agent
+
+    @property
+    def is_void(self) -> bool:
+        """Whether its credentials have ended without new ones."""
+        return self._session.is_over
+
+    async def _renewed(self) -> None:
+        self._fabric.renew()
+
+    async def _end_left_overs(self) -> None:
+        """A job whose node is away is called off, and killed when that is back: nobody waits for it."""
+        job, attempt, end_s = self._parent.spec.job, self._parent.attempt, time.monotonic() + LEFT_OVER_S
+        while left := [row for row in await self._commands.rows() if family.is_left_over(row, job, attempt) and not has_ended(row)]:
+            errors = await trees.Signaller(self.pool, self._detached).send(left, signal.SIGKILL, processes=True)
+            log.info("%s: %d jobs of an earlier attempt are killed%s", self._parent.key, len(left), f"; {errors[0]}" if errors else "")
+            if all(row["state"] == "away" for row in left):
+                return
+            if time.monotonic() > end_s:
+                raise TryLater(f"job {left[0]['job']}, which an earlier attempt of this job has started, does not end", "see `xos ps --tree`")
+            await asyncio.sleep(LOOK_S)
+
+    def _whoami(self) -> dict[str, Any]:
+        made = self._session.credentials
+        return {
+            "user": made.name, "vo": made.vo, "job": self._parent.spec.job, "grid": "", "sid": made.sid, "roles": ["member"], "expires_at": made.expires_at,
+            "ends_at": self._session.ends_at, "over": False, "revoked": False, "default": True, "others": [],
+        }  # fmt: skip
+
+    async def launch(self, hello: Hello) -> Run | Done:
+        """Carry out a command line that `check` has let pass."""
+        return await self._core.launch(hello)
+
+    async def resume(self, token: str, hello: Hello) -> Run:
+        """Take up a child whose ghost has outlived an agent."""
+        return await self._commands.resume(token, hello)
+
+    async def close(self) -> None:
+        """End its connections. The credentials end by their time."""
+        await self._beside.close()
+        await self.pool.close()
+        await self._fabric.close()
+
+
+def check(hello: Hello) -> None:
+    """Refuse a command line that is not for jobs."""
+    name, _words = split_command(hello.words)
+    if name not in OFFERED:
+        raise NotInJobs(f"a job cannot use `xos {name}`", f"it has {', '.join(OFFERED)}")
+    if wanted_grid(hello) is not None:
+        raise UsageError("a job starts jobs in its own grid", "leave --grid and XOS_GRID away")

@@ -1,0 +1,203 @@
+"""`python -m xtreemos.aem.agent.jobsagent GRID VO NODE`: the agent of all jobs of one user on one node. xosd starts it when the first of them calls `xos`.
+
+It runs as that user, outside of the sandboxes, and outlives xosd as the jobs do. Its standard input is a listening socket that only root reaches. Over it xosd hands on the
+connections of ghosts, says whose they are, and is asked for each job's credentials. It ends when nobody has needed it for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import socket
+import sys
+import time
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.aem.agent import children
+from xtreemos.aem.agent.children import JobAgent, JobSession
+from xtreemos.aem.agent.core import choose
+from xtreemos.aem.agent.ghosts import GHOSTS_MAX, GhostServer
+from xtreemos.aem.agent.ports import Done, Hello, Run
+from xtreemos.aem.family import Parent
+from xtreemos.errors import TryLater, Unreachable, XosError
+from xtreemos.fabric import rpc
+from xtreemos.foundation.cancelling import Tasks, cancel_all
+from xtreemos.foundation.daemon import run_server
+from xtreemos.foundation.words import bytes_of
+from xtreemos.vo.children import prove
+from xtreemos.vo.client import Issued
+from xtreemos.vo.credentials import SessionKeys
+from xtreemos.vo.document import open_document
+from xtreemos.vo.grid import load_grid
+from xtreemos.vo.model import Credentials
+
+log = logging.getLogger("xtreemos.aem.agent.jobsagent")
+
+PATIENCE_S: Final = 60.0
+"""So long a job waits for its credentials: a core node may have died, or a daemon be starting."""
+AGAIN_S: Final = 0.5
+ASK_S: Final = 30.0
+LOOK_S: Final = 1.0
+QUIET_S: Final = 10.0
+"""After a job's last command its connections to nodes stay for so long; a node takes only so many of one user."""
+LAST_WORDS_S: Final = 2.0
+"""The same if the job has ended: its ghosts have died with it, and their programs must hear of that."""
+FORGET_S: Final = 300.0
+"""Then its credentials are dropped. The CDA issues 32 in an hour for one job."""
+IDLE_S: Final = 60.0
+
+
+class Calling:
+    """One job that has called: its ghosts, and its agent as soon as there are credentials."""
+
+    def __init__(self, parent: Parent, process: JobsAgent) -> None:
+        self._parent = parent
+        self._process = process
+        self.ghosts = GhostServer(chooser=lambda hello: choose(hello.words, parent.spec.vo), resumer=self._resume)
+        self._opening: asyncio.Task[JobAgent] | None = None
+        self._needed_s = time.monotonic()
+        self._has_ended = False
+
+    def take(self, connection: socket.socket) -> None:
+        """Serve a ghost."""
+        self._needed_s = time.monotonic()
+        self.ghosts.adopt(connection, self._launch)
+
+    def ends(self) -> None:
+        """The job has ended on this node."""
+        self._has_ended = True
+
+    def _opened(self) -> JobAgent | None:
+        task = self._opening
+        return task.result() if task is not None and task.done() and not task.cancelled() and task.exception() is None else None
+
+    async def agent(self) -> JobAgent:
+        """Return the job's agent. One that could not be made, or has lost its credentials, is made anew."""
+        opened = self._opened()
+        if self._opening is None or (self._opening.done() and (opened is None or opened.is_void)):
+            self._opening = asyncio.create_task(self._open(opened), name=f"agent of {self._parent.key}")
+        return await asyncio.shield(self._opening)
+
+    async def _open(self, before: JobAgent | None) -> JobAgent:
+        if before is not None:
+            await before.close()
+        grid, end_s = self._process.grid, time.monotonic() + PATIENCE_S
+        while True:
+            try:
+                session = JobSession(load_grid(grid).entry(self._parent.spec.vo), await self._credentials(), self._credentials)
+                return await JobAgent.open(self._parent, session, grid)
+            except XosError as error:
+                log.info("%s has no agent yet: %s", self._parent.key, error)
+                if not error.retry or time.monotonic() > end_s:
+                    raise
+            await asyncio.sleep(AGAIN_S)
+
+    async def _credentials(self) -> Issued:
+        return await self._process.credentials(self._parent)
+
+    async def _launch(self, hello: Hello) -> Run | Done:
+        try:
+            children.check(hello)
+            agent = await self.agent()
+        except XosError as error:
+            return Done(error.exit_code, b"", bytes_of(f"xos: {error.line()}\n"))
+        return await agent.launch(hello)
+
+    async def _resume(self, token: str, hello: Hello) -> Run:
+        return await (await self.agent()).resume(token, hello)
+
+    async def is_over(self) -> bool:
+        """Let go of what has not been needed for a while; tell whether that is all."""
+        if self.ghosts.ghosts or (self._opening is not None and not self._opening.done() and not self._has_ended):
+            self._needed_s = time.monotonic()
+        quiet_s = time.monotonic() - self._needed_s
+        if quiet_s > QUIET_S and (opened := self._opened()) is not None:
+            await opened.pool.close()
+        return quiet_s > (LAST_WORDS_S if self._has_ended else FORGET_S)
+
+    async def close(self) -> None:
+        """End its agent."""
+        await self.ghosts.close()
+        await cancel_all([self._opening] if self._opening is not None else [])
+        if (opened := self._opened()) is not None:
+            await opened.close()
+
+
+class JobsAgent:
+    """The process."""
+
+    def __init__(self, grid: Path, vo: str, node: str) -> None:
+        self.grid = grid
+        self._vo = vo
+        self._node = node
+        self._calling: dict[str, Calling] = {}
+        self._xosd: rpc.Peer | None = None
+
+    async def serve(self, listener: socket.socket) -> None:
+        """Serve until no job has needed us for IDLE_S. A ghost that comes just then is not accepted, and asks again."""
+        beside, needed_s = Tasks(), time.monotonic()
+        beside.start(self._listen(listener), "listen")
+        while time.monotonic() - needed_s < IDLE_S:
+            await asyncio.sleep(LOOK_S)
+            for key, one in list(self._calling.items()):
+                if await one.is_over():
+                    beside.start(self._calling.pop(key).close(), f"close {key}")
+            needed_s = time.monotonic() if self._calling else needed_s
+        await beside.close()
+
+    async def _listen(self, listener: socket.socket) -> None:
+        listener.setblocking(False)
+        while True:
+            connection, _address = await asyncio.get_running_loop().sock_accept(listener)
+            connection.setblocking(False)
+            handlers = {"ghost": self._ghost, "again": self._again, "ended": self._ended}
+            self._xosd = rpc.over_unix(connection, handlers, ours_odd=False, label="xosd")
+
+    def _of(self, call: rpc.ServerCall) -> Calling:
+        parent = msgspec.msgpack.decode(call.params["parent"], type=Parent)
+        if parent.key not in self._calling:
+            self._calling[parent.key] = Calling(parent, self)
+        return self._calling[parent.key]
+
+    async def _ghost(self, call: rpc.ServerCall) -> Any:
+        """Take the connection of a ghost in the job `parent`."""
+        if sum(len(one.ghosts.ghosts) for one in self._calling.values()) >= GHOSTS_MAX:
+            raise TryLater(f"your jobs on node {self._node} have {GHOSTS_MAX} commands of xos under way", "start fewer at once")
+        self._of(call).take(socket.socket(fileno=os.dup(call.fds[0])))
+        return {}
+
+    async def _again(self, call: rpc.ServerCall) -> Any:
+        """End what earlier attempts of `parent` have started, though it may never call."""
+        await self._of(call).agent()
+        return {}
+
+    async def _ended(self, call: rpc.ServerCall) -> Any:
+        """The attempts `keys` have ended."""
+        for key in self._calling.keys() & set(call.params["keys"]):
+            self._calling[key].ends()
+        return {}
+
+    async def credentials(self, parent: Parent) -> Issued:
+        """Get credentials for a job, on fresh keys."""
+        if self._xosd is None or self._xosd.is_lost:
+            raise Unreachable(f"xosd of node {self._node} does not answer")
+        keys = SessionKeys.fresh()
+        proofs = prove(keys, vo=self._vo, job=parent.spec.job, node=self._node)
+        params = {"attempt": parent.key, "keys": keys.public().to_bytes(), "proofs": proofs.to_bytes()}
+        answer = await self._xosd.call("credentials", params, timeout_s=ASK_S)
+        trust = open_document(answer["document"], root_sha256=answer["root"], vo=self._vo)
+        return Issued(keys, Credentials.from_bytes(answer["credentials"]), trust)
+
+
+def main() -> int:
+    """Entry point of the process."""
+    grid, vo, node = sys.argv[1:]
+    return run_server(f"agent {os.getuid()}", JobsAgent(Path(grid), vo, node).serve(socket.socket(fileno=os.dup(0))))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

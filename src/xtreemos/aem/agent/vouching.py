@@ -1,0 +1,22 @@
+"""An agent's word for a foreground job that wants to start jobs (see `vo.children`). It is asked over the job's line, so a job that never does costs nothing."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from xtreemos.aem.agent.nodes import NodePool
+from xtreemos.aem.agent.session import Session
+from xtreemos.errors import XosError
+from xtreemos.vo.children import Ticket, sign_ticket
+
+log = logging.getLogger(__name__)
+
+
+async def vouch(session: Session, pool: NodePool, job: str, node: str) -> None:
+    """Tell the node on which we follow a job that this is so."""
+    ticket = sign_ticket(Ticket(job, node, int(time.time())), session.issued)
+    try:
+        await pool.call(node, "job.vouch", {"job": job, "ticket": ticket})
+    except XosError as error:  # the node asks again
+        log.info("node %s has not heard our word for job %s: %s", node, job, error)

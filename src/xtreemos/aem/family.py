@@ -1,0 +1,94 @@
+"""A job among its ancestors: what a child inherits, whose child an orphan is, and when there is room for one. Pure.
+
+Each job carries all its ancestors, so nobody keeps a tree, and none is lost with a node or with a job in its middle.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.aem.jobspec import DEPTH_MAX, Ancestor, BadSpec, JobSpec, both
+
+Row = dict[str, Any]
+"""Of a listing, see `LocalJobs.usage`."""
+UNLIMITED: Final = -1
+
+
+class Parent(msgspec.Struct, frozen=True):
+    """A job that calls, as its node knows it. `again`: an attempt before it was lost, and this one has started from the beginning."""
+
+    spec: JobSpec
+    attempt: int
+    started_at: float
+    again: bool = False
+
+    @property
+    def key(self) -> str:
+        """The attempt's name on its node."""
+        return f"{self.spec.job}.{self.attempt}"
+
+
+def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
+    """Return the child that a job gets for its wish: of each limit the smaller one, and of time what the parent has left.
+
+    Raises:
+        BadSpec: the tree is too deep, or the parent's time is over.
+    """
+    own = parent.spec
+    if len(own.ancestors) >= DEPTH_MAX:
+        raise BadSpec(f"job {own.job} is {DEPTH_MAX} generations below a log-in, and cannot start jobs", "run the program in this job")
+    left_s = None if own.wall_s is None else parent.started_at + own.wall_s - now_at
+    if left_s is not None and left_s <= 0:
+        raise BadSpec(f"the time of job {own.job} is over")
+    return msgspec.structs.replace(
+        wish,
+        ancestors=(*own.ancestors, Ancestor(own.job, parent.attempt, own.adopts)),
+        cpus=_least(wish.cpus, own.cpus),
+        memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
+        wall_s=_least(wish.wall_s, left_s),
+        where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
+        nice=max(wish.nice, own.nice),
+        rlimits=wish.rlimits | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
+    )
+
+
+def _least(wish: Any, limit: Any) -> Any:
+    return min((one for one in (wish, limit) if one is not None), default=None)
+
+
+def _within(wish: tuple[int, int] | None, most: int) -> tuple[int, int]:
+    soft, hard = (most if value < 0 else min(value, most) for value in wish or (UNLIMITED, UNLIMITED))
+    return soft, hard
+
+
+def ancestors_in(wire: Any) -> tuple[Ancestor, ...]:
+    """Return the ancestors that a row, or what jobd keeps of a job, has under that name; an earlier version says none."""
+    return msgspec.convert(wire or (), tuple[Ancestor, ...])
+
+
+def is_below(row: Row, jobs: Iterable[str]) -> bool:
+    """Tell whether a row's job descends from one of `jobs`."""
+    return not {one.job for one in ancestors_in(row.get("ancestors"))}.isdisjoint(jobs)
+
+
+def is_left_over(row: Row, job: str, attempt: int) -> bool:
+    """Tell whether a row's job descends from an attempt of `job` before this one."""
+    return any(one.job == job and one.attempt < attempt for one in ancestors_in(row.get("ancestors")))
+
+
+def parent_of(row: Row, living: set[str]) -> str | None:
+    """Return whose child a job is: of who started it; if that has ended, of the nearest living ancestor that adopts; else its user's own."""
+    line = ancestors_in(row.get("ancestors"))
+    return next((one.job for one in reversed(line) if one.job in living and (one.adopts or one is line[-1])), None)
+
+
+def lent_to(depth: int, drivers: Sequence[int]) -> int:
+    """Return how many slots of a node are lent to jobs with so many ancestors. `drivers`: how many jobs that start jobs it has, by their depth.
+
+    A driver lends its slot to deeper jobs only. Were it free for all, the next driver in the queue would take it, and they would fill any node. So the
+    children of the deepest drivers always find room, and when they end, these do.
+    """
+    return sum(drivers[:depth])

@@ -1,0 +1,81 @@
+"""`xos run --into JOB`: a job of its own that shares processes, network and System V objects with a running one of the same user.
+
+It has its own mounts of the same folders, its own control group and limits, and ends with the other one, whose PID namespace goes. The namespaces are named
+by descriptors of ours, which are checked after they were opened: a process id may be anybody's by the time crun looks at it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Iterator
+from typing import Any, Final
+
+from xtreemos.aem.jobspec import JobSpec, from_wire
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.sandbox import SandboxSpec
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import NoSuchJob
+from xtreemos.node.jobs.running import SANDBOX, Running
+
+SPACES: Final = {"pid": "pid", "ipc": "ipc", "network": "net"}
+"""What OCI calls them, and the kernel."""
+
+
+class Beside:
+    """Of one node."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self._jobs = jobs
+        self._ready: dict[tuple[str, str, str], tuple[dict[str, str], str | None]] = {}
+        """By VO, user and name of the job that is being started: the namespaces, and the other one's working folder."""
+
+    def around(self, start: Handler) -> Handler:
+        """Return the handler of `run.start` that knows `into`."""
+
+        async def handle(call: ServerCall) -> Any:
+            wire = call.params.get("spec")
+            if call.caller.kind != "user" or not isinstance(wire, dict) or not wire.get("into"):
+                return await start(call)
+            await self._jobs.wait_life()
+            spec = from_wire(wire)
+            other = self._jobs.find(spec.into, call.caller.vo, call.caller.name)
+            its, name = self._jobs.spec_of(other), (other.vo, other.user, spec.job)
+            with self._spaces(other) as spaces:
+                self._ready[name] = (spaces, None if its.own_folder else its.cwd)
+                try:
+                    return await start(call)
+                finally:
+                    self._ready.pop(name, None)
+
+        return handle
+
+    @contextlib.contextmanager
+    def _spaces(self, other: Running) -> Iterator[dict[str, str]]:
+        group = self._jobs.cgroups.adopt(f"{other.array}.{SANDBOX}" if other.array else other.key)
+        with contextlib.ExitStack() as held:
+
+            def hold(path: str, within: int | None = None) -> int:
+                fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC, dir_fd=within)
+                held.callback(os.close, fd)
+                return fd
+
+            for pid in self._jobs.cgroups.pids(group) if other.state in ("running", "stopped") else ():
+                try:
+                    process = hold(f"/proc/{pid}")
+                    if pid not in self._jobs.cgroups.pids(group):
+                        continue
+                    spaces = {kind: f"/proc/{os.getpid()}/fd/{hold(f'ns/{name}', process)}" for kind, name in SPACES.items()}
+                except (FileNotFoundError, ProcessLookupError):
+                    continue
+                yield spaces
+                return
+        raise NoSuchJob(f"job {other.job} does not run now", "see `xos ps`")
+
+    def sandbox(self, spec: JobSpec, own: SandboxSpec) -> SandboxSpec:
+        """Return the sandbox of a job with `into`, out of the one that it would have alone."""
+        if (spec.vo, spec.user, spec.job) not in self._ready:
+            raise NoSuchJob(f"job {spec.job} is not to run beside {spec.into} any more")
+        spaces, folder = self._ready[spec.vo, spec.user, spec.job]
+        return dataclasses.replace(own, beside=(("pid", spaces["pid"]), ("ipc", spaces["ipc"])), netns=spaces["network"], cwd=own.cwd if spec.cwd else folder or own.cwd)

@@ -1,0 +1,87 @@
+"""What a job finds of `xos`, in the folder that all jobs of its VO see: the program, and the socket on which its ghost calls. And which job a caller is of."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import socket
+import sys
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from xtreemos.errors import EXIT_UNREACHABLE
+from xtreemos.foundation.cgroups import cgroup_path
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.reaping import stat_fields
+from xtreemos.foundation.tools import modules, native
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import SANDBOX, Running
+
+SOCKET: Final = "ghost.sock"
+WAITING_MAX: Final = 1024
+ANCESTORS_MAX: Final = 256  # processes between a ghost and the keeper of its task
+_PARENT: Final = 1  # of `stat_fields`
+_NO_PYTHON: Final = f"""\
+#!/bin/sh
+echo "xos: this command needs the Python of XtreemOS, which jobs on node $XOS_NODE do not see; here are run, sub, ps, kill, wait, logs, top, nodes and whoami" >&2
+exit {EXIT_UNREACHABLE}
+"""
+
+
+def python_script(shown: Iterable[str], python: str, needed: Iterable[Path]) -> str:
+    """Return what `xos` in a job starts for all that no agent answers: `python`, if all that it needs is in the `shown` folders. Pure."""
+    folders = list(shown)
+    is_seen = all(any(path.is_relative_to(folder) for folder in folders) for path in (Path(python), *needed))
+    return f'#!/bin/sh\nexec {shlex.quote(python)} "$@"\n' if is_seen else _NO_PYTHON
+
+
+def furnish(folder: Path, shown: Iterable[str]) -> None:
+    """Put `xos` into the folder. It looks for a Python beside itself, so only a link to it is on the PATH."""
+    program = native("xos")
+    if program is None:
+        raise FileNotFoundError("the native xos is not built")
+    for name in ("bin", "libexec"):
+        (folder / name).mkdir(parents=True, exist_ok=True)
+    script = python_script(shown, sys.executable, [modules(), Path(sys.base_prefix)])
+    for name, data in (("xos", program.read_bytes()), ("python", script.encode())):
+        write_atomically(folder / "libexec" / name, data, mode=0o755)
+    with contextlib.suppress(FileExistsError):
+        (folder / "bin" / "xos").symlink_to("../libexec/xos")
+
+
+def listen(folder: Path) -> socket.socket:
+    """Listen for ghosts. The name stays when this daemon ends: a ghost knows by it that it is in a job, and waits for the next one."""
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+    fresh = folder / f".{SOCKET}"
+    fresh.unlink(missing_ok=True)
+    listener.bind(str(fresh))
+    fresh.chmod(0o666)
+    listener.listen(WAITING_MAX)
+    fresh.replace(folder / SOCKET)
+    return listener
+
+
+def job_of(jobs: LocalJobs, vo: str, pid: int, uid: int) -> Running | None:
+    """Return the job that a process is in, by the kernel's word: its control group, and among the tasks of an array its keeper. None: it is in none."""
+    try:
+        groups = Path(f"/proc/{pid}/cgroup").read_text()
+        found = re.search(rf"^0::.*?{re.escape(cgroup_path(jobs.cgroups.tag, ''))}([^/\n]+)", groups, re.MULTILINE)
+        running = jobs.live.get(found[1]) if found else None
+        if running is not None and running.attempt == SANDBOX:
+            tasks = {one.keeper: one for one in jobs.live.values() if one.array == running.job}
+            running = next((tasks[above] for above in _above(pid) if above in tasks), None)
+    except (FileNotFoundError, ProcessLookupError):  # it has ended
+        return None
+    if running is None or running.exit is not None or running.vo != vo or jobs.accounts.find(running.user, vo) != uid:
+        return None
+    return running
+
+
+def _above(pid: int) -> Iterator[int]:
+    for _ in range(ANCESTORS_MAX):
+        pid = int(stat_fields(pid)[_PARENT])
+        if pid <= 1:
+            return
+        yield pid

@@ -1,0 +1,168 @@
+"""Who gets credentials for a job, and what a node lets these do.
+
+A core node gives them only to the node that runs the job now: the manager says so of a detached job, its own agent of a foreground one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.aem import family
+from xtreemos.aem.jobspec import from_wire
+from xtreemos.aem.manager.client import JobsClient
+from xtreemos.aem.manager.fabricport import FabricPort
+from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, UsageError, XosError
+from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
+from xtreemos.foundation.accounts import Account
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.refusals import NoSuchJob
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.service import NotForYou
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import children
+from xtreemos.vo.audit import AuditRecord
+from xtreemos.vo.model import Proofs, PublicKeys
+
+VOUCH_S: Final = 5.0
+OPEN: Final = frozenset({"ping", "grid.facts", "job.list"})
+ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch"})
+"""Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there is `run.start`."""
+TRIES_EACH: Final = 4
+
+
+class NoChildren(PermissionRefused):
+    """This job cannot start jobs; the text says why."""
+
+    code = "no-children"
+
+
+class Asked(msgspec.Struct, frozen=True):
+    """Parameters of `job.credentials`."""
+
+    job: str
+    keys: bytes
+    proofs: bytes
+    submission: bytes = b""
+    ticket: bytes = b""
+
+
+class Rights:
+    """Of one node."""
+
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime]) -> None:
+        self._jobs = jobs
+        self._vos = vos
+        self._tickets: dict[str, asyncio.Future[bytes]] = {}
+        """By attempt: what its agent is being asked for."""
+
+    # -- on the job's node -----------------------------------------------------------------------------------------------
+
+    async def credentials(self, account: Account, call: ServerCall) -> Any:
+        """Get credentials for a job of the account whose agent calls."""
+        await self._jobs.wait_life()
+        running = self._jobs.live.get(str(call.params.get("attempt")))
+        if running is None or running.exit is not None or (running.user, running.vo) != (account.user, account.vo):
+            raise NoSuchJob("the job has ended")
+        word = {"submission": self._submission(running)} if running.detached else {"ticket": await self._ticket(running)}
+        params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
+        runtime = self._vos[running.vo]
+        for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
+            try:
+                return {**await runtime.ask_core("job.credentials", params), "root": runtime.issued.trust.root_sha256}
+            except RemoteError as error:
+                if error.code != NoSuchMethod.code:
+                    raise
+        raise NoChildren(f"the core nodes of VO {running.vo} are of a version in which jobs cannot start jobs", "have their operator update them")
+
+    def _submission(self, running: Running) -> bytes:
+        return next((one.record for one in self._jobs.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt), b"")
+
+    async def _ticket(self, running: Running) -> bytes:
+        """Ask the agent that follows a foreground job for its word."""
+        follower = running.follower
+        if running.attached and (follower is None or follower.caller.kind != "user"):
+            raise NoChildren("a session of ssh cannot start jobs", "start a shell by `xos run -- bash`, or use `xos sub`")
+        if follower is None:
+            raise TryLater(f"nobody is attached to job {running.job}, so nobody vouches for it", f"first: xos attach {running.job}")
+        answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._tickets[running.key] = answer
+        follower.send_event({"type": "vouch"})
+        try:
+            async with asyncio.timeout(VOUCH_S):
+                return await answer
+        except TimeoutError:
+            raise TryLater(f"the log-in that runs job {running.job} does not vouch for it: it is away, or of an earlier version") from None
+        finally:
+            self._tickets.pop(running.key, None)
+
+    async def vouch(self, call: ServerCall) -> Any:
+        """`job.vouch {job, ticket}` of a user: the answer to the EVENT `vouch` on the line of a foreground job that wants to start jobs."""
+        running = self._jobs.find(str(call.params.get("job")), call.caller.vo, call.caller.name)
+        answer = self._tickets.get(running.key)
+        if answer is not None and not answer.done() and running.follower is not None and running.follower.peer is call.peer:
+            answer.set_result(call.params.get("ticket") or b"")
+        return {}
+
+    # -- on a core node --------------------------------------------------------------------------------------------------
+
+    async def issue(self, call: ServerCall) -> Any:
+        """`job.credentials {job, keys, proofs, submission?, ticket?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes only."""
+        runtime = self._vos[call.caller.vo]
+        if runtime.secrets is None:
+            raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
+        try:
+            asked = msgspec.convert(call.params, Asked)
+            keys, proofs = PublicKeys.from_bytes(asked.keys), Proofs.from_bytes(asked.proofs)
+        except msgspec.MsgspecError as error:
+            raise UsageError(f"bad parameters: {error}") from error
+        desk = (await runtime.served_cda()).desk
+        try:
+            word = await _word(runtime, asked, call.caller.name)
+            made = await children.issue(desk, word, keys, proofs)
+        except XosError as error:
+            if not error.retry:
+                runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
+            raise
+        detail: dict[str, str | int | bool] = {"subject": word.signer.name, "job": word.job}
+        await runtime.audit.write(AuditRecord(at=desk.now(), vo=runtime.vo, who=str(call.caller), what=call.method, allowed=True, detail=detail))
+        return {"credentials": made.to_bytes(), "document": desk.keys.secrets.document}
+
+    # -- on every node ---------------------------------------------------------------------------------------------------
+
+    def narrowed(self, handler: Handler) -> Handler:
+        """Return `handler` behind a check of what jobs may ask for. The agent of an honest node never fails it."""
+
+        async def checked(call: ServerCall) -> Any:
+            if call.caller.job and call.method not in OPEN:
+                await self._jobs.wait_life()
+                if not self._allows(call):
+                    why = f"job {call.caller.job} may start children, and ask about its descendants"
+                    self._vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)
+                    raise NotForYou(f"{why}; nothing else")
+            return await handler(call)
+
+        return checked
+
+    def _allows(self, call: ServerCall) -> bool:
+        if call.method == "run.start":
+            spec = from_wire(call.params.get("spec"))
+            return spec.parent == call.caller.job and not spec.into and not spec.resume
+        named = [one for one in self._jobs.live.values() if one.job == call.params.get("job")]
+        return call.method in ABOUT_ONE and all(family.is_below({"ancestors": one.ancestors}, [call.caller.job]) for one in named)
+
+
+async def _word(runtime: VoRuntime, asked: Asked, node: str) -> children.Word:
+    """Check that a job's user has started it, and that it runs on `node` now."""
+    if not asked.submission:
+        return children.open_ticket(asked.ticket, runtime.issued.trust, job=asked.job, node=node, now=int(time.time()))
+    submission = runtime.verify_submission(asked.submission)
+    spec = submission.spec.task(asked.job)
+    views = await JobsClient(FabricPort(runtime.fabric), spec.user, clock_s=time.monotonic).known([spec.job])
+    if not any(view["node"] == node and view["state"] != "ended" for view in views):
+        raise NoChildren(f"job {spec.job} does not run on node {node}")
+    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True)

@@ -1,0 +1,135 @@
+"""Credentials for a job that starts jobs: who may get them, what they are, and what ends them.
+
+The job's node asks, and shows its user's word: the signed submission of a detached job, or a `Ticket` of the agent that follows a foreground one. The
+credentials last LIFE_S, have the role `member` and the job's name, and no certificate for ssh.
+
+Their certificate does not carry a session id of its own, but that of a *line*, which is computed from the log-in's. So all generations of jobs below one
+log-in are revoked by one record, which nodes of every version understand. A log-in has two lines: its foreground jobs and theirs end with it; below a
+detached job all outlives a log-out. No session is kept under a line's id, so no CDA renews these credentials as those of a log-in.
+
+Race with the end of a log-in: we note what we issue and then look for revocations; `end` revokes and then looks at the notes. One sees the other.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from xtreemos.fabric.caller import JOB_ROLE, Caller
+from xtreemos.vo.client import Issued
+from xtreemos.vo.credentials import SessionKeys, check_proofs
+from xtreemos.vo.desk import Desk, add_issue
+from xtreemos.vo.document import Trust
+from xtreemos.vo.errors import BadCredential, Revoked
+from xtreemos.vo.model import SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
+from xtreemos.vo.revocation import sid_key
+from xtreemos.vo.statement import check_signature, read_statement, sign_statement
+from xtreemos.vo.x509 import verify_user_x509
+
+DOMAIN: Final = b"xos-children-v1|"
+LIFE_S: Final = 3600
+TICKET_S: Final = 2 * SKEW_S
+"""A ticket is made when it is needed."""
+RECORD_BYTES_MAX: Final = 16 * 1024
+OUTLIVES: Final = "outlives"
+"""Role of credentials of the line that a log-out leaves."""
+_NO_SID: Final = "0" * 32
+_FOREGROUND, _DETACHED = 1, 2
+
+
+class Ticket(msgspec.Struct, frozen=True, array_like=True):
+    """An agent's word that it follows this foreground job on this node, now."""
+
+    job: str
+    node: str
+    issued_at: int
+
+
+@dataclass(frozen=True, slots=True)
+class Word:
+    """What was checked: `signer` has started `job`, by credentials that were good at `at`, and it runs on `node`."""
+
+    signer: Caller
+    at: int
+    job: str
+    node: str
+    detached: bool
+
+
+def sign_ticket(ticket: Ticket, issued: Issued) -> bytes:
+    """Return the record of `ticket`."""
+    return sign_statement(DOMAIN, msgspec.msgpack.encode(ticket), issued.credentials.x509, issued.keys.x509)
+
+
+def open_ticket(record: bytes, trust: Trust, *, job: str, node: str, now: int) -> Word:
+    """Check that a user has just signed this for that job and node; raises BadCredential. Revocation is looked at by `issue`."""
+    statement = read_statement(record, what="ticket", bytes_max=RECORD_BYTES_MAX, refuse=BadCredential)
+    signer, issued_at = verify_user_x509(statement.chain, trust, now)
+    check_signature(statement, DOMAIN, what="ticket", refuse=BadCredential)
+    try:
+        ticket = msgspec.msgpack.decode(statement.body, type=Ticket)
+    except msgspec.MsgspecError as error:
+        raise BadCredential("the ticket cannot be read") from error
+    if (ticket.job, ticket.node) != (job, node):
+        raise BadCredential("the ticket is for another job or node")
+    if abs(now - ticket.issued_at) > TICKET_S:
+        raise BadCredential("the ticket has expired")
+    return Word(signer, issued_at, job, node, detached=False)
+
+
+def prove(keys: SessionKeys, *, vo: str, job: str, node: str) -> Proofs:
+    """Show that fresh keys are ours. To repeat that gets nobody anything: the credentials are for the same keys."""
+    return keys.prove(vo, _NO_SID, f"{job}@{node}")
+
+
+def _other(sid: str, line: int) -> str:
+    """Return a line's id by the log-in's, and the log-in's by a line's."""
+    return f"{int(sid, 16) ^ line:032x}"
+
+
+def _login_of(signer: Caller) -> str:
+    return _other(signer.sid, _DETACHED if signer.has_role(OUTLIVES) else _FOREGROUND) if signer.job else signer.sid
+
+
+async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Credentials:
+    """Certify keys for a job.
+
+    Raises:
+        BadCredential: the keys are not proven. Revoked: the user, or what the job descends from. TooManyAttempts: its node asks in a loop.
+    """
+    check_proofs(keys, proofs, vo=desk.vo, sid=_NO_SID, challenge=f"{word.job}@{word.node}")
+    user, login, registry = word.signer.name, _login_of(word.signer), desk.registry
+    outlives = word.detached or word.signer.has_role(OUTLIVES)
+    line = _other(login, _DETACHED if outlives else _FOREGROUND)
+    now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
+    made = Issue(serial=serial, nats_key=keys.nats, expires_at=now + LIFE_S)
+    await registry.job_issues(user).change(
+        f"{word.job}-{line}", lambda old: JobIssues(line=line, issues=add_issue(old.issues if old else (), made, now)), ttl_s=LIFE_S + SKEW_S
+    )
+    member = await registry.users.get(user)
+    is_over = not outlives and await registry.is_session_revoked(login)
+    if is_over or member is None or member.record.state != "active" or await registry.is_revoked(line, user, word.at):
+        raise Revoked(f"the session that job {word.job} comes from is over")
+    roles = ("member", f"{JOB_ROLE}{word.job}", *([OUTLIVES] if outlives else []))
+    session = Session(sid=line, user=user, created_at=now, ends_at=made.expires_at, expires_at=made.expires_at, roles=roles)
+    # With the fabric the id names an inbox: each job has its own, in which no other one's node reads.
+    own = desk.issuer.issue_user(msgspec.structs.replace(session, sid=desk.rng(16).hex()), keys, serial=serial, now=now)
+    return msgspec.structs.replace(own, ssh="", x509=desk.issuer.issue_user(session, keys, serial=serial, now=now).x509)
+
+
+async def end(desk: Desk, user: str, login: str, who: str, *, jobs: bool) -> None:
+    """A log-in was revoked: so is what its foreground jobs have; with `jobs` both its lines, and what they have signed."""
+    known = await desk.registry.job_issues(user).all()
+    for line in (_other(login, kind) for kind in ((_FOREGROUND, _DETACHED) if jobs else (_FOREGROUND,))):
+        issues = tuple(issue for one in known if one.line == line for issue in one.issues)
+        if issues or jobs:
+            await desk.revoke(sid_key(line), issues, who, jobs=jobs)
+
+
+async def end_all(desk: Desk, user: str, who: str) -> None:
+    """A user was revoked: the fabric has to hear of each key that their jobs have, also of log-ins that have ended."""
+    known = await desk.registry.job_issues(user).all()
+    for line in sorted({one.line for one in known}):
+        await desk.revoke(sid_key(line), tuple(issue for one in known if one.line == line for issue in one.issues), who)

@@ -1,0 +1,128 @@
+"""Credentials of jobs: narrower than a log-in's, only on a user's fresh word, and void when what they come from is."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kits.vo import NOBODY, ROOT, World, proven
+from xtreemos.aem.jobspec import Ancestor, JobSpec
+from xtreemos.aem.manager.model import BadSubmission
+from xtreemos.aem.manager.signed import sign_submission, verify_submission
+from xtreemos.fabric import jwt
+from xtreemos.vo import children
+from xtreemos.vo.client import Issued
+from xtreemos.vo.credentials import SessionKeys
+from xtreemos.vo.errors import BadCredential, Revoked, TooManyAttempts
+from xtreemos.vo.model import ISSUES_MAX, Revocation
+from xtreemos.vo.revocation import RevocationSet
+from xtreemos.vo.x509 import verify_x509
+
+A, B, C = (f"j{letter * 12}" for letter in "abc")
+run = asyncio.run
+
+
+@pytest.fixture
+def world(tmp_path):
+    world = World(tmp_path)
+    run(world.member(roles=("admin", "member")))
+    yield world
+    world.passwords.close()
+    world.audit.close()
+
+
+@pytest.fixture
+def login(world):
+    keys = SessionKeys.fresh()
+    asked = run(world.cda.call("challenge", NOBODY, {"purpose": "login", "subject": "alice"}))
+    answer = run(world.cda.call("login", NOBODY, proven(keys, world.vo, asked) | {"user": "alice", "password": "correct horse"}))
+    return Issued(keys, world.credentials(answer), world.trust)
+
+
+def of_job(world, signer, job, *, detached=False, proven_for=None):
+    keys = SessionKeys.fresh()
+    word = children.Word(world.caller(signer.credentials), signer.credentials.issued_at, job, "n2", detached)
+    proofs = children.prove(keys, vo=world.vo, job=proven_for or job, node="n2")
+    return Issued(keys, run(children.issue(world.cda.desk, word, keys.public(), proofs)), world.trust)
+
+
+def void(world, *issued):
+    """Tell of each whether nodes refuse it; the fabric must agree."""
+    revoked = RevocationSet()
+    for key, entry in world.pub.items.items():
+        if key.startswith("revoked."):
+            revoked.apply(key, Revocation.from_bytes(entry.value))
+    found = [revoked.covers(world.caller(one.credentials), one.credentials.issued_at) for one in issued]
+    assert found == [one.keys.nats.public in world.account.revoked for one in issued]
+    return found
+
+
+def test_a_job_of_an_administrator_is_a_member_for_an_hour_without_ssh_and_with_an_inbox_of_its_own(world, login):
+    one, other = (of_job(world, login, job).credentials for job in (A, B))
+    caller = world.caller(one)
+    assert (caller.name, caller.job, caller.has_role("admin"), one.ssh) == ("alice", A, False, "")
+    assert one.expires_at - one.issued_at == 3600
+    assert jwt.decode(one.nats).issuer == world.trust.document.nats_roles["member"]
+    assert len({jwt.decode(made.nats).tag("sid") for made in (one, other, login.credentials)}) == 3
+    with pytest.raises(Revoked):
+        run(world.cda.call("challenge", caller, {"purpose": "renew"}))
+
+
+def test_a_log_out_ends_foreground_jobs_at_any_depth_and_nothing_below_a_detached_one(world, login):
+    near = of_job(world, login, A)
+    far = of_job(world, near, B, detached=True)
+    below_near, below_far = of_job(world, near, C), of_job(world, far, C)
+    run(world.cda.call("logout", world.caller(login.credentials), {}))
+    assert void(world, near, below_near, far, below_far) == [True, True, False, False]
+    assert void(world, of_job(world, login, A, detached=True), of_job(world, below_far, A)) == [False, False]
+    for signer in (login, below_near):
+        with pytest.raises(Revoked):
+            of_job(world, signer, B)
+
+
+@pytest.mark.parametrize("how", ["revoke_session", "suspend"])
+def test_a_revocation_ends_every_generation(world, login, how):
+    run(world.member("bob", roles=("admin", "member")))
+    near = of_job(world, login, A)
+    deep = of_job(world, of_job(world, near, B, detached=True), C)
+    run(world.cda.call(how, ROOT, {"sid": login.credentials.sid} if how == "revoke_session" else {"user": "alice"}))
+    assert void(world, near, deep) == [True, True]
+    with pytest.raises(Revoked):
+        of_job(world, deep, A, detached=True)
+
+
+def test_a_ticket_is_good_for_its_job_on_its_node_for_two_minutes(world, login):
+    now = int(world.clock())
+    record = children.sign_ticket(children.Ticket(A, "n2", now), login)
+    good = {"job": A, "node": "n2", "now": now}
+    assert children.open_ticket(record, world.trust, **good).signer.name == "alice"
+    for wrong in ({"job": B}, {"node": "n3"}, {"now": now + 121}):
+        with pytest.raises(BadCredential):
+            children.open_ticket(record, world.trust, **good | wrong)
+    for bad in (b"", record.replace(A.encode(), B.encode())):
+        with pytest.raises(BadCredential):
+            children.open_ticket(bad, world.trust, **good | {"job": B})
+
+
+def test_keys_must_be_proven_and_a_node_cannot_ask_without_end(world, login):
+    with pytest.raises(BadCredential):
+        of_job(world, login, A, proven_for=B)
+    for _ in range(ISSUES_MAX):
+        of_job(world, login, A)
+    with pytest.raises(TooManyAttempts):
+        of_job(world, login, A)
+
+
+def test_a_job_submits_nothing_but_its_own_children(world, login):
+    job = of_job(world, login, A)
+
+    def submit(*ancestors):
+        spec = JobSpec(job=C, vo="demo", user="alice", argv=["true"], detached=True, submitted_at=world.clock(), ancestors=ancestors)
+        record = sign_submission(spec, job.credentials.x509, job.keys.x509)
+        return verify_submission(record, lambda chain, at: verify_x509(chain, world.trust, int(at))[0])
+
+    assert submit(Ancestor(A, 1)).spec.parent == A
+    for ancestors in ((), (Ancestor(B, 1),)):
+        with pytest.raises(BadSubmission):
+            submit(*ancestors)
