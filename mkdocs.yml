@@ -20,6 +20,7 @@ nav:
   - Use:
       - Programs: use/programs.md
       - Programs that move: use/moving.md
+      - Jobs that start jobs: use/trees.md
       - Files: use/files.md
       - Plain ssh: use/ssh.md
       - Sit down at a machine: use/sitting-down.md

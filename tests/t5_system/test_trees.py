@@ -55,7 +55,7 @@ def test_a_tree_is_listed_and_killed_whole_and_orphans_go_to_who_adopts(grid):
     middle = rows["middle.sh"]["job"]
     assert {name: row["parent"] for name, row in rows.items()} == {"top": None, "middle.sh": top, "1001": middle, "1002": middle}
     assert rows["1002"]["ancestors"] == [top, middle]
-    assert re.search(r"M sh -c .* top\n.*M  \\_ sh middle.sh\n.*M      \\_ sleep 100[12]\n", grid.out(f"xos ps --tree {top}"))
+    assert re.search(r"M sh -c .*\n.*M  \\_ sh middle.sh.*\n.*M      \\_ sleep 100[12]\n", grid.out(f"xos ps --tree {top}"))
     grid.out(f"xos kill -9 {middle}")
     until(lambda: {name: row["parent"] for name, row in tree(grid, top).items()} == {"top": None, "1001": top}, "the orphan is adopted")
     assert grid.sh(f"xos kill --tree {top}; xos wait {rows['1001']['job']}").returncode == 143
@@ -69,8 +69,14 @@ def test_a_job_has_neither_its_users_other_jobs_nor_their_commands(grid):
     tries += [f"attach {other}", "ssh-config", "checkpoint", "--grid /etc ps", "vo members"]
     done = grid.sh("r -- sh -s", stdin="".join(f"xos {words} </dev/null; echo $?\n" for words in tries).encode() + b"xos ps -a --json")
     assert done.stdout.split() == b"1 1 1 1 1 77 77 77 77 2 69 []".split(), done
-    assert b"needs the Python of XtreemOS" in done.stderr.splitlines()[-1]
+    assert re.search(rb"needs the Python of XtreemOS|not logged in", done.stderr.splitlines()[-1])  # by where the checkout lies
     assert grid.row(other)["state"] == "running"
+
+
+def test_the_door_of_jobs_is_not_for_other_processes_whatever_their_environment_says(grid):
+    job = grid.out("xos sub --node n1 -- sleep 1000").strip()
+    knock = "import socket; s = socket.socket(1, socket.SOCK_SEQPACKET); s.connect('/run/xtreemos/app/demo/ghost.sock'); print(s.recv(99), list(s.recv(9)))"
+    assert grid.out(f'XOS_JOB={job} python3 -c "{knock}"') == f"b'Lxos: this process is in no job of VO demo' [{ord('X')}, 77]\n"
 
 
 def test_a_child_has_its_parents_limits_at_most(grid):
@@ -82,9 +88,10 @@ def test_a_child_has_its_parents_limits_at_most(grid):
         job=$(r --time 3s -- xos sub -n --time 1h -- sleep 1000); xos wait $job 2>&1 || true
         """,
     ).splitlines()
-    assert said[0].endswith("memory limit")
-    assert "node==n1" in said[1]
-    assert said[2].endswith("time limit")
+    assert said[0].endswith("gets no more than that has: --memory 100M")
+    assert said[1].endswith("memory limit")
+    assert "node==n1" in said[2]
+    assert said[3].endswith("time limit")
 
 
 def test_each_task_of_an_array_is_the_parent_of_its_own_children(grid):

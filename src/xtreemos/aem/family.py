@@ -30,6 +30,11 @@ class Parent(msgspec.Struct, frozen=True):
         """The attempt's name on its node."""
         return f"{self.spec.job}.{self.attempt}"
 
+    @property
+    def line(self) -> tuple[Ancestor, ...]:
+        """The ancestors of its children."""
+        return (*self.spec.ancestors, Ancestor(self.spec.job, self.attempt, self.spec.adopts))
+
 
 def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     """Return the child that a job gets for its wish: of each limit the smaller one, and of time what the parent has left.
@@ -45,7 +50,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         raise BadSpec(f"the time of job {own.job} is over")
     return msgspec.structs.replace(
         wish,
-        ancestors=(*own.ancestors, Ancestor(own.job, parent.attempt, own.adopts)),
+        ancestors=parent.line,
         cpus=_least(wish.cpus, own.cpus),
         memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
         wall_s=_least(wish.wall_s, left_s),
@@ -53,6 +58,13 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
     )
+
+
+def cut_line(cpus: float | None, memory_bytes: int | None, own: JobSpec) -> str:
+    """Say what a child of `own` gets less of than it wishes, "" if nothing. Of time nearly every child does."""
+    cut = [f"--cpus {own.cpus:g}"] if cpus and own.cpus and cpus > own.cpus else []
+    cut += [f"--memory {own.memory_bytes >> 20}M"] if memory_bytes and own.memory_bytes and memory_bytes > own.memory_bytes else []
+    return f"a child of job {own.job} gets no more than that has: {' '.join(cut)}" if cut else ""
 
 
 def _least(wish: Any, limit: Any) -> Any:

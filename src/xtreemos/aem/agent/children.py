@@ -17,11 +17,12 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem import family
+from xtreemos.aem import family, options
 from xtreemos.aem.agent import trees, whereabouts
 from xtreemos.aem.agent.commands import Commands, Out
 from xtreemos.aem.agent.core import AgentCore, split_command, wanted_grid
 from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.input import Given
 from xtreemos.aem.agent.nodes import NodePool, gather
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import Placement, RemoteRun
@@ -31,9 +32,10 @@ from xtreemos.aem.agent.tickets import Tickets
 from xtreemos.aem.agent.vouching import vouch
 from xtreemos.aem.family import Parent, Row
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.errors import PermissionRefused, TryLater, UsageError
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.names import array_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.grid import VoEntry
 
@@ -60,7 +62,10 @@ class JobSession(Session):
         self._ask = ask
 
     async def _renew(self, password: str = "") -> Issued:  # noqa: ARG002  # a job has none
-        return await self._ask()
+        try:
+            return await self._ask()
+        except RemoteError as error:  # whatever it is: a job whose rights have ended is killed, any other may wait for days
+            raise TryLater(error.message) from error
 
     def keep(self) -> None:
         """Keep nothing."""
@@ -72,22 +77,21 @@ class Kin:
     def __init__(self, parent: Parent, tickets: Tickets) -> None:
         self.parent = parent
         self._tickets = tickets
-        self._own: deque[JobSpec] = deque(maxlen=OWN_MAX)
-        """The latest children, without their words: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
+        self._own: deque[str] = deque(maxlen=OWN_MAX)
+        """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
 
     def child(self, wish: JobSpec) -> JobSpec:
         """Return what is started for a wish. Its files it has by a ticket for jobs: those of sessions would crowd the log-in's out of a node."""
         if wish.into:
             raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
         spec = family.inherit(wish, self.parent, time.time())
-        self._own.append(msgspec.structs.replace(spec, argv=["-"], env={}, input=None))
+        self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
         return msgspec.structs.replace(spec, files=self._tickets.for_job(self.parent.spec.job))
 
     def among(self, rows: list[Row]) -> list[Row]:
         """Return the rows of descendants."""
-        if not all(row.get("ancestors") for row in rows):
-            own = {job: spec.ancestors for spec in self._own for job in spec.tasks()}
-            rows = [{**row, "ancestors": own[row["job"]]} if row["job"] in own else row for row in rows]
+        own = set(self._own)
+        rows = [{**row, "ancestors": self.parent.line} if row["job"] in own or array_of(row["job"]) in own else row for row in rows]
         return [row for row in rows if family.is_below(row, [self.parent.spec.job])]
 
 
@@ -98,7 +102,10 @@ class _Core(AgentCore):
         self._kin = kin
 
     def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
-        return super().follow(spec if joined else self._kin.child(spec), placement, joined=joined, no_stdin=no_stdin, times=times)
+        run = super().follow(spec if joined else self._kin.child(spec), placement, joined=joined, no_stdin=no_stdin, times=times)
+        if line := family.cut_line(spec.cpus, spec.memory_bytes, self._kin.parent.spec):
+            run.say(f"xos: {line}")
+        return run
 
 
 class _Detached(Detached):
@@ -120,6 +127,12 @@ class _Commands(Commands):
 
     async def rows(self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False) -> list[Row]:  # noqa: ARG002  # no job is an administrator
         return trees.mark_parents(self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job])
+
+    async def _sub(self, words: list[str], hello: Hello, out: Out, given: Given | None) -> int:
+        chosen = options.parse("sub", words)
+        if line := family.cut_line(chosen.cpus, chosen.memory_bytes, self._kin.parent.spec):
+            await out.error(line)
+        return await super()._sub(words, hello, out, given)
 
     async def _wait(self, words: list[str], hello: Hello, out: Out) -> int:
         """Without words wait for all children, and end with 0, as a shell does."""
@@ -178,6 +191,11 @@ class JobAgent:
         self._fabric.renew()
 
     async def _end_left_overs(self) -> None:
+        """Kill what earlier attempts have started. Twice: a node may not answer one question, least of all when another has just died."""
+        for _ in range(2):
+            await self._kill_left_overs()
+
+    async def _kill_left_overs(self) -> None:
         """A job whose node is away is called off, and killed when that is back: nobody waits for it."""
         job, attempt, end_s = self._parent.spec.job, self._parent.attempt, time.monotonic() + LEFT_OVER_S
         while left := [row for row in await self._commands.rows() if family.is_left_over(row, job, attempt) and not has_ended(row)]:

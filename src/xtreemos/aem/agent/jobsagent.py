@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import resource
 import socket
 import sys
 import time
@@ -27,6 +28,7 @@ from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.daemon import run_server
+from xtreemos.foundation.sandbox import OOM_SCORE
 from xtreemos.foundation.words import bytes_of
 from xtreemos.vo.children import prove
 from xtreemos.vo.client import Issued
@@ -49,6 +51,8 @@ LAST_WORDS_S: Final = 2.0
 FORGET_S: Final = 300.0
 """Then its credentials are dropped. The CDA issues 32 in an hour for one job."""
 IDLE_S: Final = 60.0
+MEMORY_BYTES_MAX: Final = 2 << 30
+"""Jobs make this process work, and it is in none of their control groups."""
 
 
 class Calling:
@@ -110,14 +114,14 @@ class Calling:
     async def _resume(self, token: str, hello: Hello) -> Run:
         return await (await self.agent()).resume(token, hello)
 
-    async def is_over(self) -> bool:
-        """Let go of what has not been needed for a while; tell whether that is all."""
+    async def is_over(self, *, alone: bool) -> bool:
+        """Let go of what has not been needed for a while; tell whether that is all. `alone`: xosd is away, so nobody would tell of the job's end."""
         if self.ghosts.ghosts or (self._opening is not None and not self._opening.done() and not self._has_ended):
             self._needed_s = time.monotonic()
         quiet_s = time.monotonic() - self._needed_s
         if quiet_s > QUIET_S and (opened := self._opened()) is not None:
             await opened.pool.close()
-        return quiet_s > (LAST_WORDS_S if self._has_ended else FORGET_S)
+        return quiet_s > (LAST_WORDS_S if self._has_ended or alone else FORGET_S)
 
     async def close(self) -> None:
         """End its agent."""
@@ -137,14 +141,18 @@ class JobsAgent:
         self._calling: dict[str, Calling] = {}
         self._xosd: rpc.Peer | None = None
 
+    @property
+    def _is_alone(self) -> bool:
+        return self._xosd is None or self._xosd.is_lost
+
     async def serve(self, listener: socket.socket) -> None:
-        """Serve until no job has needed us for IDLE_S. A ghost that comes just then is not accepted, and asks again."""
+        """Serve until no job has needed us for IDLE_S, or none does and xosd is away. A ghost that comes just then is not accepted, and asks again."""
         beside, needed_s = Tasks(), time.monotonic()
         beside.start(self._listen(listener), "listen")
-        while time.monotonic() - needed_s < IDLE_S:
+        while time.monotonic() - needed_s < (LAST_WORDS_S if self._is_alone else IDLE_S):
             await asyncio.sleep(LOOK_S)
             for key, one in list(self._calling.items()):
-                if await one.is_over():
+                if await one.is_over(alone=self._is_alone):
                     beside.start(self._calling.pop(key).close(), f"close {key}")
             needed_s = time.monotonic() if self._calling else needed_s
         await beside.close()
@@ -196,6 +204,8 @@ class JobsAgent:
 def main() -> int:
     """Entry point of the process."""
     grid, vo, node = sys.argv[1:]
+    resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
+    Path("/proc/self/oom_score_adj").write_text(str(OOM_SCORE))
     return run_server(f"agent {os.getuid()}", JobsAgent(Path(grid), vo, node).serve(socket.socket(fileno=os.dup(0))))
 
 

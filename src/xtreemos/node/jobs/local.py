@@ -397,7 +397,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives and spec.keep_s is None and not spec.resume, into=spec.into,
+            ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into,
         )  # fmt: skip
         self.live[running.key] = running
         return running
@@ -458,6 +458,9 @@ class LocalJobs:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives."""
         try:
             async with origin.prepared(running) as restore:
+                if restore is not None and running.keep_s is not None:
+                    running.remembers()
+                    params = {**params, "meta": meta_of(running)}
                 await self._hand_over(running, params, (), follow=False, restore=restore)
         except OSError as error:
             raise CannotRestore(f"node {self.node} cannot lay out the saved job: {error}") from error

@@ -79,6 +79,10 @@ class Running:
         if self.state == "starting":
             self.state = state
 
+    def remembers(self) -> None:
+        """It goes on from a checkpoint of an attempt before, and knows what that has started."""
+        self.again = False
+
     def hold(self) -> None:
         """It is restored, and does not run yet."""
         self.state = "held"

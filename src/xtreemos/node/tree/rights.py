@@ -28,7 +28,7 @@ from xtreemos.vo import children
 from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.model import Proofs, PublicKeys
 
-VOUCH_S: Final = 5.0
+VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list"})
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there is `run.start`."""
@@ -96,7 +96,9 @@ class Rights:
             async with asyncio.timeout(VOUCH_S):
                 return await answer
         except TimeoutError:
-            raise TryLater(f"the log-in that runs job {running.job} does not vouch for it: it is away, or of an earlier version") from None
+            if follower is not running.follower:
+                raise TryLater(f"the log-in that runs job {running.job} is away") from None
+            raise NoChildren(f"the log-in that runs job {running.job} does not vouch for it", "it may be of an earlier version") from None
         finally:
             self._tickets.pop(running.key, None)
 
