@@ -86,3 +86,5 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
     assert old.out(f"touch go; xos wait {running}; echo $?", node="n2") == "5\n"
+    driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
+    assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"

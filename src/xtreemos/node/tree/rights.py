@@ -86,7 +86,7 @@ class Rights:
         """Ask the agent that follows a foreground job for its word."""
         follower = running.follower
         if running.attached and (follower is None or follower.caller.kind != "user"):
-            raise NoChildren("a session of ssh cannot start jobs", "start a shell by `xos run -- bash`, or use `xos sub`")
+            raise NoChildren("a session of ssh cannot start jobs", "have a shell that can, from where you are logged in: xos run -- bash")
         if follower is None:
             raise TryLater(f"nobody is attached to job {running.job}, so nobody vouches for it", f"first: xos attach {running.job}")
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
