@@ -12,6 +12,7 @@ Race with the end of a log-in: we note what we issue and then look for revocatio
 
 from __future__ import annotations
 
+import hashlib
 from dataclasses import dataclass
 from typing import Final
 
@@ -114,8 +115,9 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Cre
         raise Revoked(f"the session that job {word.job} comes from is over")
     roles = ("member", f"{JOB_ROLE}{word.job}", *([OUTLIVES] if outlives else []))
     session = Session(sid=line, user=user, created_at=now, ends_at=made.expires_at, expires_at=made.expires_at, roles=roles)
-    # With the fabric the id names an inbox: each job has its own, in which no other one's node reads.
-    own = desk.issuer.issue_user(msgspec.structs.replace(session, sid=desk.rng(16).hex()), keys, serial=serial, now=now)
+    # With the fabric the id names an inbox: each job has its own, in which no other one's node reads. A connection keeps it over renewals.
+    inbox = hashlib.sha256(f"{line}|{word.job}|{word.node}".encode()).hexdigest()[:32]
+    own = desk.issuer.issue_user(msgspec.structs.replace(session, sid=inbox), keys, serial=serial, now=now)
     return msgspec.structs.replace(own, ssh="", x509=desk.issuer.issue_user(session, keys, serial=serial, now=now).x509)
 
 

@@ -65,6 +65,7 @@ def test_a_job_of_an_administrator_is_a_member_for_an_hour_without_ssh_and_with_
     assert one.expires_at - one.issued_at == 3600
     assert jwt.decode(one.nats).issuer == world.trust.document.nats_roles["member"]
     assert len({jwt.decode(made.nats).tag("sid") for made in (one, other, login.credentials)}) == 3
+    assert jwt.decode(of_job(world, login, A).credentials.nats).tag("sid") == one.sid  # a renewal
     with pytest.raises(Revoked):
         run(world.cda.call("challenge", caller, {"purpose": "renew"}))
 
