@@ -20,8 +20,8 @@ from xtreemos.errors import Unreachable, XosError
 COMMANDS = {
     "run": "Run a program on a node of the VO as if it were local.",
     "sub": "Submit a program that runs detached; prints its job id.",
-    "ps": "List your jobs, -a or --since yesterday with what has ended.",
-    "kill": "Send a signal to jobs, with --all to all their processes: xos kill [-SIGNAL] [--all] JOB...",
+    "ps": "List your jobs, -a or --since yesterday with what has ended, --tree with who started whom.",
+    "kill": "Send a signal to jobs, with --all to all their processes, with --tree to their descendants: xos kill [-SIGNAL] [--all] [--tree] JOB...",
     "wait": "Wait until jobs have ended; the exit code is that of the last one.",
     "logs": "Show what detached jobs wrote; -f goes on until they have ended.",
     "attach": "Connect this terminal to a running job.",
