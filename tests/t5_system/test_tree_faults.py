@@ -95,7 +95,9 @@ def test_a_driver_goes_on_while_each_daemon_dies_in_turn(four, folder):
 
 
 def test_a_driver_that_waits_goes_on_when_the_agent_of_its_nodes_jobs_dies(four, folder):
-    job = four.out(f"cd {folder}; xos sub --node n4 -- sh -c 'xos wait $(xos sub -n --node n3 -- sh child.sh one) && xos run -n -- echo second'").strip()
+    job = four.out(
+        f"cd {folder}; xos sub --node n4 -- sh -c 'xos wait $(xos sub -n --node n3 -- sh child.sh one) && xos run -n -- echo second'"
+    ).strip()
     until(lambda: lines(four, f"{folder}/starts"), "the child runs")
     for pid in four.out("pgrep -f 'agent[.]jobsagent'", user=None, node="n4").split():
         four.out(f"kill -9 {pid}", user=None, node="n4")
@@ -107,7 +109,13 @@ def test_a_driver_goes_on_and_another_begins_while_a_core_node_is_dead(four, fol
     goes_on(four, folder, "its start")
     four.lab("kill", "n3")
     try:
-        assert four.out("job=$(xos sub --node n4 -- xos run -n --node n2 -- hostname); xos wait $job && xos logs --stdout $job", timeout_s=BACK_S) == "n2\n"
+        assert (
+            four.out(
+                "job=$(xos sub --node n4 -- xos run -n --node n2 -- hostname); xos wait $job && xos logs --stdout $job",
+                timeout_s=BACK_S,
+            )
+            == "n2\n"
+        )
         goes_on(four, folder, "a core node")
         ends_with_each_child_once(four, folder, job)
     finally:
@@ -119,7 +127,9 @@ def test_a_driver_that_starts_again_has_no_child_twice_and_leaves_no_orphan(four
     words = "-n --retry --on 'node==n4 or node==n3' -- sh driver.sh"
     start = f"xos wait $(xos sub {words})" if how == "sub" else f"xos run {words}"
     four.out("xos pause", user=None, node="n3")  # so the driver begins on n4
-    four.out(f"cd {folder}; sed -i '1a until [ -e go ]; do sleep 0.1; done' driver.sh; ({start}; echo $? >code) </dev/null >out 2>&1 &")
+    four.out(
+        f"cd {folder}; sed -i '1a until [ -e go ]; do sleep 0.1; done' driver.sh; ({start}; echo $? >code) </dev/null >out 2>&1 &"
+    )
     until(lambda: "driver.sh" in four.out("xos ps | grep running || true"), "the driver runs")
     four.out("xos pause --end", user=None, node="n3")
     four.out(f"touch {folder}/go")

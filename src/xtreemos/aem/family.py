@@ -44,7 +44,9 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     """
     own = parent.spec
     if len(own.ancestors) >= DEPTH_MAX:
-        raise BadSpec(f"job {own.job} is {DEPTH_MAX} generations below a log-in, and cannot start jobs", "run the program in this job")
+        raise BadSpec(
+            f"job {own.job} is {DEPTH_MAX} generations below a log-in, and cannot start jobs", "run the program in this job"
+        )
     left_s = None if own.wall_s is None else parent.started_at + own.wall_s - now_at
     if left_s is not None and left_s <= 0:
         raise BadSpec(f"the time of job {own.job} is over")
@@ -56,7 +58,8 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         wall_s=_least(wish.wall_s, left_s),
         where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
         nice=max(wish.nice, own.nice),
-        rlimits=wish.rlimits | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
+        rlimits=wish.rlimits
+        | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
     )
 
 

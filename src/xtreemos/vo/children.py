@@ -107,7 +107,9 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Cre
     now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
     made = Issue(serial=serial, nats_key=keys.nats, expires_at=now + LIFE_S)
     await registry.job_issues(user).change(
-        f"{word.job}-{line}", lambda old: JobIssues(line=line, issues=add_issue(old.issues if old else (), made, now)), ttl_s=LIFE_S + SKEW_S
+        f"{word.job}-{line}",
+        lambda old: JobIssues(line=line, issues=add_issue(old.issues if old else (), made, now)),
+        ttl_s=LIFE_S + SKEW_S,
     )
     member = await registry.users.get(user)
     is_over = not outlives and await registry.is_session_revoked(login)

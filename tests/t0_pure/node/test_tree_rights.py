@@ -49,11 +49,19 @@ def test_a_job_reaches_its_descendants_only(method):
 
 def test_a_job_starts_its_own_children_only():
     own = (Ancestor(A, 1),)
-    specs = [spec(ancestors=own), spec(), spec(ancestors=(Ancestor(C, 1),)), spec(ancestors=own, into=C), spec(ancestors=own, resume=C)]
+    specs = [
+        spec(ancestors=own),
+        spec(),
+        spec(ancestors=(Ancestor(C, 1),)),
+        spec(ancestors=own, into=C),
+        spec(ancestors=own, resume=C),
+    ]
     assert [is_let_in(JOB, "run.start", spec=to_wire(one)) for one in specs] == [True, False, False, False, False]
 
 
-@pytest.mark.parametrize("method", ["cda.renew", "cda.revoke_session", "cda.topics", "seat.take", "files.ask", "job.move", "checkpoint.read"])
+@pytest.mark.parametrize(
+    "method", ["cda.renew", "cda.revoke_session", "cda.topics", "seat.take", "files.ask", "job.move", "checkpoint.read"]
+)
 def test_a_job_has_no_other_method(method):
     assert [is_let_in(JOB, method, job=B), is_let_in(LOGIN, method, job=B)] == [False, True]
 

@@ -119,7 +119,9 @@ def test_a_job_submits_nothing_but_its_own_children(world, login):
     job = of_job(world, login, A)
 
     def submit(*ancestors):
-        spec = JobSpec(job=C, vo="demo", user="alice", argv=["true"], detached=True, submitted_at=world.clock(), ancestors=ancestors)
+        spec = JobSpec(
+            job=C, vo="demo", user="alice", argv=["true"], detached=True, submitted_at=world.clock(), ancestors=ancestors
+        )
         record = sign_submission(spec, job.credentials.x509, job.keys.x509)
         return verify_submission(record, lambda chain, at: verify_x509(chain, world.trust, int(at))[0])
 

@@ -101,7 +101,9 @@ class _Core(AgentCore):
         super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool))
         self._kin = kin
 
-    def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
+    def follow(
+        self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False
+    ) -> RemoteRun:
         run = super().follow(spec if joined else self._kin.child(spec), placement, joined=joined, no_stdin=no_stdin, times=times)
         if line := family.cut_line(spec.cpus, spec.memory_bytes, self._kin.parent.spec):
             run.say(f"xos: {line}")
@@ -125,8 +127,12 @@ class _Commands(Commands):
         super().__init__(core, whoami=whoami, detached=detached)
         self._kin = kin
 
-    async def rows(self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False) -> list[Row]:  # noqa: ARG002  # no job is an administrator
-        return trees.mark_parents(self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job])
+    async def rows(
+        self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False
+    ) -> list[Row]:  # noqa: ARG002  # no job is an administrator
+        return trees.mark_parents(
+            self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job]
+        )
 
     async def _sub(self, words: list[str], hello: Hello, out: Out, given: Given | None) -> int:
         chosen = options.parse("sub", words)
@@ -139,7 +145,9 @@ class _Commands(Commands):
         if words:
             return await super()._wait(words, hello, out)
         own = self._kin.parent.spec
-        looks = empty_max = 2 if own.adopts else 1  # a listing is not of one moment: it may have the end of a child, and lack that one's last submission
+        looks = empty_max = (
+            2 if own.adopts else 1
+        )  # a listing is not of one moment: it may have the end of a child, and lack that one's last submission
         while True:
             children = [row for row in await self._waiting(self.rows) if row["parent"] == own.job and not has_ended(row)]
             looks = empty_max if children else looks - 1
@@ -200,11 +208,15 @@ class JobAgent:
         job, attempt, end_s = self._parent.spec.job, self._parent.attempt, time.monotonic() + LEFT_OVER_S
         while left := [row for row in await self._commands.rows() if family.is_left_over(row, job, attempt) and not has_ended(row)]:
             errors = await trees.Signaller(self.pool, self._detached).send(left, signal.SIGKILL, processes=True)
-            log.info("%s: %d jobs of an earlier attempt are killed%s", self._parent.key, len(left), f"; {errors[0]}" if errors else "")
+            log.info(
+                "%s: %d jobs of an earlier attempt are killed%s", self._parent.key, len(left), f"; {errors[0]}" if errors else ""
+            )
             if all(row["state"] == "away" for row in left):
                 return
             if time.monotonic() > end_s:
-                raise TryLater(f"job {left[0]['job']}, which an earlier attempt of this job has started, does not end", "see `xos ps --tree`")
+                raise TryLater(
+                    f"job {left[0]['job']}, which an earlier attempt of this job has started, does not end", "see `xos ps --tree`"
+                )
             await asyncio.sleep(LOOK_S)
 
     def _whoami(self) -> dict[str, Any]:

@@ -260,7 +260,7 @@ class Commands:
             rows = rows if chosen.since is None else since(rows, chosen.since)
             rows = trees.below(rows, ids_of(await self.named(chosen.jobs))) if chosen.jobs else rows
         if chosen.json:
-            shown = [row for row in rows if ended or chosen.jobs or not has_ended(row)]
+            shown = [row for row in rows if ended or (chosen.jobs and not chosen.tree) or not has_ended(row)]
             await out.write(json.dumps([{**trees.for_programs(row), "elapsed_s": elapsed_s(row, time.time())} for row in shown], indent=1) + "\n")
             return 0
         if chosen.tree:

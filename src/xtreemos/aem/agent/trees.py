@@ -130,5 +130,7 @@ async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> JobSpec:
         if any(row["job"] == job and not has_ended(row) for row in answer["jobs"]):
             if not one.facts.get("trees"):  # it would start an ordinary job
                 raise UsageError(f"node {one.node} is of a version without --into", "have its owner update it")
-            return msgspec.structs.replace(spec, into=job, node=one.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new")
+            return msgspec.structs.replace(
+                spec, into=job, node=one.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"
+            )
     raise NotFound(f"no job {chosen.into} of yours runs now", "see `xos ps`")

@@ -78,4 +78,9 @@ class Beside:
         if (spec.vo, spec.user, spec.job) not in self._ready:
             raise NoSuchJob(f"job {spec.job} is not to run beside {spec.into} any more")
         spaces, folder = self._ready[spec.vo, spec.user, spec.job]
-        return dataclasses.replace(own, beside=(("pid", spaces["pid"]), ("ipc", spaces["ipc"])), netns=spaces["network"], cwd=own.cwd if spec.cwd else folder or own.cwd)
+        return dataclasses.replace(
+            own,
+            beside=(("pid", spaces["pid"]), ("ipc", spaces["ipc"])),
+            netns=spaces["network"],
+            cwd=own.cwd if spec.cwd else folder or own.cwd,
+        )

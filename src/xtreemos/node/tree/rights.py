@@ -77,16 +77,23 @@ class Rights:
             except RemoteError as error:
                 if error.code != NoSuchMethod.code:
                     raise
-        raise NoChildren(f"the core nodes of VO {running.vo} are of a version in which jobs cannot start jobs", "have their operator update them")
+        raise NoChildren(
+            f"the core nodes of VO {running.vo} are of a version in which jobs cannot start jobs", "have their operator update them"
+        )
 
     def _submission(self, running: Running) -> bytes:
-        return next((one.record for one in self._jobs.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt), b"")
+        return next(
+            (one.record for one in self._jobs.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt),
+            b"",
+        )
 
     async def _ticket(self, running: Running) -> bytes:
         """Ask the agent that follows a foreground job for its word."""
         follower = running.follower
         if running.attached and (follower is None or follower.caller.kind != "user"):
-            raise NoChildren("a session of ssh cannot start jobs", "have a shell that can, from where you are logged in: xos run -- bash")
+            raise NoChildren(
+                "a session of ssh cannot start jobs", "have a shell that can, from where you are logged in: xos run -- bash"
+            )
         if follower is None:
             raise TryLater(f"nobody is attached to job {running.job}, so nobody vouches for it", f"first: xos attach {running.job}")
         answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -98,7 +105,9 @@ class Rights:
         except TimeoutError:
             if follower is not running.follower:
                 raise TryLater(f"the log-in that runs job {running.job} is away") from None
-            raise NoChildren(f"the log-in that runs job {running.job} does not vouch for it", "it may be of an earlier version") from None
+            raise NoChildren(
+                f"the log-in that runs job {running.job} does not vouch for it", "it may be of an earlier version"
+            ) from None
         finally:
             self._tickets.pop(running.key, None)
 
@@ -131,7 +140,9 @@ class Rights:
                 runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
             raise
         detail: dict[str, str | int | bool] = {"subject": word.signer.name, "job": word.job}
-        await runtime.audit.write(AuditRecord(at=desk.now(), vo=runtime.vo, who=str(call.caller), what=call.method, allowed=True, detail=detail))
+        await runtime.audit.write(
+            AuditRecord(at=desk.now(), vo=runtime.vo, who=str(call.caller), what=call.method, allowed=True, detail=detail)
+        )
         return {"credentials": made.to_bytes(), "document": desk.keys.secrets.document}
 
     # -- on every node ---------------------------------------------------------------------------------------------------

@@ -124,7 +124,9 @@ class Trees:
                 raise NoChildren(f"this process is in no job of VO {vo}")
             await asyncio.sleep(KNOWN_S / 50)
         await running.started.wait()
-        while not self._is_recorded(running) and time.monotonic() < end_s + HAND_S:  # a foreground job's record is written while it starts
+        while (
+            not self._is_recorded(running) and time.monotonic() < end_s + HAND_S
+        ):  # a foreground job's record is written while it starts
             await asyncio.sleep(KNOWN_S / 50)
         return running
 
