@@ -84,7 +84,7 @@ class Lab:
         """Memory (MiB) and open descriptors of a node's services."""
         rows = {}
         pids = {service: str(entry["pid"]) for service, entry in self._pids(node).items()}
-        agent = self.inside(node, "pgrep -of '[m] xtreemos.aem.agent'").strip()
+        agent = self.inside(node, "pgrep -of '[m] xtreemos.aem.agent '").strip()
         for service, pid in {**pids, **({"agent": agent} if agent else {})}.items():
             text = self.inside(node, "grep VmRSS /proc/$1/status; ls /proc/$1/fd | wc -l", pid)
             words = text.split()
