@@ -129,7 +129,8 @@ class _Commands(Commands):
 
     async def rows(
         self, everybody: bool = False, jobs: list[str] | None = None, since_at: float | None = None, *, moves: bool = False
-    ) -> list[Row]:  # noqa: ARG002  # no job is an administrator
+    ) -> list[Row]:
+        del everybody  # no job is an administrator
         return trees.mark_parents(
             self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job]
         )
