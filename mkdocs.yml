@@ -23,6 +23,7 @@ nav:
       - Parallel jobs and services: use/network.md
       - Flows: use/flows.md
       - Programs that move: use/moving.md
+      - Jobs that start jobs: use/trees.md
       - Files: use/files.md
       - Plain ssh: use/ssh.md
       - Sit down at a machine: use/sitting-down.md

@@ -52,6 +52,7 @@ class Modules(build_py):
         if compiles() and not self.editable_mode:
             for name in ("init", "part", "sshfront"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
+            build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             for name in ("criu", "catch", "view"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")

@@ -66,3 +66,18 @@ def test_connections_between_parts_outlive_the_daemon_that_carries_them(grid):
 def test_a_job_that_wants_more_nodes_than_there_are_is_told_so(grid):
     done = grid.sh("xos run --nodes 3 -- true")
     assert (done.returncode, done.stderr) == (75, b"xos: the job wants 3 nodes, and 2 can take it; see `xos nodes`\n")
+
+
+def test_a_detached_one_is_a_job_whose_children_are_the_parts(grid):
+    script = """
+        job=$(xos sub --nodes 2 --each --cpus 0.5 -e WORD=hello -- sh -c 'echo $WORD $(hostname) >said$XOS_PART; until [ -e go ]; do sleep 0.05; done; exit $XOS_PART')
+        until [ -s said0 -a -s said1 ]; do sleep 0.05; done; xos ps --tree --json $job | grep -c '"part_of"'; touch go; xos wait $job || echo $?; cat said?
+    """
+    assert run(grid, script).splitlines() == ["2", "1", "hello p0", "hello p1"]
+
+
+@pytest.mark.parametrize("words", ["run -X -- true", "sub job.jsdl", "sub --name x --port 1 -- true", "forward x"])
+def test_a_job_gets_nothing_of_the_machine_by_its_agent(grid, words):
+    done = grid.sh(f"r -- xos {words} </dev/null")
+    assert done.returncode in (2, 77)
+    assert b"a job cannot" in done.stderr or b"not offered here" in done.stderr

@@ -119,6 +119,8 @@ class RunOptions:
     port: int = 0
     share: str = "owner"
     standby: bool = False
+    adopt: bool = False
+    into: str | None = None
 
 
 def _add_service(parser: argparse.ArgumentParser) -> None:
@@ -179,6 +181,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--each", action="store_true", help="each part runs the program, as torchrun does without this")
     parser.add_argument("--lose-part", action="store_true", help="a parallel job goes on when another part than p0 fails or is lost")
     parser.add_argument("--drop-connections", action="store_true", help="it may move though it has connections to others, which end then")
+    parser.add_argument("--adopt", action="store_true", help="jobs below it whose parent has ended become its children")
 
 
 @functools.cache  # making one costs a tenth of a start
@@ -197,6 +200,7 @@ def _parser(name: str) -> Parser:
             default=None,
             help="a terminal on the far side even if only one side is one",
         )
+        parser.add_argument("--into", metavar="JOB", help="beside a running job of yours: with its processes, its network and its folder")
         parser.add_argument("-T", "--no-tty", dest="tty", action="store_false", help="no terminal on the far side")
         parser.add_argument("-X", dest="display", action="store_true", default=None, help="its windows open on your X11 display, all of which it can see")
         parser.add_argument("-x", dest="display", action="store_false", help="it does not get your display, though it is a program with windows")
@@ -283,8 +287,8 @@ def _check_parts(found: Any) -> None:
         raise UsageError("--each and --lose-part are for parallel jobs", "add --nodes N")
     if found.nodes is not None and not 1 <= found.nodes <= PARTS_MAX:
         raise UsageError(f"--nodes {found.nodes} is not between 1 and {PARTS_MAX}")
-    if found.nodes and (found.node or found.keep is not None or (found.retry and not hasattr(found, "count"))):
-        raise UsageError("a parallel job takes neither --node nor --keep, and --retry only by `xos sub`", "choose its nodes with --on")
+    if found.nodes and (found.node or getattr(found, "into", None) or found.keep is not None or (found.retry and not hasattr(found, "count"))):
+        raise UsageError("a parallel job takes none of --node, --into and --keep, and --retry only by `xos sub`", "choose its nodes with --on")
 
 
 def parse(name: str, words: list[str]) -> RunOptions:
@@ -338,5 +342,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         nodes=found.nodes or 0,
         each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
+        adopt=found.adopt,
+        into=getattr(found, "into", None),
     )
     return replace(chosen, **_service(found))

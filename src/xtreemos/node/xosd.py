@@ -87,6 +87,7 @@ from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
+from xtreemos.node.tree.service import Trees
 from xtreemos.node.vo import authority, backups, joining
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.vo.founding import GridSecrets, load_grid
@@ -148,6 +149,7 @@ class Xosd:
         self.deposits = Deposits(self.vos)
         self.moves = MoveService(self.jobs, self.vos, lambda vo: self.detached[vo].may_move)
         self.service = JobService(self.jobs, self.deposits, self.moves)
+        self.trees = Trees(self.jobs, self.vos, self._wake_detached)
         self.moving = Moving(self)
         self.relay = Relay(lambda vo: self.config.relay_bytes_per_s if vo in self.vos and self.vos[vo].secrets is not None else 0)
         self.calling: dict[str, Calling] = {}
@@ -190,6 +192,8 @@ class Xosd:
             prepare_part=self.parts.prepare,
             ended=self._ended,
             entered=self.samples.wake,
+            drivers=self.trees.drivers,
+            beside=self.trees.beside.sandbox,
             detached_ended=self._detached_ended,
             jobd_knows=self._jobd_knows,
         )
@@ -213,7 +217,7 @@ class Xosd:
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
         network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
         network |= {"serves": self.nets is not None}
-        return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts()}
+        return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(), "trees": True}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node at its address. A program that comes all the same has come, and is taken."""
@@ -310,6 +314,7 @@ class Xosd:
         self.spawn(self.jobs.sweep(), "sweep")
         self.spawn(self.samples.run(), "what jobs use")
         self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
+        self.spawn(self.trees.run(), "jobs that start jobs")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
@@ -430,6 +435,7 @@ class Xosd:
         self.spawn(reaching.look_for_ever(runtime, self.calling[entry.vo]), f"reach {entry.vo}")
         self.spawn(keeper_for(self.paths, runtime, self.accounts).run(), f"topics {entry.vo}")
         self.spawn(serve_events(entry.vo, self.jobs, self.samples), f"events {entry.vo}")
+        self.spawn(self.trees.serve(entry.vo), f"ghosts of jobs {entry.vo}")
         if core:
             self.spawn(authority.renew_for_ever(runtime), f"authority {entry.vo}")
             await runtime.fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
@@ -481,7 +487,7 @@ class Xosd:
             launch=functools.partial(self._launch_detached, runtime),
             signal=functools.partial(self._signal_detached, runtime.vo),
             capacity=lambda: Capacity(
-                self.jobs.slots_left(runtime.vo), float(self._facts["cpus"]) * SLOTS_PER_CPU, int(self._facts["memory"])
+                self.jobs.slots_left(runtime.vo), float(self._facts["cpus"]) * SLOTS_PER_CPU, int(self._facts["memory"]), self.trees.drivers()
             ),
             facts=lambda: (int(self._live_facts[0]), dict(self.facts(runtime.vo))),
             draining=lambda: self._takes_none(runtime.vo),
@@ -495,6 +501,10 @@ class Xosd:
         return DetachedJobs(
             FabricPort(runtime.fabric), self.config.name, runtime.vo, self.store, self.commit, hooks, clock_id=boot, contact=contact
         )
+
+    def _wake_detached(self) -> None:
+        for detached in self.detached.values():
+            detached.wake()
 
     async def _jobd_knows(self, known: dict[tuple[str, int], float | None], life: str) -> None:
         for detached in self.detached.values():
@@ -578,7 +588,7 @@ class Xosd:
             "seat.take": guarded(user, self.seats.take),
         }
         rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving)
-        return table | {name: handler for room in rooms for name, handler in room.methods().items()} | own
+        return self.trees.methods(table | {name: handler for room in rooms for name, handler in room.methods().items()} | own)
 
     def _cda(self, name: str) -> Handler:
         async def handle(call: ServerCall) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import functools
 import json
 import logging
 import os
@@ -28,6 +29,7 @@ from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
 from xtreemos.aem.agent.tickets import Tickets
+from xtreemos.aem.agent.vouching import vouch
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning
@@ -71,7 +73,7 @@ class Agent:
         self.tickets = Tickets(session)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, self.tickets.give)
         self.local = local
-        self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local)
+        self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool))
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
         self._named = True

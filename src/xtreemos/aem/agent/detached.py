@@ -99,6 +99,7 @@ def _row(row: dict[str, Any]) -> dict[str, Any]:
         "restarts": row.get("restarts", 0),
         "before": [{"node": node, "what": what} for node, what in row.get("before", ())],
         "among": row.get("among"),
+        "ancestors": row.get("ancestors", ()),
         "detached": True,
         "tty": False,
         "exit": record,

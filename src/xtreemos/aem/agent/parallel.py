@@ -51,9 +51,10 @@ def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
 
 
 class ParallelRun:
-    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed."""
+    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`."""
 
-    def __init__(self, spec: JobSpec, chosen: RunOptions, pool: NodePool, place: Place, follow: Follow) -> None:
+    def __init__(self, spec: JobSpec, chosen: RunOptions, pool: NodePool, place: Place, follow: Follow, own: Callable[[JobSpec], JobSpec]) -> None:
+        self._own = own
         self.token = spec.job
         self.wants_tty = spec.tty is not None and not chosen.no_stdin
         self.program_words = len(spec.argv)
@@ -93,9 +94,10 @@ class ParallelRun:
             if len(found) < count:
                 why = "".join(f"; {node}: {error.message}" for node, error in list(refused.items())[:3])
                 raise NoNode(f"the job wants {count} nodes, and {len(found)} can take it{why}", "see `xos nodes`")
-            for spec, node in zip(self._specs, choose(self._pool.ordered(found, frozenset()), count), strict=True):
+            for wish, node in zip(self._specs, choose(self._pool.ordered(found, frozenset()), count), strict=True):
+                spec = self._own(msgspec.structs.replace(wish, node=node))
                 try:
-                    placed = await self._place(spec := msgspec.structs.replace(spec, node=node), 1, frozenset(), self._say)
+                    placed = await self._place(spec, 1, frozenset(), self._say)
                 except XosError as error:
                     refused[node] = error
                     await self._withdraw()

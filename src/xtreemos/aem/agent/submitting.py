@@ -26,6 +26,7 @@ from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id
 
+DRIVER = "/run/xos/app/bin/xos"
 NOTICES_MAX = 8
 NOTICE = ["python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py"]
 NOTICE_S = 300.0
@@ -50,6 +51,8 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
     if names_document(chosen):
         data = await asyncio.to_thread(documents.read, os.path.join(hello.cwd, bytes_of(chosen.argv[0])), chosen.argv[0])
         chosen, script = _with_document(chosen, jsdl.read(data, chosen.argv[0]))
+    if chosen.nodes:
+        chosen = _as_driver(chosen)
     if chosen.always and chosen.keep_s is not None:
         raise UsageError("--always starts a program anew and --keep goes on where it was", "choose one")
     if chosen.check_s != CHECK_S and not chosen.check:
@@ -69,6 +72,16 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
     ):  # with retry its node kills it before it starts elsewhere; with `shown` nothing that it leaves behind stands in for it
         return msgspec.structs.replace(spec, course=course, retry=spec.retry or 1, shown=(1, 2))
     return msgspec.structs.replace(spec, course=course)
+
+
+def _as_driver(chosen: RunOptions) -> RunOptions:
+    """Return the options of the job that holds a detached parallel job: it runs `xos run --nodes`, so the parts are its children."""
+    values = {"--nodes": chosen.nodes, "--on": chosen.where, "--cpus": chosen.cpus, "--memory": chosen.memory_bytes}
+    words = [f"{option}={value}" for option, value in values.items() if value is not None]
+    words += [f"--env={row.partition('=')[0]}" for row in chosen.env]
+    words += [option for option, is_set in {"--each": chosen.each, "--lose-part": chosen.lose_part}.items() if is_set]
+    argv = [DRIVER, "run", *words, "--", *chosen.argv]
+    return dataclasses.replace(chosen, argv=argv, where=both(chosen.where, "trees and parallel"), cpus=None, memory_bytes=None, nodes=0)
 
 
 def _with_document(chosen: RunOptions, job: jsdl.Described) -> tuple[RunOptions, str | None]:

@@ -237,7 +237,7 @@ class Machine:
                 self._end(job, Outcome.REJECTED, f"step {step.name} is under way already, as job {other}")
                 continue
             job.need, job.record, job.lost_after_s, job.course = need, event.record, spec.lost_after_s, spec.course
-            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, step=step)
+            self._write(job, retry=spec.retry, submitted_at=spec.submitted_at, step=step, ancestors=spec.ancestors)
             self._steps.add(job)
             self._line_up(job)
         self._dirty = True
@@ -766,6 +766,7 @@ class Machine:
             "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
             "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
             "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
+            "ancestors": row.ancestors,
         }  # fmt: skip
 
     def _shown_state(self, job: Job) -> str:

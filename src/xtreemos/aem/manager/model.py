@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem.course import FlowStep
+from xtreemos.aem.jobspec import Ancestor
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation.words import readable
 
@@ -173,6 +174,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     before: tuple[tuple[str, str], ...] = ()
     among: int | None = None
     step: FlowStep | None = None
+    ancestors: tuple[Ancestor, ...] = ()
 
 
 def has_failed(row: Row) -> bool:
@@ -225,6 +227,8 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     slots: int = 0
     cpus: float = 0.0
     memory_bytes: int = 0
+    drivers: tuple[int, ...] = ()
+    """Jobs there that start jobs, by depth: they lend their slots (`family.lent_to`)."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import Part
+from xtreemos.aem.family import ancestors_in
+from xtreemos.aem.jobspec import Ancestor, Part
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
@@ -68,6 +69,10 @@ class Running:
     """Lines for whoever follows it first."""
     arrives: str = ""
     """It is the copy of a job that moves here, and runs when its manager names this word."""
+    ancestors: tuple[Ancestor, ...] = ()
+    again: bool = False
+    """An attempt before it may have run, and it starts from the beginning."""
+    into: str = ""
 
     @property
     def has_moved(self) -> bool:
@@ -78,6 +83,10 @@ class Running:
         """Its start is over, unless jobd has told more since."""
         if self.state == "starting":
             self.state = state
+
+    def remembers(self) -> None:
+        """It goes on from a checkpoint of an attempt before, and knows what that has started."""
+        self.again = False
 
     def hold(self) -> None:
         """It is restored, and does not run yet."""
@@ -181,6 +190,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
+        "ancestors": running.ancestors, "again": running.again, "into": running.into,
     }  # fmt: skip
 
 
@@ -210,6 +220,9 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",
+        ancestors=ancestors_in(meta.get("ancestors")),
+        again=bool(meta.get("again")),
+        into=str(meta.get("into", "")),
     )
     found.started.set()
     return found

@@ -100,9 +100,12 @@ class Saver:
             return "is part of a parallel job"
         if running.has_display:
             return "has its user's display"
+        if running.into:
+            return f"runs beside job {running.into}"
         if running.own_streams:
             return "reads and writes its caller's own descriptors"
-        return obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+        found = obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+        return "waits for a command of xos" if found.endswith("ghost.sock") else found
 
     async def check(self, running: Running, *, drop: bool) -> None:
         """Raise CannotMove if something is known to be in the way."""

@@ -1,0 +1,68 @@
+"""Services on the shared grid: a name in every job and on the user's own machine, for those whom its user allows."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kits.grid import until
+from kits.services import WEB, furnish
+
+GET = "curl -sS --max-time 30"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _files(grid):
+    furnish(grid)
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+    grid.out("for name in $(xos services | awk 'NR>1 {print $1}'); do xos services --remove $name; done")
+
+
+def test_a_name_works_in_jobs_that_run_already_and_on_a_port_that_is_the_users_alone(grid):
+    script = f"""
+        rm -f began port; xos run --node n1 -- sh -c 'touch began; until getent hosts wiki >/dev/null; do sleep 0.05; done; {GET} wiki:8080; {GET} wiki:81 2>/dev/null' &
+        until [ -e began ]; do sleep 0.05; done; xos sub --node n2 --name wiki {WEB} >/dev/null; wait
+        xos wait $(job=$(xos sub --count 2 -- {GET} -o /dev/null wiki:8080); echo $job) && echo detached
+        xos forward wiki 18080 >port 2>/dev/null </dev/null & until [ -s port ]; do sleep 0.05; done; {GET} 127.0.0.1:18080; echo $! >port
+    """
+    assert grid.out(script).split() == ["n2", "detached", "n2"]
+    assert grid.sh(f"{GET} 127.0.0.1:18080", user="bob").stdout == b""
+    assert grid.out(f"kill $(cat port); until ! {GET} 127.0.0.1:18080; do :; done >/dev/null 2>&1; xos services | tail -1").split() == ["wiki", "8080", "alice", "owner", "n2"]
+
+
+def test_others_connect_only_if_it_is_shared_and_cannot_take_its_name(grid):
+    grid.out(f"xos sub --name mine {WEB}; xos sub --name ours --share vo {WEB}; xos sub --name some --share group:nobody {WEB}")
+    assert grid.out(f"r -- {GET} ours:8080", user="bob") in ("n1\n", "n2\n")
+    for name in ("mine", "some"):
+        refused = grid.sh(f"r -- {GET} {name}:8080", user="bob")
+        assert (refused.stdout, f"xos: service {name} is not for bob".encode() in refused.stderr) == (b"", True), refused
+    assert b"the name mine is taken by alice" in grid.sh(f"xos sub --name mine {WEB}", user="bob").stderr
+    assert b"you have no service mine" in grid.sh("xos services --remove mine", user="bob").stderr
+    assert b"is the name of a node" in grid.sh(f"xos sub --name n2 {WEB}").stderr
+
+
+def test_a_port_that_the_program_never_opens_is_said(grid):
+    done = grid.sh(f"xos sub --name mute --port 80 -- sleep 1000; r -- {GET} mute")
+    assert b"of service mute has not opened port 80" in done.stderr
+
+
+def test_no_request_is_lost_while_a_copy_moves_and_a_standby_is_never_beside_another(grid):
+    job = grid.out(f"xos sub --name wiki --standby {WEB}").strip()
+    assert b"there are never two" in grid.sh(f"xos sub --name wiki {WEB}").stderr
+    script = f"""
+        r -- python3 client.py http://wiki:8080 20 >lost & until [ -e asking ]; do sleep 0.05; done
+        xos migrate {job} >&2 && touch enough; wait; cat lost; rm enough asking
+    """
+    assert grid.out(script).split()[0] == "0"
+
+
+def test_copies_share_a_name(grid):
+    grid.out(f"xos sub --name wiki --copies 2 {WEB}")
+    until(lambda: json.loads(grid.out("xos services --json"))[0]["nodes"] == ["n1", "n2"], "one runs on each node")
+    until(lambda: [grid.out(f"xos run --node {node} -- {GET} wiki:8080") for node in ("n1", "n2")] == ["n1\n", "n2\n"], "the nearest one answers")
