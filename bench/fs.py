@@ -44,7 +44,7 @@ OUT = ROOT / "build" / "bench"
 LOAD_S = 1200
 GIVEN_BACK_S = 2.5
 """A virtual machine gives free memory back to its host every two seconds (free page reporting), and to get it again takes longer than to read it full from
-the disk. Who begins at once still has what the one before freed."""
+the disk. A run that begins at once still has what the one before freed."""
 CONTENDERS: dict[str, Callable[[], FileSystem]] = {
     "local": LocalDisk,
     "xtreemfs": Ours,

@@ -29,7 +29,7 @@ ANEW_CALLS = 50
 
 @dataclass(slots=True)
 class File:
-    """The file as one program has it open; `pages`: its first page, mapped, for who uses that."""
+    """The file as one program has it open; `pages`: its first page, mapped, for a program that uses that."""
 
     path: Path
     fd: int = -1
@@ -119,7 +119,7 @@ DOINGS: Mapping[str, Doing] = {
     "store": Doing(_store, os.O_RDWR, mmap.PROT_READ | mmap.PROT_WRITE, pause_s=0.002),
 }
 CUTS = {"truncate", "empty"}
-"""Who loads or stores behind the end that these leave gets SIGBUS, as with any file system."""
+"""A program that loads or stores behind the end that these leave gets SIGBUS, as with any file system."""
 
 
 def program(name: str, path: Path, end_s: float) -> tuple[int, float, str]:

@@ -186,7 +186,7 @@ def ask(socket: Path, method: str, params: Mapping[str, Any] | None = None) -> A
 
 
 def _unmount(path: Path) -> None:
-    """Take a mount away, also one whose daemon is dead; without asking the mount anything. Who waits for an answer gets an error."""
+    """Take a mount away, also one whose daemon is dead; without asking the mount anything. A program that waits for an answer gets an error."""
     subprocess.run(
         ["umount", "-f", "-l", str(path)], check=False, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, timeout=END_S
     )
@@ -425,7 +425,7 @@ def main(argv: Sequence[str]) -> int:
         default=VolumePolicy().object_bytes >> 10,
         help="bytes of one file that follow one another on an OSD",
     )
-    parser.add_argument("--ahead", action="store_true", help="names are made ahead")
+    parser.add_argument("--ahead", action="store_true", help="names are made asynchronously")
     parser.add_argument("--copies", type=int, default=1, help="of each file, on so many OSDs at least")
     parser.add_argument("--repairs", action="store_true", help="while the command runs, copies are lost and made anew")
     parser.add_argument("command", nargs="*", help="what to run, with {1} for the first mount and so on; the exit code is its own")

@@ -1,6 +1,6 @@
 """`python -m instruments.fstakeover`: programs use files while the servers of their names are killed and frozen in turn, and others take over.
 
-Three metadata servers keep the same names. Each fault hits the primary or a copy, as soon as there are two standbys again; who has ended is started
+Three metadata servers keep the same names. Each fault hits the primary or a copy, as soon as there are two standbys again; a node that has ended is started
 again, as a supervisor does. At the end every name must be as its program left it, on both mounts, and no call may have failed. Root only. The seed
 repeats the order of faults.
 """
@@ -89,7 +89,7 @@ class Servers:
         return msgspec.json.decode(self._record.read_bytes(), type=MrcRecord)
 
     def are_whole(self) -> bool:
-        """Start who has ended; tell whether there are two standbys."""
+        """Start each node that has ended; tell whether there are two standbys."""
         for process in self.processes.values():
             if not process.pid:
                 process.start()

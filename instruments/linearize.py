@@ -123,7 +123,7 @@ class _Search:
         """The places in which a row has taken effect, and before it no more than had to.
 
         Of two places that differ only in unsure rows the one that needed fewer can become whatever the other can. So those that need fewer come first, and
-        others that say the same with more of them are left. And who only looks does so as soon as there is to be seen what he saw.
+        others that say the same with more of them are left. And a program that only looks does so as soon as there is to be seen what it saw.
         """
         found: list[tuple[Hashable, int]] = []
         best: dict[tuple[Hashable, int], list[int]] = defaultdict(list)

@@ -24,6 +24,7 @@ import grimp
 ROOT = Path(__file__).resolve().parent.parent
 RECORD = ROOT / "tests" / "ratchet.json"
 FUNCTION_LINES = 70
+LONG_ALLOWED = {"instruments/posix/tables/": "long tables are not long functions: these only list cases"}
 CLASSES_ABOVE_MAX = 1  # two of ours above one another
 # By beginning of the path below src/xtreemos, each with its reason.
 CHAINS_ALLOWED = {"saga/": "the classes and their ancestors are those of the standard, GFD.90"}
@@ -152,6 +153,7 @@ def diary() -> dict[str, int]:
 def measure() -> dict[str, int]:
     """Return all that may only shrink, each with its size."""
     long = {name: lines for folder in ("src/xtreemos", "instruments") for name, lines in long_functions(parse(ROOT / folder), folder).items()}
+    long = {name: lines for name, lines in long.items() if not name.startswith(tuple(LONG_ALLOWED))}
     product = parse(ROOT / "src" / "xtreemos")
     return {**long, **circles(), **chains(product), **foreign_fields(product), **diary()}
 

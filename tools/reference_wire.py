@@ -25,11 +25,8 @@ from xtreemos.xtreemfs import (
     model,
     protocol,
     protocol_ahead,
-    protocol_executing,
-    protocol_heirs,
     protocol_snapshots,
     protocol_standby,
-    protocol_writes,
 )
 
 SOURCE = Path(vo.__file__).resolve().parents[1]
@@ -37,9 +34,6 @@ MESSAGES = {
     "Values": model,
     "": protocol,  # has sections of its own
     "Asynchronous changes": protocol_ahead,
-    "Running programs": protocol_executing,
-    "Locks of programs that move": protocol_heirs,
-    "Many writes at once, fences": protocol_writes,
     "Snapshots": protocol_snapshots,
     "Copies of names": protocol_standby,
 }

@@ -22,7 +22,7 @@ CHUNK_BYTES = 1 << 18
 
 
 class Wire:
-    """One relayed socket: listens on `here`, connects to `there` for each who comes, unless it is cut."""
+    """One relayed socket: listens on `here`, connects to `there` for each client that comes, unless it is cut."""
 
     def __init__(self, here: Path, there: Path) -> None:
         self.here = here

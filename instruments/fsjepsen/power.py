@@ -27,7 +27,7 @@ class PowerDisk:
             raise RuntimeError(error.message) from error
 
     def lose_power(self) -> None:
-        """Forget what is not on the disk. Who still has something open there is told EIO."""
+        """Forget what is not on the disk. A program that still has something open there is told EIO."""
         self.losses += 1
         disks.lose_power(self.folder)
 

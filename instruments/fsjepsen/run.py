@@ -397,7 +397,7 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--seed", type=int, default=int(time.time()) % 100_000)
     parser.add_argument("--pause", type=float, default=0.0, dest="pause_s")
     parser.add_argument("--plain", action="store_true", help="no fsync in registers")
-    parser.add_argument("--ahead", action="store_true", help="on a volume in which names are made ahead")
+    parser.add_argument("--ahead", action="store_true", help="on a volume in which names are made asynchronously")
     parser.add_argument("--how", default="lockf", choices=("lockf", "flock"))
     parser.add_argument("--copies", type=int, default=1, help="of each file, on so many servers")
     parser.add_argument("--warnings", action="store_true", help="show what the mounts complained of")

@@ -163,7 +163,7 @@ class Mapped(Register):
 
 
 class Length(Register):
-    """The number is how long a file is, for who asks for its end. It is read, too, so that the kernel has pages of it."""
+    """The number is how long a file is, for a program that asks for its end. It is read, too, so that the kernel has pages of it."""
 
     file, slots = "length", 1
 
@@ -281,7 +281,7 @@ class Names(Worker):
         match kind:
             case "make":
                 self.timed(kind, lambda: os.symlink(token, one, dir_fd=fd))
-                os.fsync(fd)  # it may be made ahead
+                os.fsync(fd)  # it may be made asynchronously
             case "read":
                 return self.timed(kind, lambda: os.readlink(one, dir_fd=fd))
             case "list":
@@ -332,7 +332,7 @@ class Elect(Worker):
             self.timed("rename", rename2, self.fd, own, name, RENAME_NOREPLACE)
         else:
             os.close(self.timed("create", lambda: os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, dir_fd=self.fd)))
-            os.fsync(self.fd)  # it may be made ahead
+            os.fsync(self.fd)  # it may be made asynchronously
         return "ok"
 
 

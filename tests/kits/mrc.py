@@ -20,7 +20,7 @@ import pytest
 from xtreemos.errors import RemoteError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.frames import Kind
-from xtreemos.xtreemfs import calls, protocol, protocol_writes
+from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.directory import FolderDirectory
 from xtreemos.xtreemfs.errors import FsError, errno_of
 from xtreemos.xtreemfs.model import Layout, OsdRecord, Replica, VolumePolicy, VolumeRecord, make_ino
@@ -376,10 +376,10 @@ class Osd:
         self.away = False
 
     async def fence(self, call: rpc.ServerCall) -> list[protocol.OsdWritten]:
-        m = calls.message_of(calls.parts_of(call.raw), protocol_writes.OsdFence)
+        m = calls.message_of(calls.parts_of(call.raw), protocol.OsdFence)
         if self.away:
             raise FsError(errno.EIO)
-        rows = [protocol_writes.FenceRow(m.ino, m.epoch, column) for column in m.columns] + ([] if self.is_old else list(m.more))
+        rows = [protocol.FenceRow(m.ino, m.epoch, column) for column in m.columns] + ([] if self.is_old else list(m.more))
         self.calls.append(len(rows))
         if rows[0].ino in self.bad:
             raise FsError(errno.EIO)

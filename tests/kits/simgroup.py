@@ -103,7 +103,7 @@ class PrimaryProcess:
         self.machine = Primary(node.note or (), self.store.seq, node.now_s)
         self.links: dict[str, Link] = {}
         self.log: dict[int, bytes] = {}
-        self.store.log.tap = self.log.__setitem__
+        self.store.log.on_append(self.log.__setitem__)
         self.store.sync()
         self.first = self.store.seq + 1
         self.waiting: deque[tuple[int, str]] = deque()

@@ -17,7 +17,7 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import FMODE_EXEC, OPEN_KILL_SUIDGID
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import NUMBER_BITS, Level, make_ino
-from xtreemos.xtreemfs.protocol_writes import OsdWrites
+from xtreemos.xtreemfs.protocol import OsdWrites
 from xtreemos.xtreemfs.striping import Answer
 
 

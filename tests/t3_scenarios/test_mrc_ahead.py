@@ -357,7 +357,7 @@ def test_a_file_that_was_given_away_ahead_may_be_told_again(tmp_path):
     run(tmp_path, work)
 
 
-@pytest.mark.log_warnings("made ahead|refuses part of mrc.releases")
+@pytest.mark.log_warnings("made asynchronously|refuses part of mrc.releases")
 def test_a_mount_makes_nothing_ahead_any_more_for_a_server_of_another_version_that_does_not_take_it(tmp_path, monkeypatch):
     table = Server.handlers
     monkeypatch.setattr(Server, "handlers", lambda self: {name: one for name, one in table(self).items() if name != "mrc.tell"})

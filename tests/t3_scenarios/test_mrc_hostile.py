@@ -15,7 +15,7 @@ from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc import executed, leases
 from xtreemos.xtreemfs.mrc.methods import sessions
-from xtreemos.xtreemfs.protocol_executing import Executing
+from xtreemos.xtreemfs.protocol import Executing
 
 
 async def refused(call, *numbers):

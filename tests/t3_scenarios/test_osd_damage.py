@@ -12,7 +12,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import SUM_BYTES
 from xtreemos.xtreemfs.osd.column import HEADER_BYTES, SLOT_BYTES
 from xtreemos.xtreemfs.osd.marks import LmdbTable, encode_taken
-from xtreemos.xtreemfs.protocol_writes import OsdFence
+from xtreemos.xtreemfs.protocol import OsdFence
 
 DATA = bytes(range(1, 251)) * 500  # 7 blocks and a part
 BLOCKS = -(-len(DATA) // SUM_BYTES)

@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.credential import CredentialFolder
 from xtreemos.xtreemfs.directory import FolderDirectory
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import SUM_BYTES, MrcRecord, make_ino
-from xtreemos.xtreemfs.protocol_writes import OsdFence
+from xtreemos.xtreemfs.protocol import OsdFence
 from xtreemos.xtreemfs.striping import OsdConnections, StripedFile
 
 

@@ -17,7 +17,7 @@ from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.osd.space import Space
-from xtreemos.xtreemfs.protocol_writes import OsdFence
+from xtreemos.xtreemfs.protocol import OsdFence
 
 DATA = bytes(range(256)) * 512  # 128 KiB
 pytestmark = [

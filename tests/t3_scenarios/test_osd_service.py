@@ -34,7 +34,7 @@ from xtreemos.xtreemfs.osd.keeper import Keeper
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.osd.shelf import Shelf
 from xtreemos.xtreemfs.osd.space import Space
-from xtreemos.xtreemfs.protocol_writes import FenceRow, OsdFence, OsdMemory, OsdPart, OsdPatch, OsdWrites
+from xtreemos.xtreemfs.protocol import FenceRow, OsdFence, OsdMemory, OsdPart, OsdPatch, OsdWrites
 
 DATA = bytes(range(256)) * 512  # 128 KiB
 

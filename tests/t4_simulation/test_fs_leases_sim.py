@@ -11,7 +11,7 @@ from instruments.linearize import check
 from kits.simfs.client import SimClient
 from kits.simfs.run import FILES, THROUGH_INO, Broken, Plan, World, simulate
 from kits.simfs.servers import SimMrc, SimOsd
-from xtreemos.xtreemfs.lease import giving, locks, queues, table, table_state
+from xtreemos.xtreemfs.lease import holder, locks, table, table_state
 from xtreemos.xtreemfs.lease import table_model as tm
 from xtreemos.xtreemfs.model import Level
 
@@ -171,11 +171,11 @@ def test_found_a_client_that_shows_what_it_is_changing():
 
 
 def test_found_grants_that_cross_a_release(monkeypatch):
-    def forget_nothing(self, held, level, seq, release=giving.Giving._release):
+    def forget_nothing(self, held, level, seq, release=holder.Holder._release):
         release(self, held, level, seq)
         held.releasing = None
 
-    monkeypatch.setattr(giving.Giving, "_release", forget_nothing)
+    monkeypatch.setattr(holder.Holder, "_release", forget_nothing)
     must_find(0, 600, kinds=("read", "write", "stat", "chmod", "lookup", "names", "directory"))
 
 
@@ -189,18 +189,18 @@ def test_found_an_mrc_without_grace_after_a_restart(monkeypatch):
 
 
 def test_found_names_that_are_changed_without_recalling_them(monkeypatch):
-    real = queues.in_the_way
+    real = table.in_the_way
 
     def others(inode, op, need, shared):
-        return () if need.how == queues.How.NAMES else real(inode, op, need, shared)
+        return () if need.how == table.How.NAMES else real(inode, op, need, shared)
 
-    monkeypatch.setattr(queues, "in_the_way", others)
+    monkeypatch.setattr(table, "in_the_way", others)
     must_find(0, 50, kinds=("names", "lookup", "directory"))
 
 
 def test_found_answers_that_are_kept_while_somebody_waits_to_change_them(monkeypatch):
-    monkeypatch.setattr(queues.Queues, "name_free", lambda _self, _client, _ino, _name: True)
-    monkeypatch.setattr(queues, "others_wait_to_change", lambda _inode, _client: False)
+    monkeypatch.setattr(table.Table, "name_free", lambda _self, _client, _ino, _name: True)
+    monkeypatch.setattr(table, "others_wait_to_change", lambda _inode, _client: False)
     must_find(0, 600, kinds=("names", "lookup", "directory"), think_s=0.1, steps=30)
 
 
@@ -239,7 +239,7 @@ def test_found_lookups_that_wait_for_recalls(monkeypatch):
         mrc_class = type("Waits", (SimMrc,), {"lookups_wait": True})
 
     with monkeypatch.context() as patch:
-        for module in (queues, table_state):
+        for module in (table, table_state):
             patch.setattr(module, "covered", lambda _inode, _client, _how: False)
         must_find(0, 50, Waits, match="wait for ever", **LOCKED)
 

@@ -219,7 +219,7 @@ def _set_id_bits() -> Iterator[Case]:
                 acts = tuple(Step(one.call, one.args, who) for one in steps)
                 soft = (
                     mode & 0o2010 == 0o2000 and who == OTHER
-                )  # kernels differ: the bit then means locking, and who is outside the group
+                )  # kernels differ: the bit then means locking, and a user who is outside the group
                 ends: Group = attrs("n", mode=want) if not soft else ()
                 yield case(f"{what}/set-id-bits/{octal(mode)}/{who}", content("n", b"abc"), do("chown", "n", OWNER, "team", who=ROOT), do("chmod", "n", mode, who=ROOT),
                            do("open", "n", os.O_RDWR, who=who, keep="f"), acts, ends)  # fmt: skip

@@ -305,7 +305,7 @@ class Copier:
                     raise _Stopped
                 count = os.preadv(reading, [buffer[: min(BUFFER_BYTES, hole - at)]], at)
                 if not count:
-                    return  # it became shorter: told by who compares the times
+                    return  # it became shorter: found by comparing the times
                 for done in part.write(buffer[:count], at):
                     self.tally.count(bytes=done, moved=done)
                 at += count

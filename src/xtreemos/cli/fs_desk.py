@@ -48,7 +48,7 @@ class Place:
     vo: str
     run: Path
     agent: Path | None = None
-    """Socket of the caller's session, for who is logged in to the VO and has no account of the grid on this machine."""
+    """Socket of the caller's session, for a user who is logged in to the VO and has no account of the grid on this machine."""
 
     @property
     def mountpoint(self) -> Path:
@@ -79,7 +79,7 @@ class Place:
     async def ask(
         self, method: str, params: Mapping[str, Any] | None = None, *, socket: str = "users", wait_s: float = CALL_S
     ) -> Any:
-        """Make one call. RemoteError carries the words and exit code of who refused."""
+        """Make one call. RemoteError carries the words and exit code of the process that refused."""
         async with self.peer(socket) as peer:
             return await peer.call(method, dict(params or {}), timeout_s=wait_s)
 

@@ -68,12 +68,12 @@ class Claim:
         with self._threads:
             while self._held is None:
                 descriptor = lock.open(os.O_RDWR | os.O_CREAT)
-                with contextlib.suppress(PermissionError):  # another member has made it, who did this
+                with contextlib.suppress(PermissionError):  # another member has made it, and that member did this
                     os.fchmod(descriptor, 0o666)
                 try:
                     fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                     here = lock.look_if_there()
-                    if here is not None and os.path.samestat(here, os.fstat(descriptor)):  # else who had it has just removed it
+                    if here is not None and os.path.samestat(here, os.fstat(descriptor)):  # else whoever had it has just removed it
                         self._held = lock, descriptor
                 except BlockingIOError:
                     return False
@@ -109,7 +109,7 @@ def open_part(part: Entry) -> int:
 
 
 def _is_private(descriptor: int) -> bool:
-    """Tell whether nobody else can have a file open. Who put it into a shared folder could read and change what we copy."""
+    """Tell whether nobody else can have a file open. A user who put it into a shared folder could read and change what we copy."""
     before = os.fstat(descriptor)
     if not stat.S_ISREG(before.st_mode) or before.st_uid != os.geteuid() or before.st_nlink != 1:
         return False

@@ -281,7 +281,7 @@ class ServerCall(Call):
         super().__init__(peer, channel)
         self.method = asked.method
         self.raw = asked.params
-        """`params` as they came: a server that expects certain messages decodes them by their types, and sets `params` itself."""
+        """`params` as they came: a server that expects certain messages decodes them by their types, with `decode`."""
         self.tail = tail
         self.kept_bytes = asked.size + len(tail)
         """How much its connection keeps for it: what came with it, and the frames that nobody has received yet."""
@@ -297,6 +297,14 @@ class ServerCall(Call):
         """What the caller sent with it, decoded when it is first looked at; raises BadFrame."""
         found = frames.value_of(self.raw)
         return found if isinstance(found, dict) else {}
+
+    def decode(self, decoder: Callable[[Any], dict[str, Any]]) -> None:
+        """Make `params` of `raw` with the server's own decoder. Raises what that raises."""
+        self.params = decoder(self.raw)
+
+    def on_given_up(self, hear: Callable[[], object]) -> None:
+        """Set `given_up`."""
+        self.given_up = hear
 
     async def receive(self) -> Frame:
         """See `Call`. Who waits for frames has read what came with the call, which may be open for days."""

@@ -29,6 +29,10 @@ class DayClock:
     """What time it was (seconds since 1970) when the machine's boot clock was 0; None: not heard yet."""
     _steps: int = 0
 
+    def adopt(self, began_at: float) -> None:
+        """Take over what another process of this machine has heard."""
+        self.began_at = began_at
+
     def heard(self, now_at: float, boot_s: float) -> bool:
         """Take the grid's time at a reading of the boot clock; tell whether that is news for the machine's processes."""
         began_at = now_at - boot_s

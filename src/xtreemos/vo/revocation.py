@@ -57,6 +57,10 @@ class RevocationSet:
         self._serials: set[int] = set()
         self.synced = False
 
+    def mark_synced(self) -> None:
+        """The registry's whole state has been seen."""
+        self.synced = True
+
     def apply(self, key: str, revocation: Revocation) -> bool:
         """Take one event; returns True if it withdraws something that was not withdrawn before."""
         self._serials.update(revocation.serials)

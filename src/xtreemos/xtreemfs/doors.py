@@ -93,7 +93,7 @@ class Doors:
         return self._credential.identity
 
     async def open(self, handlers: Mapping[str, Method]) -> None:
-        """Listen; the Unix socket comes last, so who sees it can reach all."""
+        """Listen; the Unix socket comes last, so a process that sees it can reach all."""
         self._withdrawn.take(self._directory.state)
         self._directory.on_change(self._withdrawn.take)
         if self._listen and self._credential is not None:

@@ -121,7 +121,7 @@ class Neighbours:
 
     async def wait_known(self, ticket: bytes) -> None:
         """Wait, but not for long, until the directory of the VO that a ticket is from was seen: without it none of its members is known."""
-        with contextlib.suppress(TimeoutError, TicketRefused):  # who is refused is told so by `verify`
+        with contextlib.suppress(TimeoutError, TicketRefused):  # a user who is refused is told so by `verify`
             found = self._known.get(peek_ticket(ticket).vo)
             if found is not None:
                 await asyncio.wait_for(found.directory.wait_synced(), KNOWN_S)

@@ -106,7 +106,7 @@ class NodeDirectory:
                     continue
                 key, value = frame.body
                 if key == CLOCK_KEY:
-                    self._clock.began_at = float(value)
+                    self._clock.adopt(float(value))
                     continue
                 fresh = applied(fresh, str(key), value)
                 if state is None:

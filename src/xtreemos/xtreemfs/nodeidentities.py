@@ -127,7 +127,7 @@ class NodeIdentities:
         self._outdated.pop(user, None)
 
     async def tickets(self, uid: int) -> Sequence[bytes]:
-        """Return the tickets of who works here as `uid`: first those of log-ins, then of jobs, each the longest-lived first."""
+        """Return the tickets of whoever works here as `uid`: first those of log-ins, then of jobs, each the longest-lived first."""
         user = self.name_of("u", uid) or ""
         now = self._clock()
         held = self._tickets.get(user, []) if "@" not in user else self._of_guest(user)
@@ -171,7 +171,7 @@ class NodeIdentities:
         return self._numbers.get((kind, name), NOBODY)
 
     def last_id(self, kind: Literal["u", "g"], name: str) -> int:
-        """As `local_id`, also of who has no account here any more: programs that they left behind still carry the number."""
+        """As `local_id`, also of a user who has no account here any more: programs that they left behind still carry the number."""
         found = self.local_id(kind, name)
         return self._former.get((kind, name), NOBODY) if found == NOBODY else found
 

@@ -201,6 +201,14 @@ class Forget(Message, frozen=True, array_like=True):
     inos: tuple[int, ...]
 
 
+class Executing(Message, frozen=True, array_like=True):
+    """`mrc.executing` -> None: a program runs here from this file, so no other client may open it for writing; `over`: none does any more."""
+
+    who: Who
+    ino: int
+    over: bool = False
+
+
 # ---------------------------------------------------------------------------------------------------------------- names
 
 
@@ -499,6 +507,18 @@ class SetLock(Message, frozen=True, array_like=True):
     wait: bool = False
 
 
+class Inherit(Message, frozen=True, array_like=True):
+    """`mrc.inherit` -> bool: as `mrc.lock` without `wait`, for a restored program: locks of the owners `lenders`, on whatever client, are not in its way.
+
+    They are those of the program as it was saved, which stands still. Both have the lock until one of them ends, so it is never free.
+    Without a `row` nothing is locked: a client learns that the server knows the method.
+    """
+
+    who: Who
+    row: LockRow | None = None
+    lenders: tuple[int, ...] = ()
+
+
 class Unlock(Message, frozen=True, array_like=True):
     """`mrc.unlock` -> None. `all_of_owner`: everything of this owner in the file (close)."""
 
@@ -696,6 +716,33 @@ class OsdWritten(Message, frozen=True, array_like=True):
     digest: bytes = b""  # of its length and sums, where a fence asks for it: the same in all copies that have the same bytes. Empty: not known
 
 
+class OsdPart(Message, frozen=True, array_like=True):
+    """Bytes for one place of a column; `sums` as in OsdWrite. `shown`: where they lie (first byte, bytes) in the memory of `osd.memory`, then `data` is empty."""
+
+    at: int
+    data: bytes
+    sums: tuple[int, ...]
+    shown: tuple[int, int] | None = None
+
+
+class OsdPatch(Message, frozen=True, array_like=True):
+    """What one column gets: all parts, in this order, or an error."""
+
+    rights: Rights
+    column: int
+    parts: tuple[OsdPart, ...]
+
+
+class OsdMemory(Message, frozen=True, array_like=True):
+    """`osd.memory` (Unix socket only) with a descriptor of memory that cannot be made shorter -> nothing. The OSD looks there for what `OsdPart.shown` says on this connection."""
+
+
+class OsdWrites(Message, frozen=True, array_like=True):
+    """`osd.writes` -> for each patch an OsdWritten, or the errno of what an `osd.write` would have said."""
+
+    patches: tuple[OsdPatch, ...]
+
+
 class OsdTruncate(Message, frozen=True, array_like=True):
     """`osd.truncate` -> OsdWritten: cuts the column, or makes it longer."""
 
@@ -750,6 +797,27 @@ class OsdInUse(Message, frozen=True, array_like=True):
 
     ino: int
     column: int
+
+
+class FenceRow(Message, frozen=True, array_like=True):
+    """One column of a file that no smaller epoch may write from now on."""
+
+    ino: int
+    epoch: int
+    column: int
+    digest: bool = False  # tell `OsdWritten.digest`
+
+
+class OsdFence(Message, frozen=True, array_like=True):
+    """`osd.fence` (MRC) -> tuple of `OsdWritten`: from now on no smaller epoch may write this file; how long the columns here are, and what they take."""
+
+    ino: int
+    epoch: int
+    columns: tuple[int, ...]
+    sure: bool = False  # refuse (EIO) to say of a column that cannot be read that it is empty
+    more: tuple[FenceRow, ...] = ()
+    """Other files, told of behind this one. The answer may end before any of them (one cannot be fenced now, or the OSD's version does not know the field): ask again for the rest."""
+    digest: bool = False  # tell `OsdWritten.digest` of the first
 
 
 class OsdDelete(Message, frozen=True, array_like=True):

@@ -14,7 +14,7 @@ STRUCK_MAX = 1024  # files of one message
 class Strike(Message, frozen=True, array_like=True):
     """`mrc.strike` -> for each file the `Grant` that it is written with from now on, or an errno.
 
-    From who writes them: the copies on these OSDs lack something, or may. When it is answered nobody will be given them again. The last copy of a file
+    From the client that writes them: the copies on these OSDs lack something, or may. When it is answered nobody will be given them again. The last copy of a file
     is never struck out: look at the layout that comes back. EBUSY: a kernel reads that copy by itself on a node that is heard of. Write to it again, or ask again.
     """
 

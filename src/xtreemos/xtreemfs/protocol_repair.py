@@ -30,7 +30,7 @@ class OsdHashes(Message, frozen=True, array_like=True):
     at: int
     length: int
     snapshot: int = 0
-    """As the column was then. Only for a COPIER: who may read a file may not see all that it was."""
+    """As the column was then. Only for a COPIER: a user who may read a file may not see all that it was."""
     number: int = 0
     """Of the round that this is a part of, which begins at 0. Only what was changed since the round `since` began is told of."""
     since: int = 0
@@ -50,7 +50,7 @@ class Hashes(Message, frozen=True, array_like=True):
 class OsdPull(Message, frozen=True, array_like=True):
     """`osd.pull` (MRC) -> `Pulled`: make a column like that on another OSD, from byte `at` on, STEP_BYTES at most.
 
-    What is equal already is not sent. Who shows rights of an older layout than `version`, or writes with a smaller epoch, is refused here from now on:
+    What is equal already is not sent. A client that shows rights of an older layout than `version`, or writes with a smaller epoch, is refused here from now on:
     so a call that was given up changes nothing any more when the next one has begun.
 
     If the other column keeps old bytes, and `keep` is 0, nothing is done, and `Pulled.at` is 0. Then the column is made as it was at each `Pulled.past` in turn, and
@@ -83,7 +83,7 @@ class Pulled(Message, frozen=True, array_like=True):
 
 
 class OsdEmpty(Message, frozen=True, array_like=True):
-    """`osd.empty` (MRC) -> for each file 0 or an errno: columns of copies that are current no more give their room back. Who reads one by a layout older than its file's version here is told to ask again."""
+    """`osd.empty` (MRC) -> for each file 0 or an errno: columns of copies that are current no more give their room back. A client that reads one by a layout older than its file's version here is told to ask again."""
 
     files: Annotated[tuple[tuple[int, int, int], ...], msgspec.Meta(max_length=1024)]
     """Rows (inode, width, version of the layout)."""

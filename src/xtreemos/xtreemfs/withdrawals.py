@@ -26,7 +26,7 @@ class Withdrawals:
 
     def take(self, state: State) -> list[tuple[str, str]]:
         """Take over what the directory says now; return what is newly withdrawn: rows of (sid, user or node; its name)."""
-        self.known.synced = True
+        self.known.mark_synced()
         before, self._taken = self._taken, state.revoked
         if state.revoked is before:  # most changes are others: object servers tell of themselves all the time
             return []

@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
 KINDS = ("user", "revoked", "accepted", "rules", "mrc", "osd", "volume")
-READ_S = 3.0  # for the directory to say what is there: who asks has something better to do than to wait
+READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 QUIET_S = 30
 """An OSD's record that says nothing new is written this seldom: each write goes into the VO's replicated log."""
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new

@@ -50,7 +50,7 @@ class HomeRule:
         )
 
     def _may_keep(self, whose: Whose) -> bool:
-        """Whether who has tickets at the mount process may go on with them, and renew them."""
+        """Whether whoever has tickets at the mount process may go on with them, and renew them."""
         return self._may_use(whose) or not self._policy.bans_home(*whose)
 
     async def delegate(self, call: ServerCall) -> Any:

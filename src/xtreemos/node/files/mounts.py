@@ -303,7 +303,7 @@ def unwritten(answer: dict[str, Any]) -> str:
 
 
 def _refusal(record: Record, error: XosError, askers: Iterable[int]) -> XosError:
-    """Say why a mount could not be taken away. `askers`: who waits for its answer, perhaps in a close: that file is open, and not among the open ones."""
+    """Say why a mount could not be taken away. `askers`: programs that wait for its answer, perhaps in a close: that file is open, and not among the open ones."""
     place = record.place
     for row in mount_rows(mount_list()):
         if row.place.startswith(f"{place}/"):
@@ -361,7 +361,7 @@ def _detach(record: Record) -> None:
 
 
 def take_away(folder: str) -> None:
-    """Take away what a dead process of ours left mounted, if there is anything. Who waits there for an answer gets an error."""
+    """Take away what a dead process of ours left mounted, if there is anything. A program that waits there for an answer gets an error."""
     row = uppermost(folder)
     if row is not None and row.kind == FS_TYPE:
         with contextlib.suppress(MountFailed):  # somebody else was faster

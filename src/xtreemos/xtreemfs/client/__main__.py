@@ -20,7 +20,6 @@ from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs.client import takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
-from xtreemos.xtreemfs.client.cache.probe import Probe
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
@@ -214,7 +213,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     except BaseException:
         place.ended()
         raise
-    client.probe = Probe(mounted.mountpoint)
+    client.probe.look_in(mounted.mountpoint)
     if place.is_kept:
         hand_over = partial(takeover.hand_over, client, mounted.session)
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: client.start(hand_over()))

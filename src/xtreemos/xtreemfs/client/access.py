@@ -262,7 +262,7 @@ class NodeGuard(Guard):
         super()._on_change(state)
 
     def _is_out(self, handle: FileHandle) -> bool:
-        """Whether who opened a file was shut out, or is a guest who may not have it so."""
+        """Whether the user who opened a file was shut out, or is a guest who may not have it so."""
         vo = self.people.guest_of(handle.uid)
         if handle.uid in self._shut or not vo:
             return handle.uid in self._shut

@@ -1,4 +1,4 @@
-"""The mount's control socket, for root of this node: what it does now, write everything back, let go of who logged out.
+"""The mount's control socket, for root of this node: what it does now, write everything back, let go of a user who logged out.
 
 Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` {} -> {"failed", "names"}: everything written so far is at the
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or

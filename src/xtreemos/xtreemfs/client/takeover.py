@@ -281,7 +281,7 @@ def restore(client: Client, operations: Operations) -> None:
         if lost is None:
             ledger.note_clean(ino)
             with contextlib.suppress(FuseError):  # its volume is gone
-                client.session_of(ino).outbox.losses.add(ino)  # a closed file, or a directory in which names were made ahead
+                client.session_of(ino).outbox.losses.add(ino)  # a closed file, or a directory in which names were made asynchronously
         else:
             log.warning("unwritten bytes of inode %x are lost", ino)
             client.data_of(lost).was_lost()

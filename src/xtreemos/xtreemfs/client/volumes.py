@@ -111,7 +111,7 @@ class VolumeService:
     # -- root ------------------------------------------------------------------------------------------------------------
 
     async def _delegate(self, call: ServerCall) -> Any:
-        """Take a user's ticket; who acted under an older one, or under none, acts under it from now on."""
+        """Take a user's ticket; a user who acted under an older one, or under none, acts under it from now on."""
         user = self._identities.delegate(bytes(call.params.get("ticket") or b""))
         uid = None if self._identities.plain else self._identities.local_id("u", user)
         for session in self._client.sessions.values():
@@ -291,7 +291,7 @@ class VolumeService:
         return {}
 
     async def _setahead(self, call: ServerCall) -> Any:
-        """Say whether names are made ahead in a volume {name, on}."""
+        """Say whether names are made asynchronously in a volume {name, on}."""
         record, on = self._record(str(call.params.get("name"))), bool(call.params.get("on"))
         await self._ask(record.mrc, "mrc.setahead", self._uid(call), lambda who: SetAhead(who, record.name, on))
         return {}
@@ -333,7 +333,7 @@ class VolumeService:
         mrcs = [*self._client.directory.state.mrcs]
         await asyncio.gather(*map(ask, mrcs))
         told = msgspec.structs.asdict(together(found))
-        return told if len(found) == len(mrcs) else {**told, "leaving": ()}  # who does not answer may have files there
+        return told if len(found) == len(mrcs) else {**told, "leaving": ()}  # a server that does not answer may have files there
 
     async def _only_at(self, call: ServerCall) -> Any:
         """Say which files have no copy but on an object server {node}, for administrators: protocol_repair.Only of all metadata servers, and which do not answer {silent}."""

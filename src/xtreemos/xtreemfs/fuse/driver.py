@@ -15,7 +15,7 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from xtreemos.xtreemfs.fuse import constants as c
 from xtreemos.xtreemfs.fuse import device, replies, wire
@@ -23,7 +23,6 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import Op
 from xtreemos.xtreemfs.fuse.contained import Contained
 from xtreemos.xtreemfs.fuse.errors import FuseError, ProtocolError, SessionEnded
-from xtreemos.xtreemfs.fuse.handlers import Handlers
 from xtreemos.xtreemfs.fuse.inbox import Inbox
 from xtreemos.xtreemfs.fuse.notifications import Notifications
 from xtreemos.xtreemfs.fuse.notify import Notifier
@@ -41,6 +40,19 @@ IOV_MAX = 1000  # parts of one writev; the system's limit is 1024
 ERRNO_END = 512  # the kernel takes smaller ones only
 
 
+class FileSystem(Protocol):
+    """What a session calls by name; the other methods it finds by `replies.ROUTES`. `handlers.Handlers` has them all."""
+
+    def init(self, session: Session) -> None:
+        """The mount is there."""
+
+    def destroy(self) -> None:
+        """The mount has ended."""
+
+    def forget(self, request: m.Forget) -> Awaitable[None] | None:
+        """The kernel gives lookup counts back."""
+
+
 class _Waiting(NamedTuple):
     """A request whose handler has not answered. Without `encode` nothing is sent."""
 
@@ -55,7 +67,7 @@ class _Waiting(NamedTuple):
 class Session(Notifications):
     """One connection on descriptor `fd`, which it owns. With `negotiated` (of a cloned descriptor) it does not expect INIT."""
 
-    def __init__(self, fd: int, handlers: Handlers, options: MountOptions, *, negotiated: Negotiated | None = None) -> None:
+    def __init__(self, fd: int, handlers: FileSystem, options: MountOptions, *, negotiated: Negotiated | None = None) -> None:
         self.fd = fd
         self.options = options
         self.handlers = handlers
@@ -119,7 +131,7 @@ class Session(Notifications):
         return self._ended.is_set()
 
     async def finish(self) -> None:
-        """Read no more; return when all that was read is answered, but for who waits for a lock."""
+        """Read no more; return when all that was read is answered, but for a program that waits for a lock."""
         self._count(FULL_BYTES)
         while busy := [row.task for unique, row in self._waiting.items() if unique not in self._lock_waits]:
             if stuck := (await asyncio.wait(busy, timeout=STANDSTILL_S))[1]:

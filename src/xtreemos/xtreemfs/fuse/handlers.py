@@ -8,14 +8,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Sequence
-from typing import TYPE_CHECKING, NoReturn, TypeAlias, TypeVar
+from typing import NoReturn, TypeAlias, TypeVar
 
 from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.driver import Session
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.replies import Listing
-
-if TYPE_CHECKING:
-    from xtreemos.xtreemfs.fuse.driver import Session
 
 T = TypeVar("T")
 Answer: TypeAlias = T | Awaitable[T]

@@ -2,7 +2,7 @@
 
 The kernel ends a FUSE connection when its last descriptor is closed. A descriptor that was sent and not received is not closed: so the process
 sends it to itself and never receives it, only looks (MSG_PEEK makes copies). When the process is killed, the next one inherits the pair and looks.
-Who holds the pair never reads it: `node.supervisor.supervise` does for a service of which it is asked. Knows no file system.
+The process that holds the pair never reads it: `node.supervisor.supervise` does for a service of which it is asked. Knows no file system.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Keeper:
 
     @classmethod
     def made(cls) -> Keeper:
-        """Return a fresh pair; who starts a process with it names it in `ENV`."""
+        """Return a fresh pair; whoever starts a process with it names it in `ENV`."""
         return cls(*socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET))
 
     def filenos(self) -> tuple[int, int]:

@@ -102,7 +102,7 @@ class Slots:
     def shared(self) -> Iterator[int]:
         """Go on with other memory, and give a descriptor of it, for a process that is to look into it.
 
-        Nobody else is shown this memory, so what one process may still look at is never given to another. It cannot be made shorter: who maps it has nothing to fear.
+        Nobody else is shown this memory, so what one process may still look at is never given to another. It cannot be made shorter: a process that maps it has nothing to fear.
         """
         descriptor = os.memfd_create("fuse-slots", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
         try:

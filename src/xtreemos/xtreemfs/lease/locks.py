@@ -87,7 +87,7 @@ class _File:
 
 
 def _place_in_line(wait: _Wait) -> int:
-    """Sort by this, and who came first is the last."""
+    """Sort by this, and whoever came first is the last."""
     return -wait.turn
 
 
@@ -202,7 +202,7 @@ class Locks:
         return True
 
     def _wake(self, file: _File, owners: Iterable[Owner], start: int = 0, end: int = END) -> None:
-        """Owners have given something up in a range: give who waited for it what is free now, in the order in which they came."""
+        """Owners have given something up in a range: give whoever waited for it what is free now, in the order in which they came."""
         waits = sorted(file.behind(owners, start, end), key=_place_in_line)
         known: dict[tuple[int, int, bool], Owner] = {}
         """Who is in the way of a range, since the last lock was given."""
@@ -235,10 +235,10 @@ class Locks:
                 del self._asking[event.client, event.row.owner]
 
     def _circle(self, event: Lock) -> Effect | None:
-        """Return the refusal for who would wait, over any number of others that wait, for itself; or for whom that takes too long to tell."""
+        """Return the refusal for an owner that would wait, over any number of others that wait, for itself; or for whom that takes too long to tell."""
         me = (event.client, event.row.owner)
         if me[0] not in self._clients or me[1] not in self._clients[me[0]].ranges:
-            return None  # who has nothing is in nobody's way
+            return None  # a client that has nothing is in nobody's way
         seen: set[object] = set()
         look, looks = [event], 0
         for waiting in look:  # grows meanwhile
@@ -253,7 +253,7 @@ class Locks:
                 seen.add(owner)
                 for other in self._asking.get(owner, {}).values():
                     place = (other.row.ino, other.row.start, other.row.end, other.row.write)
-                    if place not in seen:  # who waits for the same is kept waiting by the same, and by those whom we have seen
+                    if place not in seen:  # a client that waits for the same is kept waiting by the same, and by those whom we have seen
                         seen.add(place)
                         look.append(other)
         return None

@@ -22,7 +22,7 @@ class Lock(Event, frozen=True):
     row: LockRow
     wait: bool = False
     lenders: frozenset[int] = frozenset()
-    """Owners, of whatever client, whose locks are not in its way (see `protocol_heirs.Inherit`). Not with `wait`."""
+    """Owners, of whatever client, whose locks are not in its way (see `protocol.Inherit`). Not with `wait`."""
 
 
 class Cancel(Event, frozen=True):

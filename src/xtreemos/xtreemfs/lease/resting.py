@@ -13,7 +13,7 @@ from typing import Final
 LOOK_S: Final = 3.0
 """After it was given, and after each look, a lease is looked at so late. `updates.TELL_S` is longer: a file's last word goes with its release then."""
 IDLE_S: Final = 2.0
-"""It goes if it was not used for so long: who goes on writing asks the MRC for nothing."""
+"""It goes if it was not used for so long: a client that goes on writing asks the MRC for nothing."""
 AT_ONCE: Final = 256
 PAUSE_S: Final = 0.05
 """So many are looked at in one step, and the next ones so much later: thousands may have been written at the same time."""

@@ -129,7 +129,7 @@ class Withdraw(Event, frozen=True):
 
     inos: tuple[int, ...]
     needed: bool = True
-    """False: it is only convenient. Who is away keeps what he has, also when his session has expired: to evict him loses what he has not written yet."""
+    """False: it is only convenient. A client that is away keeps what it has, also when its session has expired: to evict it loses what it has not written yet."""
 
 
 class Doubt(Event, frozen=True):
@@ -139,7 +139,7 @@ class Doubt(Event, frozen=True):
 
 
 class Moved(Event, frozen=True):
-    """The bytes of these files are at other OSDs, too, or no more at some: who reads them by a lease shall give it back, and hears where they are when he asks again."""
+    """The bytes of these files are at other OSDs, too, or no more at some: a client that reads them by a lease shall give it back, and hears where they are when it asks again."""
 
     inos: tuple[int, ...]
 

@@ -75,7 +75,7 @@ class Inode:
 
     holders: dict[str, Holding] = field(default_factory=dict)
     queue: dict[How, list[Op]] = field(default_factory=dict)
-    """Operations that need it, not done yet, by what they need, each by turn: who is first of those that conflict tells who is blocked."""
+    """Operations that need it, not done yet, by what they need, each by turn: whoever is first of those that conflict tells who is blocked."""
     fencing: int = 0
     """Fences asked for and not answered."""
     orphan: bool = False

@@ -1,6 +1,6 @@
 """What an operation leaves to be answered, and the answers of one session on their way out, in the order in which they were decided.
 
-Knows neither leases nor the store: `leasing` decides, this only keeps the order.
+Knows neither leases nor the store: `leases` decides, this only keeps the order.
 """
 
 from __future__ import annotations
@@ -43,6 +43,46 @@ class Pending:
         self.result: Any = None
         self.error: XosError | None = None
         self.future: asyncio.Future[None] | None = None
+
+    def operate(self, needs: Callable[[], tuple[Need, ...]], execute: Callable[[Allowed], Plan]) -> None:
+        """It is the answer to this operation (see `leases`)."""
+        self.needs, self.execute = needs, execute
+
+    def executed(self, plan: Plan) -> None:
+        """Its operation is done; the answer will be made of what is granted."""
+        self.finish = plan.finish
+
+    def succeed(self, result: Any) -> None:
+        """The answer is this result."""
+        self.result = result
+
+    def fail(self, error: XosError) -> None:
+        """The answer is this refusal."""
+        self.error = error
+
+    def deliver(self) -> None:
+        """All that it may have seen is on the disk: it goes out, in its turn."""
+        if self.box is not None:
+            self.box.answer(self)
+            return
+        if self.call is not None:
+            self.send(self.call)
+            return
+        self.done = True
+        if self.future is not None and not self.future.done():
+            self.future.set_result(None)
+
+    async def wait(self) -> Any:
+        """Return when it is this answer's turn to be sent: the caller returns it without another await."""
+        try:
+            if not self.done:
+                self.future = asyncio.get_running_loop().create_future()
+                await self.future
+        finally:
+            self.leave()
+        if self.error is not None:
+            raise self.error
+        return self.result
 
     def send(self, call: ServerCall) -> None:
         """Its turn has come."""

@@ -25,8 +25,7 @@ from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.winning import Found, losers, winner
-from xtreemos.xtreemfs.protocol import OsdWritten
-from xtreemos.xtreemfs.protocol_writes import FenceRow
+from xtreemos.xtreemfs.protocol import FenceRow, OsdWritten
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -39,7 +38,7 @@ AGAIN_S_MAX: Final = 3.0  # programs are refused the file until then
 SILENT_S: Final = 2.0  # an OSD that has answered nothing for so long loses its copies of files that others have, too
 LAPSED_S: Final = 0.5  # the same on a node whose mount has just been silent for a whole lease: most likely the machine is dead
 LOOK_S: Final = 0.25
-UNFENCED_S: Final = 12.0  # who waits for a file that cannot be fenced for so long waits no more; longer than an OSD needs to start again
+UNFENCED_S: Final = 12.0  # a client that waits for a file that cannot be fenced for so long waits no more; longer than an OSD needs to start again
 
 
 class Turns(Generic[T]):

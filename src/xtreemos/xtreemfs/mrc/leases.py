@@ -127,7 +127,7 @@ class Leasing:
         epoch, end_s = self._epoch, now_s() + within_s
         left, asked_s, lapses = list(inos), -WITHDRAW_AGAIN_S, 0
         while self._are_written(left, epoch, away=needed) and now_s() < end_s:
-            if now_s() >= asked_s + WITHDRAW_AGAIN_S or self._lapses != lapses:  # again: who was cut off is back, or given up
+            if now_s() >= asked_s + WITHDRAW_AGAIN_S or self._lapses != lapses:  # again: a server that was cut off is back, or given up
                 asked_s, lapses = now_s(), self._lapses
                 left = [ino for ino in left if self.table.is_written(ino, epoch, away=needed)]
                 self.feed(table.Withdraw(tuple(left), needed))
@@ -191,18 +191,16 @@ class Leasing:
             try:
                 needs = pending.needs()
             except XosError as error:
-                pending.error = error
+                pending.fail(error)
             else:
                 self.feed(table.Again(op, needs))
                 return
         except XosError as error:
-            pending.error = error
+            pending.fail(error)
         except Exception as error:  # a bug in one operation must not stop the table, in whose midst we are
             log.exception("operation %d failed", op)
-            pending.error = InternalError(
-                f"the operation failed inside: {type(error).__name__}", "please report it with the node's log"
-            )
-        pending.finish = plan.finish
+            pending.fail(InternalError(f"the operation failed inside: {type(error).__name__}", "please report it with the node's log"))
+        pending.executed(plan)
         self.feed(table.Done(op, plan.gives))
         for event in plan.after:
             self.feed(event)
@@ -229,44 +227,21 @@ class Leasing:
 
     def _succeed(self, pending: Pending | None, result: Any, *, heard: bool = False) -> None:
         if pending is not None:
-            pending.result = result
-            self.journal.then(lambda: self._deliver(pending), heard=heard)
+            pending.succeed(result)
+            self.journal.then(pending.deliver, heard=heard)
 
     def _fail(self, pending: Pending | None, error: XosError) -> None:
         if pending is not None:
             if pending.call is not None:
                 self._note(pending.call, error)
-            pending.error = error
-            self.journal.then(lambda: self._deliver(pending))
-
-    def _deliver(self, pending: Pending) -> None:
-        if pending.box is not None:
-            pending.box.answer(pending)
-            return
-        if pending.call is not None:
-            pending.send(pending.call)
-            return
-        pending.done = True
-        if pending.future is not None and not pending.future.done():
-            pending.future.set_result(None)
-
-    async def _wait(self, pending: Pending) -> Any:
-        """Return when it is this answer's turn to be sent: the caller returns it without another await."""
-        try:
-            if not pending.done:
-                pending.future = self._loop.create_future()
-                await pending.future
-        finally:
-            pending.leave()
-        if pending.error is not None:
-            raise pending.error
-        return pending.result
+            pending.fail(error)
+            self.journal.then(pending.deliver)
 
     async def ordered(self, result: T, call: ServerCall | None = None) -> T:
         """Return `result` when everything that it may have seen is on the disk; for a call on a session's connection, in its turn."""
         pending = Pending(self._box_of(call))
         self._succeed(pending, result)
-        await self._wait(pending)
+        await pending.wait()
         return result
 
     def refuse(self, call: ServerCall, error: XosError) -> None:
@@ -301,12 +276,12 @@ class Leasing:
         """As `ask`, for a call of an `rpc.Prompt`: it is answered when the answer's turn has come."""
         op = self._begin(Pending(self._boxes.get(client), call), client, needs, execute)
         if op in self._pending:
-            call.given_up = functools.partial(self._give_up, op)
+            call.on_given_up(functools.partial(self._give_up, op))
 
     def _begin(
         self, pending: Pending, client: str, needs: Callable[[], tuple[Need, ...]], execute: Callable[[Allowed], Plan]
     ) -> int:
-        pending.needs, pending.execute = needs, execute
+        pending.operate(needs, execute)
         op = next(self._ops)
         self._enter(op, client, pending)
         return op
@@ -323,7 +298,7 @@ class Leasing:
 
     async def _await_op(self, op: int, pending: Pending) -> Any:
         try:
-            return await self._wait(pending)
+            return await pending.wait()
         except asyncio.CancelledError:
             self._give_up(op)
             raise
@@ -396,7 +371,7 @@ class Leasing:
         pending = self._openings[client] = Pending(box)
         self.feed(opening)
         try:
-            opened = await self._wait(pending)
+            opened = await pending.wait()
         except BaseException:
             self.detach(call, client)
             raise
@@ -415,7 +390,7 @@ class Leasing:
         """Renew a session; SessionOver if it is over."""
         pending = self._renewals[client] = Pending(self._boxes.get(client))
         self.feed(table.Renew(client))
-        return self._wait(pending)
+        return pending.wait()
 
     @staticmethod
     def now_s() -> float:

@@ -159,7 +159,7 @@ class Losses:
                 waits |= await self._ask_back(doubted)
             unfenced = self._core.leasing.unfenced
             while doubted := [ino for ino, wait in waits.items() if not wait.done() and ino not in unfenced]:
-                await self._ask_back(doubted)  # who had one of them and was away is back, or given up
+                await self._ask_back(doubted)  # a client that had one of them and was away is back, or given up
             if late := {ino for ino, wait in waits.items() if not wait.done()}:
                 missed |= late
                 unknown = Unreachable("another object server of files that were written does not answer")
@@ -221,7 +221,7 @@ class Losses:
     # -- shortening ------------------------------------------------------------------------------------------------------
 
     async def _ask_back(self, inos: Collection[int]) -> dict[int, asyncio.Future[bool]]:
-        """Have all give these files back, with what they know of their lengths. Return what is done when each is judged: soon, but for those of who is away."""
+        """Have all give these files back, with what they know of their lengths. Return what is done when each is judged: soon, but for those of clients that are away."""
         waits = {ino: self._doubted.setdefault(ino, asyncio.get_running_loop().create_future()) for ino in inos}
         self._core.leasing.feed(table.Doubt(tuple(inos)))
         if waits:

@@ -27,8 +27,11 @@ class Makers:
         """Clients that know quotas and default ACLs where they change names."""
         self._rows: dict[tuple[str, int, int], _Maker] = {}
         """(client, volume, user's number)."""
-        self.on_loss: Callable[[int], None] = lambda _volume: None
-        """Has the leases of a volume called back, then says `end`: somebody may do less there than before."""
+        self._on_loss: Callable[[int], None] = lambda _volume: None
+
+    def on_loss(self, recall: Callable[[int], None]) -> None:
+        """Name the function that recalls the leases of a volume and then says `end`: somebody may do less there than before."""
+        self._on_loss = recall
 
     def allow(self, client: str, volume: int, actor: Actor) -> None:
         """He may change names in a directory there. Root of a volume, and guests of another VO, are judged as they are when it is told."""
@@ -55,12 +58,12 @@ class Makers:
     def look(self, groups: Mapping[str, tuple[str, ...]]) -> None:
         """Who is in which group has changed: user -> groups."""
         for volume in {key[1] for key, row in self._rows.items() if not set(row.groups) <= set(groups.get(row.user, ()))}:
-            self.on_loss(volume)
+            self._on_loss(volume)
 
     def note_closed(self, volume: int) -> None:
         """Its top folder may let fewer people in than before."""
         if any(key[1] == volume for key in self._rows):
-            self.on_loss(volume)
+            self._on_loss(volume)
 
     def end(self, volume: int) -> None:
         """All is told that was done there before: what comes now was let as things are."""

@@ -12,10 +12,9 @@ from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.osd.model import DamageRow
-from xtreemos.xtreemfs.protocol import OsdDelete, OsdStatus, OsdWritten
+from xtreemos.xtreemfs.protocol import FenceRow, OsdDelete, OsdFence, OsdStatus, OsdWritten
 from xtreemos.xtreemfs.protocol_copies import Judged
 from xtreemos.xtreemfs.protocol_repair import OsdEmpty, OsdPull, Pulled
-from xtreemos.xtreemfs.protocol_writes import FenceRow, OsdFence
 from xtreemos.xtreemfs.striping import OsdConnections
 
 CALL_S: Final = 10.0

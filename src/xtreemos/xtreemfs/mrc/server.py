@@ -154,7 +154,7 @@ class Server:
         osds = Osds(OsdConnections(directory, self._doors.identity if self._doors.has_identity else None), directory)
         self.worker = Worker(osds)
         has_begun = False
-        with contextlib.suppress(FsError):  # the disk is full: it has been said, and who makes a file will hear of it
+        with contextlib.suppress(FsError):  # the disk is full: it has been said, and a client that makes a file will hear of it
             self.journal.execute(do.Begin(int(time.time() * 1000), self._term))
             has_begun = True
         epoch = schema.unpack64(store.kv.get(schema.EPOCH) or bytes(8))
@@ -245,7 +245,7 @@ class Server:
         async def guarded(call: ServerCall) -> Any:
             self._check_caller(call)
             try:
-                call.params = parts_of(call.raw)
+                call.decode(parts_of)
                 return await handler(call)
             except FsError as error:
                 self._note(call, error)
@@ -258,7 +258,7 @@ class Server:
     def _begin(self, begin: Callable[[ServerCall], None], call: ServerCall) -> None:
         self._check_caller(call)
         try:
-            call.params = parts_of(call.raw)
+            call.decode(parts_of)
             begin(call)
         except XosError as error:
             self.leasing.refuse(call, error)

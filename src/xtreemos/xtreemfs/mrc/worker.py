@@ -58,7 +58,7 @@ class Worker:
         self.core, self.opening, self.locking = core, opening, locking
         self._losses.begin(core)
         self._fencing.begin(core)
-        core.makers.on_loss = self._start_calling_back
+        core.makers.on_loss(self._start_recalling)
         core.directory.on_change(lambda state: core.makers.look(state.groups))
 
     async def close(self) -> None:
@@ -133,7 +133,7 @@ class Worker:
             self._look_at_room()
             self.core.journal.tick()
 
-    def _start_calling_back(self, volume: int) -> None:
+    def _start_recalling(self, volume: int) -> None:
         if volume not in self._calling_back:
             self._calling_back.add(volume)
             self._beside.start(self._call_back(volume), f"calling back leases of volume {volume}")
@@ -147,7 +147,7 @@ class Worker:
             self.core.makers.end(volume)
 
     def _look_at_room(self) -> None:
-        """When the disk fills up, call back the directories in which names are made ahead: from then on programs hear of it."""
+        """When the disk fills up, recall the directories in which names are made asynchronously: from then on programs hear of it."""
         store, had_plenty = self.core.journal.store, self._had_plenty
         store.look_at_room()
         self._had_plenty = store.has_plenty

@@ -1,7 +1,7 @@
 """One column: a plain file of bytes and beside it a file of sums, kept in step. Synchronous; one thread changes it at a time.
 
 Beside a change others may read: such a reader may meet a block between its bytes and its sum, gets `Mismatch`, and asks again alone.
-What a mismatch *means* (damage, or a torn write after a crash) is not known here: `trusted` is set by who knows what was synced.
+What a mismatch *means* (damage, or a torn write after a crash) is not known here: `trusted` is set by the caller that knows what was synced.
 
 The sums file begins with a header that holds the file's fence: it is written before the first change of a new epoch and synced with it.
 Whatever fails in the middle of a change (no space, a bad disk) leaves bytes of unknown content behind; their sums are made anew from what
@@ -65,7 +65,7 @@ def _owner(raw: bytes) -> Key | None:
 class Column:
     """An open column. `trusted`: a block that does not fit its sum is damage; else its sum is old and the bytes are taken."""
 
-    def __init__(self, key: Key, data: File, sums: File, *, trusted: bool, fence: Fence | None = None) -> None:
+    def __init__(self, key: Key, data: File, sums: File, *, trusted: bool, lent: bool = False, fence: Fence | None = None) -> None:
         """Take two open files; `fence` is what the header says, if that is known."""
         self.key = key
         self.owner: Key | None = None
@@ -73,7 +73,7 @@ class Column:
         self.data = data
         self.sums = sums
         self.trusted = trusted
-        self.lent = False
+        self.lent = lent
         """Somebody else had it open for writing when we opened it."""
         self.headless = False
         """No place has a header that can be read: the next `raise_fence` writes one."""
@@ -86,6 +86,18 @@ class Column:
             taken, end = self.sums.size()[0], HEADER_BYTES + 4 * -(-self.length // SUM_BYTES)
             if taken > end or (taken > HEADER_BYTES and taken % 4):
                 self.sums.truncate(min(end, taken // 4 * 4))  # a crash may have kept sums of blocks that it did not keep, or a part of one
+
+    def counted_as(self, taken_bytes: int) -> None:
+        """This much of it is in the count of what all columns take."""
+        self.counted_bytes = taken_bytes
+
+    def lend(self) -> None:
+        """Somebody else gets a descriptor for writing: its sums count for nothing from now on."""
+        self.trusted, self.lent = False, True
+
+    def recovered(self, at: int) -> None:
+        """Its sums fit up to this byte; it is trusted if that is its end."""
+        self.trusted = at >= self.length
 
     def close(self) -> None:
         """Close both files."""

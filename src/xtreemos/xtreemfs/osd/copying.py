@@ -20,7 +20,6 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES, WIDTH_MAX
 from xtreemos.xtreemfs.osd.blocks import Buffer, sums_of
 from xtreemos.xtreemfs.osd.column import Column
-from xtreemos.xtreemfs.osd.dropping import drop
 from xtreemos.xtreemfs.osd.lending import Lending
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.osd.past import Spoils
@@ -68,7 +67,7 @@ class Copying:
         self._has_room = has_room
         self._asked = 0
         self._watching = Watching()
-        service.on_change = self._watching.changed
+        service.on_change(self._watching.changed)
 
     def handlers(self) -> Mapping[str, Handler]:
         """Return method -> handler."""
@@ -149,7 +148,7 @@ class Copying:
             for key in (Key(ino, column) for column in range(width)):
                 if await self._lending.is_in_use(key):
                     return errno.EBUSY  # a kernel reads it by itself
-                await drop(self._store, key, version, _not_since(version))
+                await self._store.drop(key, version, _not_since(version))
         except FsError as error:
             return error.errno
         return 0

@@ -1,4 +1,4 @@
-"""What the errors of disks mean: for who asked for something, for what was written and not synced, and for the OSD."""
+"""What the errors of disks mean: for a caller, for what was written and not synced, and for the OSD."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ class DiskErrors:
 
     @contextlib.contextmanager
     def translated(self, key: Key, *, sync: bool = False) -> Iterator[None]:
-        """Note what a disk says of a column, and raise the FsError that tells it to who asked."""
+        """Note what a disk says of a column, and raise the FsError that tells it to the caller."""
         try:
             yield
         except OSError as error:

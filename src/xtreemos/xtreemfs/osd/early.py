@@ -1,4 +1,4 @@
-"""What is written in bulk is brought to the disk while more of it comes, so that who syncs at the end waits for the last bytes only.
+"""What is written in bulk is brought to the disk while more of it comes, so that a caller that syncs at the end waits for the last bytes only.
 
 That the kernel begins to write early (see `files`) is not enough: a disk has a cache of its own, and so has the host of a virtual one, which
 nothing but a sync empties. One column at a time: that keeps a thread busy, and there are few.

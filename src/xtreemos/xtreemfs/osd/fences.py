@@ -54,7 +54,7 @@ class Fences:
 
     async def put(self, ino: int, epoch: int, layout_version: int = 0) -> None:
         """Let nobody with a smaller epoch write from now on, and nobody who knows an older layout do anything; returns when that is durable."""
-        async with self._locks.setdefault(ino, asyncio.Lock()):  # one at a time: who asks for the same must not be told before it is durable
+        async with self._locks.setdefault(ino, asyncio.Lock()):  # one at a time: a caller that asks for the same must not be told before it is durable
             old = self.of(ino)
             fence = Fence(max(epoch, old.epoch), max(layout_version, old.layout_version))
             if fence != old:

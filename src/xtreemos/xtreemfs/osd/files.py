@@ -366,7 +366,7 @@ def is_in_use(descriptor: int) -> bool:
 
 
 def _can_lease(descriptor: int, kind: int) -> bool:
-    # Of who opens the file while we have the lease the kernel tells us by a signal. SIGIO, the usual one, would end this process.
+    # Of a process that opens the file while we have the lease the kernel tells us by a signal. SIGIO, the usual one, would end this process.
     fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
     try:
         fcntl.fcntl(descriptor, fcntl.F_SETLEASE, kind)

@@ -292,7 +292,7 @@ class Keeper:
         for key, taken_bytes in taken.items():
             column = self._store.opened(key)
             if column is not None:
-                column.counted_bytes = taken_bytes
+                column.counted_as(taken_bytes)
         return space.changes[shelf, part] == changes and not space.removing.locked()
 
     async def _recover(self) -> None:

@@ -38,7 +38,7 @@ class Ledger:
     def __init__(self) -> None:
         self._dirty: dict[Key, _State] = {}
         self._last = 0
-        """No column has had more changes: who is listed again begins there, for a sync of before may still end."""
+        """No column has had more changes: a column that is listed again begins there, for a sync of before may still end."""
 
     def __len__(self) -> int:
         return len(self._dirty)

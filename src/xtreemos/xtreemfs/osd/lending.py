@@ -45,7 +45,7 @@ class Lending:
                         await store.begin_change(entry, shelf)
                         shelf.ledger.finished(key)
                         shelf.ledger.lend(key, lent=True)
-                        column.trusted, column.lent = False, True
+                        column.lend()
                         store.right.pop(key, None)
                     flags = (os.O_RDWR if write else os.O_RDONLY) | os.O_CLOEXEC | os.O_NOFOLLOW
                     descriptor = os.open(_path(shelf, key), flags)
@@ -123,10 +123,7 @@ class Lending:
                 return None
             with self._store.disk_errors.translated(entry.key):
                 shelf.ledger.found(entry.key)
-                entry.column = None
-                self._store.space.count(shelf, column)
-                column.close()  # or the disk would find ourselves
-                column = entry.column = await self._store.thread(shelf.open, entry.key)
+                column = await self._store.reopen(entry, shelf, column)
             if column is None or column.lent:
                 shelf.ledger.lend(entry.key, lent=column is not None)
                 return None

@@ -2,7 +2,7 @@
 
 Keys, all numbers big-endian: `m` ino u64 column u16 -> Mark; `f` ino -> Fence; `t` ino -> time (u64) when the file was deleted;
 `r` ino -> width (u16): it is being removed, columns below that number may be left; `w` ino column -> nothing: there may be this column,
-which is not the first (a file's layout may have fewer: who writes it could lie); `d` ino column block u64 -> DamageRow; `u` and one of PARTS ->
+which is not the first (a file's layout may have fewer: its writer could lie); `d` ino column block u64 -> DamageRow; `u` and one of PARTS ->
 what is in it, see `Space`; `o` ino column snapshot u32 -> Layer; `b` ino column snapshot group u64 -> where its old blocks are, see `past`. A commit is one LMDB transaction, so all of it or nothing, on the disk when it returns.
 """
 

@@ -35,7 +35,7 @@ FOLDER: Final = "past"
 GROUP: Final = 64
 """Blocks that one row tells of: a MiB."""
 LONG: Final = 32
-"""Who changes so many blocks, behind one that was kept before, is going through the column: the next `AHEAD` are kept with them. One sync is for all."""
+"""A writer that changes so many blocks, behind one that was kept before, is going through the column: the next `AHEAD` are kept with them. One sync is for all."""
 AHEAD: Final = 512
 SMALL_BYTES: Final = 256 << 10
 """A column that is no longer is kept whole at its first change: later ones cost nothing."""

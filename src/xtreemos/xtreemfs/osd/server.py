@@ -76,9 +76,9 @@ class Server:
         self.audit = Audit(options.audit or self._disks.writable() / "audit.jsonl")
         judged = Judged(boot, options.socket.with_suffix(".judged"), int(directory.now()))
         self.service = Service(
-            self.store, lending, directory, self.audit, single=not options.listen, now=directory.now, since=self._disks.since, judged=judged
+            self.store, lending, directory, self.audit, single=not options.listen, now=directory.now, since=self._disks.since, judged=judged,
+            status=self._status,
         )  # fmt: skip
-        self.service.status = self._status
         self._doors = Doors(directory, self.audit, socket=options.socket, listen=options.listen, credential=options.credential)
         identity = self._doors.identity if self._doors.has_identity else None
         self.copying = Copying(self.store, lending, self.service, OsdConnections(directory, identity), lambda: self.record().has_room)
@@ -154,7 +154,7 @@ class Server:
     async def _beat(self) -> None:
         async with self._beating:  # an older record must not overtake the last one, that we go
             record = self.record()
-            self._space.locked = record.state == "locked"
+            self._space.set_locked(record.state == "locked")
             try:
                 await self._directory.put(record)
             except (XosError, OSError) as error:
@@ -172,7 +172,7 @@ class Server:
                     self._end()
                 record = self.record()
                 news = record.state, record.damaged_blocks, record.has_room
-                if news != told:  # a change of health is not kept waiting, nor who waits for room
+                if news != told:  # a change of health is not kept waiting, nor a caller that waits for room
                     if record.state != (told[0] if told is not None else "online"):
                         log.warning("this object server is %s; %d MiB are free", record.state, record.free_bytes >> 20)
                     told = news
@@ -204,7 +204,7 @@ class Server:
     def _audited(self, handler: Handler) -> Handler:
         async def run(call: ServerCall) -> Any:
             try:
-                call.params = parts_of(call.raw)
+                call.decode(parts_of)
                 return await handler(call)
             except (CapabilityRefused, FsError) as error:
                 self.service.refused(call, error)

@@ -39,8 +39,11 @@ from xtreemos.xtreemfs.protocol import (
     OsdAllocate,
     OsdData,
     OsdDelete,
+    OsdFence,
     OsdFile,
     OsdInUse,
+    OsdMemory,
+    OsdPatch,
     OsdRead,
     OsdSeek,
     OsdStat,
@@ -48,12 +51,12 @@ from xtreemos.xtreemfs.protocol import (
     OsdSync,
     OsdTruncate,
     OsdWrite,
+    OsdWrites,
     OsdWritten,
     Rights,
 )
 from xtreemos.xtreemfs.protocol_copies import Judged as OsdJudged
 from xtreemos.xtreemfs.protocol_repair import COPIER
-from xtreemos.xtreemfs.protocol_writes import OsdFence, OsdMemory, OsdPatch, OsdWrites
 
 log = logging.getLogger(__name__)
 
@@ -77,7 +80,7 @@ class Service:
 
     def __init__(
         self, store: Store, lending: Lending, directory: Directory, audit: Audit, *, single: bool, now: Callable[[], float], since: int = 1,
-        judged: Judged | None = None,
+        judged: Judged | None = None, status: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._store = store
         self._since = since
@@ -93,14 +96,17 @@ class Service:
         self._late = Repeats(again_s=LATE_AGAIN_S, most=MRCS_TOLD_MAX)
         self.counters: dict[str, int] = {}
         self.last_request_s = time.monotonic()
-        self.status: Callable[[], dict[str, Any]] = dict
-        self.on_change: Callable[[Key, Ranges], None] = lambda _key, _ranges: None
-        """Is told of each change that has ended, well or not, before its writer hears of it."""
+        self._server_status = status
+        self._on_change: Callable[[Key, Ranges], None] = lambda _key, _ranges: None
         self.removed = asyncio.Event()  # files were: there may be room again
         self._mrcs: Mapping[str, MrcRecord] = {}
         self._told = asyncio.Event()  # of other MRCs than before; a new one each time
         self._verifier = Verifier(directory.vo, self._keys)
         directory.on_change(self._changed)
+
+    def on_change(self, hear: Callable[[Key, Ranges], None]) -> None:
+        """Name the function that hears of each change that has ended, well or not, before its writer does."""
+        self._on_change = hear
 
     def _keys(self, mrc: str) -> tuple[bytes, ...]:
         record = self._directory.state.mrcs.get(mrc)
@@ -150,8 +156,8 @@ class Service:
             try:
                 if call.caller.kind not in ("node", "local") or (call.caller.kind == "local" and call.caller.uid != 0):
                     raise CapabilityRefused(f"{call.caller} is no node of this VO")
-                call.params = parts_of(call.raw)
-                if handler == self._status:  # who asks wants to know whether we are there, however busy the disks are
+                call.decode(parts_of)
+                if handler == self._status:  # a caller that asks wants to know whether we are there, however busy the disks are
                     return await handler(call)
                 return await self._carry_out(handler, call)
             except (CapabilityRefused, FsError) as error:
@@ -256,7 +262,7 @@ class Service:
                 create=end > 0 or any(length for _at, length in reach) or (anew and is_lost(capability, number, self._since)),
             )
         finally:
-            self.on_change(key, (*reach, *spoilt))
+            self._on_change(key, (*reach, *spoilt))
         return self._written(found)
 
     def _written(self, found: tuple[int, ...]) -> OsdWritten:
@@ -461,7 +467,7 @@ class Service:
     async def _status(self, call: ServerCall) -> dict[str, Any]:
         message_of(call.params, OsdStatus)
         return {
-            **self.status(),
+            **self._server_status(),
             "counters": dict(self.counters),
             "damaged": msgspec.to_builtins(list(self._store.damage.rows.values())),
         }

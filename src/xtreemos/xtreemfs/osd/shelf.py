@@ -75,8 +75,7 @@ class Shelf:
             opened.callback(sums.close)
             if mark is None or not sums.size()[0]:
                 self.new_names.add(key)  # as far as we know: a process before us may have been killed before it synced them
-            column = Column(key, data, sums, trusted=trusted)
-            column.lent = lent
+            column = Column(key, data, sums, trusted=trusted, lent=lent)
             if column.owner not in (None, key):
                 raise FsError(
                     errno.EIO, f"what lies at the place of column {key.column} of file {key.ino:x} is of another one"
@@ -112,7 +111,7 @@ class Shelf:
         return {mark_row(key): encode(Mark(clean=False, length=0))} if self.ledger.mark_needed(key, mark) else {}
 
     def sync(self, key: Key, column: Column) -> None:
-        """Make a column durable, name included (in a thread; the ledger is told by who called)."""
+        """Make a column durable, name included (in a thread; the ledger is told by the caller)."""
         column.sync()
         if key in self.new_names:
             self.disk.sync_names(data_name(key).partition("/")[0])
@@ -132,7 +131,7 @@ class Shelf:
         if at < column.length:
             at, bad = column.check(at)
             column.retake(bad)
-        column.trusted = at >= column.length
+        column.recovered(at)
         return at, bad
 
     def restore_length(self, key: Key) -> bool:
@@ -193,6 +192,10 @@ class Shelf:
     def rows_of_removed(self, inos: Iterable[int]) -> Rows:
         """Rows that say nothing is left of deleted files: `remove` was called, and the disk was synced since."""
         return {removal_row(ino): None for ino in inos}
+
+    def removals_synced(self, inos: set[int]) -> None:
+        """No crash brings back the names of these deleted files."""
+        self.removed -= inos
 
     def forgettable(self, before_s: float) -> list[int]:
         """Files that were deleted before that time, and of which nothing is left that a crash could bring back."""

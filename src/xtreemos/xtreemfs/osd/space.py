@@ -61,6 +61,10 @@ class Space:
         self.locked = False
         """An administrator wants no new bytes here."""
 
+    def set_locked(self, locked: bool) -> None:
+        """Take over what the administrator wants."""
+        self.locked = locked
+
     def _look(self, shelf: Shelf) -> int:
         """Bytes that may still be written to a shelf."""
         seen = self._seen.get(shelf)
@@ -150,11 +154,11 @@ class Space:
         self.counted(shelf, part, max(0, taken + more_bytes), max(0, columns + more_columns))  # what goes may not have been counted yet
 
     def count(self, shelf: Shelf, column: Column) -> None:
-        """See how an open column has grown or shrunk since it was counted last, also by who has it lent; to be called before it is closed, too."""
-        with contextlib.suppress(OSError):  # a disk that fails is told by who needs it
+        """See how an open column has grown or shrunk since it was counted last, also by a process that has it lent; to be called before it is closed, too."""
+        with contextlib.suppress(OSError):  # a disk that fails is told by a caller that needs it
             taken = column.taken_bytes()
             self.used(shelf, column.key, taken - column.counted_bytes)
-            column.counted_bytes = taken
+            column.counted_as(taken)
 
     def full(self) -> None:
         """A disk refused bytes that were admitted: ask anew before the next."""

@@ -1,6 +1,6 @@
 """All columns of one OSD: which disk, which are open, who may change what when. It knows no capabilities, callers or messages.
 
-Locks: a column's lock is held by who changes it. Readers take none; one that meets a change half-way asks again with the lock. What runs
+Locks: a column's lock is held by the caller that changes it. Readers take none; one that meets a change half-way asks again with the lock. What runs
 in a thread cannot be stopped, so a cancelled call holds its lock and its open files until the thread is done.
 """
 
@@ -37,7 +37,7 @@ from xtreemos.xtreemfs.osd.threads import Threads
 
 log = logging.getLogger(__name__)
 Check = Callable[[Fence, bool], None]
-"""Raises if who asks may not, given what is remembered of the file, and whether there is such a column."""
+"""Raises if the caller may not, given what is remembered of the file, and whether there is such a column."""
 ANYBODY: Final[Check] = lambda _fence, _is_there: None  # noqa: E731  # a default
 Ranges = Sequence[tuple[int, int]]  # first byte, bytes
 
@@ -184,7 +184,7 @@ class Store(Threads):
         return None
 
     def close_unused(self, key: Key) -> None:
-        """Close a column unless somebody uses it: who comes next opens what is on the disk then."""
+        """Close a column unless somebody uses it: a caller that comes next opens what is on the disk then."""
         if (entry := self._entries.get(key)) is None or entry.users:
             return
         del self._entries[key]
@@ -447,7 +447,7 @@ class Store(Threads):
             if column is None or shelf is None:
                 return 0, 0
             async with entry.syncing:
-                if (changes := shelf.ledger.changes(key)) or not column.trusted:  # who has it lent, perhaps since before our start, stores without a word
+                if (changes := shelf.ledger.changes(key)) or not column.trusted:  # a process that has it lent, perhaps since before our start, stores without a word
                     with self.disk_errors.translated(entry.key, sync=True):
                         await self.thread(shelf.sync, key, column)
                     shelf.ledger.synced(key, changes)
@@ -475,7 +475,7 @@ class Store(Threads):
     async def delete(self, inos: Iterable[int], width: int = WIDTH_MAX) -> None:
         """Remove files, whose layouts have `width` columns at most. Their space is free when it returns (a descriptor that was lent keeps its own).
 
-        Who asks again, perhaps while that is under way, has it done again: nothing else says that it has ended.
+        A caller that asks again, perhaps while that is under way, has it done again: nothing else says that it has ended.
         """
         gone = set(inos)
         self.fences.delete(gone)
@@ -562,7 +562,39 @@ class Store(Threads):
             shelf.new_names.discard(key)
         with contextlib.suppress(OSError):  # no room: next time
             await self.commit(shelf, dict(shelf.rows_of_removed(removed)))
-            shelf.removed -= removed
+            shelf.removals_synced(removed)
+
+    async def reopen(self, entry: Entry, shelf: Shelf, column: Column) -> Column | None:
+        """Close an entry's column and open it anew, under its lock. The disk then tells whether another process has it open."""
+        entry.column = None
+        self.space.count(shelf, column)
+        column.close()
+        entry.column = await self.thread(shelf.open, entry.key)
+        return entry.column
+
+    async def drop(self, key: Key, version: int, check: Check) -> None:
+        """Remove a column. The file lives on elsewhere and may come back here.
+
+        Rights of an older layout than `version` are refused from then on: to their holder it would read as a hole.
+        A crash may leave it there, without a mark: then the order comes again. Raises as `check`, or FsError: its disk failed.
+        """
+        async with self.entry(key) as entry, entry.lock:
+            check(self.fence(key.ino, entry.column), entry.column is not None)
+            await self.fences.put(key.ino, 0, version)
+            if entry.column is None or entry.shelf is None:
+                return
+            shelf, column = entry.shelf, entry.column
+            with self.disk_errors.translated(key):
+                await self.begin_change(entry, shelf)  # so that no clean mark is on its way
+                await self.commit(shelf, {mark_row(key): None, wide_row(key): None})
+                await self.thread(lambda: [shelf.disk.unlink(name) for name in (data_name(key), sums_name(key))])
+            self.space.used(shelf, key, -column.counted_bytes, -1)
+            shelf.ledger.drop(key)
+            shelf.new_names.discard(key)
+            self.right.pop(key, None)
+            self.damage.forget({key.ino})
+            entry.parted.append(column)  # somebody may be reading it
+            entry.column = entry.shelf = None
 
     async def close(self) -> None:
         """Sync, mark clean and close everything."""

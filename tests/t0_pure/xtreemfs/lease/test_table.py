@@ -2,7 +2,8 @@
 
 import pytest
 
-from xtreemos.xtreemfs.lease import model, queues
+from xtreemos.xtreemfs.lease import model
+from xtreemos.xtreemfs.lease import table as table_module
 from xtreemos.xtreemfs.lease.model import LAPSED_S, LEASE_S, RECALL_ANSWER_S, Claim, Give, Given, How, Need
 from xtreemos.xtreemfs.lease.table import Table
 from xtreemos.xtreemfs.lease.table_model import (
@@ -465,7 +466,7 @@ def test_nothing_is_done_for_a_session_that_is_over():
 
 
 def test_bounds_are_kept(monkeypatch):
-    monkeypatch.setattr(queues, "OPS_PER_CLIENT_MAX", 2)
+    monkeypatch.setattr(table_module, "OPS_PER_CLIENT_MAX", 2)
     monkeypatch.setattr("xtreemos.xtreemfs.lease.table.LEASES_PER_CLIENT_MAX", 3)
     mrc = Driver("a", "b")
     mrc.write("a")
@@ -491,7 +492,7 @@ def test_a_client_with_too_many_leases_is_asked_for_them_though_its_oldest_inode
 @pytest.mark.parametrize("end", [[Cut("b")], [Drop(op) for op in range(1, 101)]])
 def test_many_operations_end_without_a_look_at_all_others_for_each(monkeypatch, end):
     tries = []
-    monkeypatch.setattr(queues.Queues, "_try", lambda self, op, real=queues.Queues._try: (tries.append(op), real(self, op)))
+    monkeypatch.setattr(Table, "_try", lambda self, op, real=Table._try: (tries.append(op), real(self, op)))
     mrc = Driver("a", "b")
     for ino in (D, F):
         mrc.table.glance("a", ino, 0.0)

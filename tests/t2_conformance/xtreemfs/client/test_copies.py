@@ -20,8 +20,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Layout, Replica
 from xtreemos.xtreemfs.mrc.machine.copies import without
 from xtreemos.xtreemfs.osd.blocks import sums_of
-from xtreemos.xtreemfs.protocol import OsdRead, OsdStatus, OsdSync, OsdTruncate, OsdWrite, Rights
-from xtreemos.xtreemfs.protocol_writes import OsdWrites
+from xtreemos.xtreemfs.protocol import OsdRead, OsdStatus, OsdSync, OsdTruncate, OsdWrite, OsdWrites, Rights
 from xtreemos.xtreemfs.striping import Answer, Buffer, OsdConnections, StripedFile
 
 pytestmark = pytest.mark.log_warnings("is silent")

@@ -21,8 +21,7 @@ from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.session.grants import Grants
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Attr, Layout, Replica
-from xtreemos.xtreemfs.protocol import OsdFile, OsdStat, OsdSync, OsdTruncate, Rights
-from xtreemos.xtreemfs.protocol_writes import OsdWrites
+from xtreemos.xtreemfs.protocol import OsdFile, OsdStat, OsdSync, OsdTruncate, OsdWrites, Rights
 from xtreemos.xtreemfs.striping import Answer, Buffer, OsdConnections, StripedFile
 
 pytestmark = pytest.mark.log_warnings("unwritten bytes of inode . are lost|could not be written")

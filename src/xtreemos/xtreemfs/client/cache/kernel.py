@@ -180,7 +180,7 @@ class KnownLength:
         self.grown, self.grower, self.ran_ns, self.grown_from = end, grower, ran_ns, begin
 
     def begin_write(self, thread: int) -> None:
-        """A thread here writes: it has run on, and who wrote before it as well, for the kernel lets one after the other."""
+        """A thread here writes: it has run on, and whoever wrote before it as well, for the kernel lets one after the other."""
         self.run_on(thread)
         self.run_on(self.grower)
 

@@ -54,7 +54,7 @@ class Pages:
         self._free: dict[int, asyncio.Event] = {}
         """By inode: waited for until no request that waits for a lease keeps pages locked."""
         self._shown: set[int] = set()
-        """Inodes of which the kernel is given a page: it waits for who keeps that locked."""
+        """Inodes of which the kernel is given a page: it waits for whoever keeps that locked."""
         self._showing: dict[int, asyncio.Future[bool]] = {}
         """By inode: what all programs that ask how long it is wait for."""
         self._late: dict[asyncio.Future[Buffer], Layout | None] = {}

@@ -40,6 +40,10 @@ class Probe:
         self._asked_s = -LOOK_S
         self.looks = 0
 
+    def look_in(self, mountpoint: str) -> None:
+        """The mount is there, at this path."""
+        self._mountpoint = mountpoint
+
     @property
     def pid(self) -> int:
         """By this it is known when it looks up a name; -1: there is no such process."""

@@ -31,7 +31,7 @@ SLOW_TICKS: Final = 32
 FAULTS: Final = frozenset(
     {errno.EIO, errno.EROFS, errno.ENOSPC, errno.EFBIG, errno.EBADMSG, errno.ETIMEDOUT, errno.EHOSTUNREACH, LOST}
 )
-"""What is a copy's fault. All else is about who asks."""
+"""What is a copy's fault. All else is about the caller."""
 _SURE: Final = frozenset({errno.ENOSPC, errno.EFBIG, errno.EROFS, LOST})
 """Of these: certainly nothing was done."""
 AWAY: Final = frozenset({errno.ETIMEDOUT, errno.EHOSTUNREACH})

@@ -24,8 +24,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.inbox import KEEP_BYTES
 from xtreemos.xtreemfs.fuse.slots import SLOTS, Slots
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord
-from xtreemos.xtreemfs.protocol import OsdStatus, OsdWrite, OsdWritten, Rights
-from xtreemos.xtreemfs.protocol_writes import OsdMemory, OsdPart, OsdPatch, OsdWrites
+from xtreemos.xtreemfs.protocol import OsdMemory, OsdPart, OsdPatch, OsdStatus, OsdWrite, OsdWrites, OsdWritten, Rights
 from xtreemos.xtreemfs.striping import Answer, Buffer, OsdConnections
 
 log = logging.getLogger(__name__)

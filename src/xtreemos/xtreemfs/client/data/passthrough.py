@@ -89,7 +89,7 @@ class Passthrough:
     def pays(self, session: Session, inode: Inode, flags: int) -> bool:
         """Tell whether an open should have the kernel's own file: it is on this node's OSD and not open yet, and is large and only read, or mapped.
 
-        Who has mapped the OSD's file shares memory only with those who have that, too.
+        A program that has mapped the OSD's file shares memory only with those who have that, too.
         """
         core, layout = self._core, inode.layout
         used = inode.unborn or inode.opened.handles or inode.kernel.backing is not None
@@ -247,7 +247,7 @@ class Passthrough:
 
     async def _over(self, inode: Inode) -> None:
         """Nobody reads the OSD's file by itself any more. A file without a name is freed when its lease goes, which has to wait for this."""
-        inode.kernel.distrust_pages()  # of who could not have the OSD's file meanwhile
+        inode.kernel.distrust_pages()  # of programs that could not have the OSD's file meanwhile
         lent = self.lent.pop(inode.ino, None)
         try:
             session = self._core.session_of(inode.ino)

@@ -19,7 +19,7 @@ from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.protocol_heirs import Inherit
+from xtreemos.xtreemfs.protocol import Inherit
 
 WHOSE_AT: Final = (1 << 63) - 3
 """Root asks F_OFD_GETLK for this byte, and hears as `l_start` the `tag` of the open file's number as an owner of locks. No call of Linux tells it."""

@@ -134,7 +134,7 @@ class Within:
             inode.opened.disown({fh})
 
     def _ask_for(self, inode: Inode, fh: int) -> None:
-        """If copies of a file have moved, the MRC is asked on behalf of who has it open. If nobody has, let that be the user."""
+        """If copies of a file have moved, the MRC is asked on behalf of the user who has it open. If nobody has, let that be the user."""
         if not inode.opened.openers:
             inode.opened.count(fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
 

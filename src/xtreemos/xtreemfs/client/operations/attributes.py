@@ -191,7 +191,7 @@ class Attrs:
         if self.client.answers.is_true(session, inode) and inode.kernel.length.is_known(inode.size):
             return
 
-        if appended:  # it will be again: others are asked once for their lease, not twice. Who only locks takes it from nobody
+        if appended:  # it will be again: others are asked once for their lease, not twice. A program that only locks takes it from nobody
             await self.leases.relying(session, inode, Level.WRITE, q, _have_lease)
         await self._shown_inode(session, inode.ino, q, lambda inode: inode.kernel.length.is_known(inode.size))
 

@@ -362,7 +362,7 @@ class Files:
             heard = not (fills_pages(q) and gives_way)
             while len(got) < q.size:
                 at = q.offset + len(got)
-                if at < inode.size:  # it has grown, and who did that waits for us
+                if at < inode.size:  # it has grown, and the program that did that waits for us
                     got = b"".join((got, await in_time(end, data.read(None, at, min(q.offset + q.size, inode.size) - at))))
                 elif heard:
                     break
@@ -579,7 +579,7 @@ class Files:
             await self._tell_closer(handle, data, q)
 
     async def _tell_closer(self, handle: FileHandle, data: FileData, q: m.Flush) -> None:
-        """Tell who closes a file of lost bytes: every process once, for a child may close it before its writer; but none that was started since."""
+        """Tell a program that closes a file of lost bytes: every process once, for a child may close it before its writer; but none that was started since."""
         if handle.closers.get(q.lock_owner) == data.errors or began_s(q.pid) > data.failed_s:
             return
         handle.closers[q.lock_owner] = data.errors

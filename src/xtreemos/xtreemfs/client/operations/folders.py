@@ -91,7 +91,7 @@ class Folders:
         self.dirs.pop(q.fh, None)
 
     def fsyncdir(self, q: m.Fsync) -> Awaitable[None] | None:
-        """What the MRC has answered is durable; what was made ahead is told first."""
+        """What the MRC has answered is durable; what was made asynchronously is told first."""
         ino = self.client.ino_of(q.nodeid)
         return None if ino == VO_ROOT_INO else self._fsync_names(self.client.session_of(ino), ino, q.fh)
 

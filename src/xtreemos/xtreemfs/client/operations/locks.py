@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.errors import errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Level
-from xtreemos.xtreemfs.protocol_heirs import Inherit
+from xtreemos.xtreemfs.protocol import Inherit
 
 HEARD_S = 1.0
 """A program that gets a lock waits so long until those of this node that lost theirs have noticed: the kernel shows what they write until we refuse it."""

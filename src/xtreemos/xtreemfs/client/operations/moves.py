@@ -178,7 +178,7 @@ class Moves:
         """The directory that a thread has found by its last look-up, if it was one."""
         self.vacant: dict[int, tuple[int, bytes]] = {}
         """By thread: where its look-ups are to find nothing, see `vacate`."""
-        self.client.recall.follow = self.follow
+        self.client.recall.on_moved(self.follow)
 
     def follow(self, inode: Inode, folder: int, name: bytes) -> None:
         """Another node has moved a directory. The kernel hears it unasked: else getcwd(2) below tells the old path, where another one may be by now."""

@@ -242,7 +242,7 @@ class Names:
         return self._make_later(session, folder_ino, q, name, mode, umask, rdev, link)
 
     def entry_of(self, session: Session, made: Inode, folder: int, name: bytes) -> m.Entry:
-        """Return the entry for a name that was made ahead."""
+        """Return the entry for a name that was made asynchronously."""
         return self.client.answers.entry(session, made, self.client.inodes.get(folder), name)
 
     async def _make_later(

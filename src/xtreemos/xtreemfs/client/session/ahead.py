@@ -10,7 +10,7 @@ meanwhile: a look at one recalls the lease, and first everything is told. What i
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -43,6 +43,16 @@ class Made(Generic[T]):
     """It will never be: refused, taken back, or the lease was lost."""
     waiter: Any = None
     """For the driver: of those who wait until it is answered."""
+
+    def amend(self, what: T) -> None:
+        """Fold a later change into it. Only while no message carries it."""
+        self.what = what
+
+    def waited_for(self, make: Callable[[], Any]) -> Any:
+        """Return its `waiter`, which `make` makes for the first caller."""
+        if self.waiter is None:
+            self.waiter = make()
+        return self.waiter
 
     @property
     def concerned(self) -> tuple[int, ...]:

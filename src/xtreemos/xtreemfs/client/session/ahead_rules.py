@@ -71,14 +71,14 @@ class Reserve:
 
     def __init__(self, core: Core, session: Session) -> None:
         self._core, self._session, self._outbox = core, session, session.outbox
-        self._outbox.on_told = self._told
+        self._outbox.on_told(self._told)
         self.numbers: Numbers[Place] = Numbers()
         self._life = 0
         self._asked: dict[int, tuple[float, float]] = {}
         """Directory -> when it may be asked for (again), and how long that was after the last time."""
         self._seen: State | None = None
         self._volumes: set[int] = set()
-        """Those in which names are made ahead, as the directory's state `_seen` says."""
+        """Those in which names are made asynchronously, as the directory's state `_seen` says."""
         self._silences = 0
         self._away: set[str] = set()
         """Nodes whose owners have ended their OSD, as that says."""
@@ -159,7 +159,7 @@ class Reserve:
         except FuseError as refused:
             if refused.errno == errno.ETIMEDOUT:
                 raise
-            log.debug("names are not made ahead in %x: %s", ino, refused)
+            log.debug("names are not made asynchronously in %x: %s", ino, refused)
 
     async def _ask_folder(self, ino: int, q: m.Request) -> pa.GoAhead:
         """Ask for the lease of a directory, and for what goes with it if that is due: numbers, and where their files lie.
@@ -264,7 +264,7 @@ class AheadRules:
         return actor_of(self._core, self._session, q)
 
     def open_folder(self, ino: int, q: m.Request) -> Inode | None:
-        """Return a directory in which a request may change names ahead; None: the MRC has to be asked."""
+        """Return a directory in which a request may change names asynchronously; None: the MRC has to be asked."""
         folder, actor = self._core.inodes.get(ino), self.actor(q)
         if self._core.identities.plain and folder is not None and actor is not None and not (actor.root or actor.uid == folder.attr.uid):
             return None  # whose groups count then only his process tells
@@ -287,7 +287,7 @@ class AheadRules:
         return permit if permit is not None and permit.generation == self._holder.generation(folder.ino) else None
 
     def _may_take(self, folder: Inode, inode: Inode, q: m.Request) -> bool:
-        """Whether who may change names in a directory may take away this one: of sticky ones only his own."""
+        """Whether the user who may change names in a directory may take away this one: of sticky ones only his own."""
         actor = self.actor(q)
         owns = actor is not None and (actor.root or actor.uid in {folder.attr.uid, inode.attr.uid})
         return owns or not folder.mode & stat.S_ISVTX
@@ -444,7 +444,7 @@ class AheadRules:
         last = self._ahead.last
         before = last.what.change if last is not None and not last.sent else None
         if last is not None and isinstance(before, pa.SetAttr) and before.ino == folder.ino:
-            last.what = last.what._replace(change=msgspec.structs.replace(before, now_ns=now_ns, mtime_ns=now_ns))
+            last.amend(last.what._replace(change=msgspec.structs.replace(before, now_ns=now_ns, mtime_ns=now_ns)))
         else:
             self._outbox.tell_of(q, pa.SetAttr(folder.ino, now_ns, mtime_ns=now_ns), (folder.ino,))
 
@@ -603,7 +603,7 @@ class AheadRules:
             return  # that mode would be cut by the list
         if self._session.principals.number("u", q.uid) == attr.uid or (self._core.identities.plain and q.uid == 0):
             inode.set_mode(stat.S_IFREG | q.mode & 0o7777)
-            made.what = made.what._replace(change=msgspec.structs.replace(made.what.change, mode=inode.mode, umask=0))
+            made.amend(made.what._replace(change=msgspec.structs.replace(made.what.change, mode=inode.mode, umask=0)))
 
 
 def is_durable(inode: Inode) -> bool:

@@ -118,6 +118,10 @@ class Changes:
         self._open: dict[int, Change] = {}
         self._last = 0
 
+    def begin_life(self, life: int) -> None:
+        """The MRC has opened the session."""
+        self.life = life
+
     @property
     def below(self) -> int:
         """The smallest number that is not over."""

@@ -100,7 +100,7 @@ class LockBook:
         self._change(file, row.ino, row.kind, file.adding((mrc, row.owner), (row.start, row.end, row.write, row.pid)))
 
     def ask(self, mrc: str, row: LockRow, fh: int) -> None:
-        """An owner asks for a lock. Who shares a whole file and wants it alone does not share it any more, whether he gets that or not (flock(2))."""
+        """An owner asks for a lock. An owner that shares a whole file and wants it alone does not share it any more, whether it gets that or not (flock(2))."""
         if self.has(mrc, row.ino, row.kind, row.owner):
             self._through[row.ino, row.kind, row.owner] = fh
         if row.kind == "b" and row.write and not all(had.write for had in self.within(mrc, row)):

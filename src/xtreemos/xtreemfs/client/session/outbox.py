@@ -1,4 +1,4 @@
-"""What an MRC has yet to hear: changes that were made ahead, and which of its files are being executed here."""
+"""What an MRC has yet to hear: asynchronous changes, and which of its files are being executed here."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.lease.holder import Holder
-from xtreemos.xtreemfs.protocol_executing import Executing
+from xtreemos.xtreemfs.protocol import Executing
 
 log = logging.getLogger(__name__)
 
@@ -109,9 +109,8 @@ class Outbox:
         self.ahead: Ahead[What] = Ahead()
         self.losses = Losses()
         self.is_understood = True
-        """The MRC takes what is made ahead: one of another version may not."""
-        self.on_told: Callable[[list[Made[What]]], None] = lambda _made: None
-        """Hears what the MRC has taken."""
+        """The MRC takes asynchronous changes: one of another version may not."""
+        self._on_told: Callable[[list[Made[What]]], None] = lambda _made: None
         self._link, self._actors = link, actors
         self._holder, self._feed = holder, feed
         self._inodes, self._ledger = inodes, ledger
@@ -119,6 +118,10 @@ class Outbox:
         self._timer: asyncio.TimerHandle | None = None
         self._wanted = False
         """Somebody waits until it is told."""
+
+    def on_told(self, hear: Callable[[list[Made[What]]], None]) -> None:
+        """Name the function that hears which changes the MRC has taken."""
+        self._on_told = hear
 
     def tell_of(
         self, q: m.Request, change: pa.Change, under: tuple[int, ...], *, ino: int = 0, others: tuple[int, ...] = ()
@@ -137,7 +140,7 @@ class Outbox:
         """Return when the MRC has answered all that was made until now. FuseError(ETIMEDOUT)."""
         end = asyncio.get_running_loop().time() + DEADLINE_S
         while (last := self.ahead.last) is not None:
-            waiter = last.waiter = last.waiter or asyncio.get_running_loop().create_future()
+            waiter = last.waited_for(asyncio.get_running_loop().create_future)
             self.hurry()
             try:
                 await patient(functools.partial(asyncio.shield, waiter), end)
@@ -206,7 +209,7 @@ class Outbox:
         except FuseError as error:
             if error.errno == errno.ETIMEDOUT:  # it is tried until the lease is lost
                 return
-            log.warning("%s takes no changes made ahead: %s", self._link.label, error)
+            log.warning("%s takes no changes made asynchronously: %s", self._link.label, error)
             if isinstance(error.__cause__, RemoteError) and error.__cause__.code == NoSuchMethod.code:
                 self.is_understood = False
             answer = (error.errno,) * len(sent)
@@ -217,7 +220,7 @@ class Outbox:
         for made in told:
             self._is_told(made)
         if told and not lost:
-            self.on_told(told)
+            self._on_told(told)
         self._lose(lost)
 
     def _is_told(self, made: Made[What]) -> None:
@@ -241,7 +244,7 @@ class Outbox:
     def _lose(self, lost: list[Made[What]]) -> None:
         """These will never be, though programs believe in them. What else was done under their leases is lost with these: nothing comes without what was before it."""
         if lost:
-            log.warning("%d changes that were made ahead are lost, the first is %r", len(lost), lost[0].what.change)
+            log.warning("%d changes that were made asynchronously are lost, the first is %r", len(lost), lost[0].what.change)
         for ino in dict.fromkeys(ino for made in lost for ino in made.concerned):
             self._doubt(ino)
         for made in lost:

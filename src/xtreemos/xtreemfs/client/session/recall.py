@@ -34,8 +34,11 @@ class Recall:
 
     def __init__(self, core: Core, names: KernelNames, pages: Pages) -> None:
         self._core, self._names, self._pages = core, names, pages
-        self.follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
-        """Hears of a directory that another node has moved, with its new folder and name (see `operations.moves`)."""
+        self._follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
+
+    def on_moved(self, follow: Callable[[Inode, int, bytes], None]) -> None:
+        """Name the function that hears of a directory that another node has moved, with its new folder and name (see `operations.moves`)."""
+        self._follow = follow
 
     async def caught_up(self, inode: Inode) -> None:
         """Wait until the kernel shows no pages from before others had the file. To be awaited before an answer that a program takes as a sign of what is
@@ -86,7 +89,7 @@ class Recall:
         for place in names:
             if place.startswith(b"/"):  # see `model.place_of`
                 folder, name = place[1:].split(b"/")
-                self.follow(inode, int(folder, 16), name)
+                self._follow(inode, int(folder, 16), name)
         if inode.attr.is_dir and (names or level < Level.READ):
             inode.note_shared(now_s())
         self._core.grants.outdate(inode)

@@ -348,7 +348,7 @@ class Session:
         again: bool = False,
         deadline_s: float = DEADLINE_S,
     ) -> M:
-        """Make a call on behalf of who made a request of the kernel (None: of the local root). FuseError as `Link.call`.
+        """Make a call on behalf of the user who made a request of the kernel (None: of the local root). FuseError as `Link.call`.
 
         If it is about what was changed ahead, the MRC hears of that first.
         """
@@ -710,7 +710,7 @@ class Session:
             self.feed(h.Cut())
             return False
         self.token, self._call = token, call
-        self._changes.life = welcome.life
+        self._changes.begin_life(welcome.life)
         self._former, self._anew = (), False
         lost = self.lost_by(welcome)
         self._caches.lost(self, lost, welcome.lost_locks)
@@ -719,7 +719,7 @@ class Session:
         return True
 
     def lost_by(self, welcome: protocol.Welcome) -> tuple[int, ...]:
-        """Return which inodes were given to others. What was made ahead is claimed before the MRC has said that it heard of it: it may be news to it."""
+        """Return which inodes were given to others. What was made asynchronously is claimed before the MRC has said that it heard of it: it may be news to it."""
         return tuple(ino for ino in welcome.lost if self.outbox.ahead.find(ino) is None)
 
     async def _read_recalls(self) -> None:

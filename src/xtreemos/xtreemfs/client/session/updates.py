@@ -88,7 +88,7 @@ class Updates:
         """As `now`, and wait for the leases that are on their way back with the last word on a file."""
         changed = list(inodes)
         await self.now(changed)
-        await asyncio.gather(*map(self.surely, changed), return_exceptions=True)  # who syncs is told of a failure
+        await asyncio.gather(*map(self.surely, changed), return_exceptions=True)  # a program that syncs is told of a failure
 
     async def _tell_some(self, session: Session, rows: list[tuple[Inode, Update]]) -> None:
         for inode, _update in rows:

@@ -327,7 +327,7 @@ def _strays(seen: Picture, state: State, columns: Columns, mrc: str, volumes: Ma
 
 
 def _untold(state: State, inos: list[int]) -> set[int]:
-    """Return those of these inodes (ascending) that a client may have made ahead: it is still to tell of them, and must find their numbers free."""
+    """Return those of these inodes (ascending) that a client may have made asynchronously: it is still to tell of them, and must find their numbers free."""
     return {
         ino
         for block in ahead.reserved(state)

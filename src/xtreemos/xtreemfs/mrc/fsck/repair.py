@@ -52,7 +52,7 @@ def find_volumes(seen: Picture, state: State, known: Mapping[int, VolumeRecord])
         root = make_ino(number, ROOT_NUMBER)
         if root not in seen.inodes:
             user = row.record.owner
-            owner = (state.number_of("u", user) or volumes.first_number("u", user)) if user else 0  # who has none yet gets that one
+            owner = (state.number_of("u", user) or volumes.first_number("u", user)) if user else 0  # an owner that has none yet gets that one
             seen.inodes[root] = _directory(seen, root, root, owner, owner)
             yield Problem(f"volume {name} has no root", save(seen.inodes[root]))
         key, used = schema.COUNTER + schema.pack32(number), largest.get(number, ROOT_NUMBER)

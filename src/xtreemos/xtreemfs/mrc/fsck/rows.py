@@ -303,7 +303,7 @@ FORMS: Final[dict[bytes, Form]] = {
         "it shows what is there now",
     ),
     schema.DONE: Form(
-        (_SESSION, _SESSION), lambda _key, value: is_count(value), _of_session("how much was done of what was made ahead by")
+        (_SESSION, _SESSION), lambda _key, value: is_count(value), _of_session("how much was done of what was made asynchronously by")
     ),
 }
 """By table, in the order in which they are mended: what the mending of another one reads comes before it."""

@@ -281,7 +281,7 @@ def _sessions(_seen: Picture, state: State, _going: set[int]) -> Iterator[Proble
     """What is remembered of a session ends with it, and answers are those to changes that it can have made."""
     there = {session.client for session in state.sessions()}
     for table, what in (
-        (schema.REPLY, "an answer"), (schema.BELOW, "the count of answers"), (schema.RESERVED, "a block of inode numbers"), (schema.DONE, "the count of what was made ahead"),
+        (schema.REPLY, "an answer"), (schema.BELOW, "the count of answers"), (schema.RESERVED, "a block of inode numbers"), (schema.DONE, "the count of what was made asynchronously"),
     ):  # fmt: skip
         for key, _value in rows(state, table):
             if _client(key) not in there:

@@ -38,7 +38,7 @@ class Standbys:
         self._told: set[str] = set()
 
     async def start(self) -> None:
-        """Nothing: `run` begins with who is there."""
+        """Nothing: `run` begins with the members that are there."""
 
     async def run(self) -> None:
         """Keep a copy of what each other metadata server has, for ever."""

@@ -63,7 +63,7 @@ class Primary:
     def __init__(self, standbys: Iterable[str], last: int, now_s: float) -> None:
         """`standbys`: who may be one by what is known; `last`: the last command."""
         self.last = last
-        """Number of the last command that was executed; its driver keeps it."""
+        """Number of the last command that was executed."""
         self._standbys: frozenset[str] = frozenset()
         self._maybe = frozenset(standbys)
         """Those who are standbys if the directory has taken, or will take, what it did not answer."""
@@ -73,6 +73,10 @@ class Primary:
         self._beats: deque[tuple[float, int]] = deque(maxlen=BEATS_MAX)
         """When the last questions were asked, and the last command then."""
         self._beat = 0
+
+    def executed(self, seq: int) -> None:
+        """The commands up to this one have been executed."""
+        self.last = seq
 
     # -- questions -------------------------------------------------------------------------------------------------------
 
@@ -160,7 +164,7 @@ class Primary:
             del self._copies[node]
 
     def _look(self, now_s: float) -> list[Effect]:
-        """Give up who is silent, or stuck."""
+        """Give up a copy that is silent, or stuck."""
         effects: list[Effect] = []
         for node, copy in list(self._copies.items()):
             silent = now_s - copy.heard_s > SILENT_S

@@ -1,6 +1,6 @@
 """The record that says which server has a group's names, written by compare-and-set; and the note on our own disk of who may have taken our place.
 
-The note is written first: who starts again may be shown an old record for a moment, and must not take itself for alone.
+The note is written first: a server that starts again may be shown an old record for a moment, and must not take itself for alone.
 """
 
 from __future__ import annotations

@@ -209,7 +209,7 @@ class Shipping:
         """Tell it from where on commands follow; return the last one that it has by then."""
         self._begin()
         after = verdict.after if verdict.kind == "log" else await self._copy(reader)
-        self._store.log.wanted = min(self._store.log.wanted, after + 1)
+        self._store.log.keep_from(min(self._store.log.wanted, after + 1))
         reader.call.send_event(Lead(after, self._key))
         return after
 
@@ -217,7 +217,7 @@ class Shipping:
         """Send the store as it is; return its last command."""
         self._journal.commit()
         after = self._store.committed
-        self._store.log.wanted = min(self._store.log.wanted, after + 1)
+        self._store.log.keep_from(min(self._store.log.wanted, after + 1))
         log.info("%s gets a copy of the names, up to command %d", reader.node, after)
         source, sink = os.pipe()
         copying = asyncio.ensure_future(asyncio.to_thread(_copy_into, self._store, sink))
@@ -280,18 +280,20 @@ class Shipping:
         """From now on the journal asks us, and new commands are kept here until all have them."""
         if self._journal.copies is None:
             self._store.sync()  # what is older is read from the disk
-            self._first, self._machine.last = self._store.seq + 1, self._store.seq
-            self._store.log.tap = self._tap
-            self._journal.copies = self
+            self._first = self._store.seq + 1
+            self._machine.executed(self._store.seq)
+            self._store.log.on_append(self._tap)
+            self._journal.wait_for(self)
 
     def _rest(self) -> None:
         """Nobody follows, and nobody may take our place: this is a server alone again."""
         if self._journal.copies is not None and not self._readers and not self._machine.standbys:
-            self._journal.copies = self._store.log.tap = None
+            self._journal.wait_for(None)
+            self._store.log.on_append(None)
             self._recent, self._recent_bytes = [], 0
 
     def _tap(self, seq: int, payload: bytes) -> None:
-        self._machine.last = seq
+        self._machine.executed(seq)
         self._recent.append(payload)
         self._recent_bytes += len(payload)
         if self._recent_bytes > 2 * RECENT_BYTES:
@@ -368,7 +370,7 @@ class Shipping:
 
     def _hold(self) -> None:
         """Keep those parts of the log that somebody still needs."""
-        self._store.log.wanted = min((reader.next for reader in self._readers.values() if not reader.is_live), default=FAR)
+        self._store.log.keep_from(min((reader.next for reader in self._readers.values() if not reader.is_live), default=FAR))
 
     # -- the machine -----------------------------------------------------------------------------------------------------
 

@@ -161,7 +161,7 @@ def open_trail(folder: Path) -> Trail:
 def replace_store(folder: Path, copy: Path | None) -> None:
     """Put a copy of another server's store in the place of what is in `folder`, which nobody has open; None: an empty one.
 
-    The log goes first: with a store that it does not belong to it would be believed. Who is stopped in between has less than before, and is no standby while it is given a copy.
+    The log goes first: with a store that it does not belong to it would be believed. A server that is stopped in between has less than before, and is no standby while it is given a copy.
     """
     disk = FolderDisk(folder / "log")
     for name in reversed(disk.names()):

@@ -27,9 +27,9 @@ SHARERS: Final = 8
 """Of what quotas leave, a client is promised this part."""
 LEAST_FILES: Final = 64
 LEAST_BYTES: Final = 1 << 16
-"""With less room for files made ahead they are made the usual way: then who makes one too many is told so."""
+"""With less room for files made asynchronously they are made the usual way: then a program that makes one too many is told so."""
 MOST_BYTES: Final = 1 << 20
-"""Who writes more to one file asks, as for any file under a quota."""
+"""A client that writes more to one file asks, as for any file under a quota."""
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
@@ -51,7 +51,7 @@ _to_blocks: Final = functools.lru_cache(maxsize=64)(
 
 
 def is_allowed(state: State, folder: Inode, *, able: bool) -> bool:
-    """Whether names may be made ahead in a directory: its volume says so, and a client knows what is to be minded there (`protocol_ahead.AskAhead.able`). Not where files have a wish of their own."""
+    """Whether names may be made asynchronously in a directory: its volume says so, and a client knows what is to be minded there (`protocol_ahead.AskAhead.able`). Not where files have a wish of their own."""
     row = state.find_volume(folder.volume)
     if row is None or not row.record.policy.ahead or not folder.nlink or folder.wish:
         return False
@@ -108,7 +108,7 @@ def _blocks(state: State, session: str, volume: int) -> tuple[Block, ...]:
 
 
 def done(state: State, session: str) -> int:
-    """Return up to which number the changes were done that a session made ahead; 0 at first. New names do not count: their inodes tell."""
+    """Return up to which number the changes were done that a session made asynchronously; 0 at first. New names do not count: their inodes tell."""
     return schema.unpack64(state.kv.get(schema.DONE + session.encode()) or bytes(8))
 
 

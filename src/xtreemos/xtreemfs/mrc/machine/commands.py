@@ -39,7 +39,7 @@ class Create(Command, frozen=True, array_like=True, tag=1):
     promise: bool = False
     """Promise its writer some room (`quota`); logs of older servers made none here."""
     ino: int = 0
-    """Made ahead by `session`, with this number out of those reserved for it, under its WRITE lease of the directory. 0: the next free one."""
+    """Made asynchronously by `session`, with this number out of those reserved for it, under its WRITE lease of the directory. 0: the next free one."""
 
 
 class Link(Command, frozen=True, array_like=True, tag=2):
@@ -270,14 +270,14 @@ class Reserve(Command, frozen=True, array_like=True, tag=25):
 
 
 class SetAhead(Command, frozen=True, array_like=True, tag=26):
-    """Whether names are made ahead in a volume."""
+    """Whether names are made asynchronously in a volume."""
 
     volume: int
     on: bool
 
 
 class Ahead(Command, frozen=True, array_like=True, tag=27):
-    """Do a change that a session has made ahead as its `number`-th. Refused if it was done (`ahead.done`)."""
+    """Do a change that a session has made asynchronously as its `number`-th. Refused if it was done (`ahead.done`)."""
 
     session: str
     number: int

@@ -78,7 +78,7 @@ def create(state: State, c: do.Create) -> Made:
     gid, owner_mode, acl, default_acl = _rights(folder, c, kind)
     volume = volume_of(c.dir)
     size = len(c.link) if kind == stat.S_IFLNK else 0
-    state.charge(volume, c.cred.uid, 0, 1, check=not c.ino)  # what was made ahead is there
+    state.charge(volume, c.cred.uid, 0, 1, check=not c.ino)  # what was made asynchronously is there
     is_dir = kind == stat.S_IFDIR
     inode = Inode(
         ino=c.ino or state.new_ino(volume), mode=owner_mode, nlink=0 if c.anonymous else 2 if is_dir else 1, uid=c.cred.uid, gid=gid,

@@ -1,9 +1,9 @@
 """How much room the writers of a file are promised where a quota bounds it, and what is missing for more. Pure functions of the state.
 
 A writer grows its file without asking as far as its capability says. That much is promised: used and promised bytes together never
-exceed a limit. A first promise is a small part of what is left, so that many files can be begun without calling anything back; who
+exceed a limit. A first promise is a small part of what is left, so that many files can be begun without recalling anything; a client that
 asks for more gets what it needs at once and as much again, so that a long file asks seldom. What stands in the way of that and is not
-used is called back (`serving.Core.make_room`) before anybody hears EDQUOT.
+used is recalled (`methods.core.Core.make_room`) before anybody hears EDQUOT.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ FIRST_PART: Final = 256
 """A first promise is this part of what is left: a thousand files that are begun together leave a fiftieth of it, not nothing."""
 FIRST_BYTES_MAX: Final = 1 << 20
 MORE_PART: Final = 4
-"""Who asks for more gets at most this part of what is left beyond what it needs now, so that there is something for the next."""
+"""A client that asks for more gets at most this part of what is left beyond what it needs now, so that there is something for the next."""
 MORE_BYTES_MAX: Final = 1 << 30
 
 

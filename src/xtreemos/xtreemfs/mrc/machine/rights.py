@@ -86,7 +86,7 @@ def require_owner(inode: Inode, cred: Cred) -> None:
 
 
 def check_name(name: bytes) -> None:
-    """Check that this can be a name: HostileRequest. Kernels never send `.`, `..` or parts of paths: who does would like to get out of the folder, or to mislead others."""
+    """Check that this can be a name: HostileRequest. Kernels never send `.`, `..` or parts of paths: a client that does would like to get out of the folder, or to mislead others."""
     if name in {b"", b".", b".."} or b"/" in name or b"\0" in name:
         raise HostileRequest("that is no name of a directory entry")
 

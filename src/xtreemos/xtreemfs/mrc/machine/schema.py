@@ -29,7 +29,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `a` | session 32, number 8 | `Reply` | a change was done, and its answer may have been lost: when it is sent again this is answered |
 | `b` | session 32 | 8 (raw) | the session's changes below this number were answered; they have no rows in `a` and are never done again |
 | `e` | session 32, id 4 | list of `ahead.Block` | blocks of inode numbers that the session gives by itself (`ahead`), the newest last |
-| `t` | session 32 | 8 (raw) | number of the last change that the session made ahead and that was done (but for names it made, which tell that themselves) |
+| `t` | session 32 | 8 (raw) | number of the last change that the session made asynchronously and that was done (but for names it made, which tell that themselves) |
 | `S` | OSD, 0, ino 8 | `Struck` | a copy there that was struck out: to be repaired or deleted when the OSD is back; the file's `Cold` says the same |
 | `m` | word | raw | `seq`: last command applied (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last |
 """

@@ -31,7 +31,7 @@ class Attrs(Changing):
         }  # fmt: skip
 
     async def setattr(self, call: ServerCall) -> p.Grant:
-        """A new size is taken only from who holds WRITE (or writes shared): it is who cuts the columns on the OSDs."""
+        """A new size is taken only from the client that holds WRITE (or writes shared): that is the client that cuts the columns on the OSDs."""
         core = self._core
         m, client = core.opened(call, p.SetAttr)
         cred, once = core.cred(call, m.who, m.ino), calls.once_of(call.params)
@@ -42,7 +42,7 @@ class Attrs(Changing):
             held = core.leasing.table.held(client, m.ino)
             writes = Level.WRITE in (held.level, held.shared) and held.epoch == m.epoch
             if m.size >= 0 and not writes and core.state.inode(m.ino).is_file:
-                raise FsError(errno.ESTALE, "the size of a file is set by who holds its WRITE lease", "acquire it first")
+                raise FsError(errno.ESTALE, "the size of a file is set by the holder of its WRITE lease", "acquire it first")
             now_ns = core.now_ns(m.now_ns)
             command = do.SetAttr(cred, m.ino, now_ns, m.mode, m.uid, m.gid, m.size, m.atime_ns, m.mtime_ns, m.times_now, writes)
             return self._changed(core.alter(m.ino, m.uid, lambda: core.change(client, once, command, volume_of(m.ino))))
@@ -53,7 +53,7 @@ class Attrs(Changing):
             return (Need(m.ino, How.ALONE) if has_acl else self._for_attributes(m.ino),)
 
         def is_vain() -> bool:
-            # Who has it open for writing may shorten it all the same, and everybody may change nothing.
+            # A program that has it open for writing may shorten it all the same, and everybody may change nothing.
             asked = m.mode >= 0 or m.uid >= 0 or m.gid >= 0 or m.times_now or (m.atime_ns, m.mtime_ns) != (UNCHANGED, UNCHANGED)
             return m.size < 0 and bool(asked) and self._is_foreign(client, cred, m.ino)
 

@@ -66,7 +66,7 @@ class Changing:
                     self._core.leasing.refuse(call, error)
 
         task = asyncio.create_task(waiting, name=f"before {call.method}")
-        call.given_up = task.cancel
+        call.on_given_up(task.cancel)
         task.add_done_callback(go_on)
 
     def _once(

@@ -22,7 +22,7 @@ COUNTED: Final = 10_000
 
 
 class Copies:
-    """The methods; `handlers` is their table. `owned` returns a volume by name, or refuses who neither owns it nor administers the VO."""
+    """The methods; `handlers` is their table. `owned` returns a volume by name, or refuses a user who neither owns it nor administers the VO."""
 
     def __init__(self, core: Core, telling: Telling, owned: Callable[[ServerCall, Who, str], Volume]) -> None:
         self._core, self._telling, self._owned = core, telling, owned
@@ -32,7 +32,7 @@ class Copies:
         return {"mrc.strike": self.strike, "mrc.setcopies": self.setcopies, "mrc.struck": self.struck, "mrc.wish": self.wish}
 
     async def strike(self, call: ServerCall) -> tuple[Grant | int, ...]:
-        """Only who holds the WRITE lease can say what a copy lacks. Nobody else has the file meanwhile, and who gets it next is told of the copies that are left."""
+        """Only the client that holds the WRITE lease can say what a copy lacks. Nobody else has the file meanwhile, and the client that gets it next is told of the copies that are left."""
         core = self._core
         m, client = core.opened(call, Strike)
 
@@ -74,7 +74,7 @@ class Copies:
         cred = core.cred(call, m.who, m.ino)
         if m.copies >= 0:
             core.execute(do.Wish(cred, m.ino, m.copies), volume_of(m.ino))
-            if core.state.inode(m.ino).is_dir:  # who makes names in it ahead has places for its files already
+            if core.state.inode(m.ino).is_dir:  # a client that makes names in it asynchronously has places for its files already
                 await core.withdraw((m.ino,))
             else:
                 core.rounds.lost((m.ino,))

@@ -1,4 +1,4 @@
-"""What all methods of the MRC share: state, leases, actors, and the making of grants. The methods themselves are in `files`, `opening`, `admin`."""
+"""What all methods of the MRC share: state, leases, actors, and the making of grants. The methods themselves are beside it."""
 
 from __future__ import annotations
 
@@ -42,16 +42,16 @@ CAPABILITY_S: Final = 12 * 3600
 SHUN_S: Final = 10.0
 """So long new files avoid an OSD that has failed a writer: each would cost its writer the same wait."""
 WITHDRAW_FILES: Final = 256
-"""Files that are called back at a time when a quota is short; a lease of a closed file is given back within milliseconds."""
+"""Files that are recalled at a time when a quota is short; a lease of a closed file is given back within milliseconds."""
 WITHDRAW_S: Final = 12.0
 """How long a writer waits for room that others were promised: until a dead one's session is over and its file fenced."""
 SETTLE_S: Final = 14.0
-"""How long a look at a directory waits for who makes names in it ahead: the client that asks gives up after 15 s."""
+"""How long a look at a directory waits for a client that makes names in it asynchronously: the client that asks gives up after 15 s."""
 
 FREED_S: Final = 1.0
 """How long it waits for files that were removed just now: their clients give them back after a moment, then they are freed."""
 GOING_MAX: Final = 1_000
-"""Removed files that are looked at for that: who waits looks after each that is freed, and a large tree may just be going."""
+"""Removed files that are looked at for that: a caller that waits looks after each that is freed, and a large tree may just be going."""
 LOOKED_FREED_S: Final = 2.0
 """How long at most for those that somebody had just looked at: they may be about to open them (`lease.table_state.LOOKED_S`)."""
 
@@ -138,7 +138,7 @@ class Core:
     def cred(self, call: ServerCall, who: Who, ino: int) -> Cred:
         """Return on whose behalf; also checks that the volume is served, and that he may enter it.
 
-        Numbers of inodes can be guessed. Who may not search a volume's root gets no further, whatever the modes below allow, unless his node has
+        Numbers of inodes can be guessed. A user who may not search a volume's root gets no further, whatever the modes below allow, unless his node has
         the file open: a program can have it from another one.
         """
         cred = self.actors.cred(call.peer, who, ino)
@@ -156,15 +156,15 @@ class Core:
         inode = self.state.find_inode(ino)
         if inode is not None and self.held(call.peer, self.leasing.client_of(call.peer), cred, inode):
             return cred
-        raise FsError(errno.EACCES, "who may not enter the volume gets no further")
+        raise FsError(errno.EACCES, "a user who may not enter the volume gets no further")
 
     def _cred_then(self, call: ServerCall, who: Who, ino: int, cred: Cred) -> Cred:
-        """As `cred`, for snapshots and their folder: nobody changes them, and who may not enter the volume today may not see what it was."""
+        """As `cred`, for snapshots and their folder: nobody changes them, and a user who may not enter the volume today may not see what it was."""
         volume, _number = self._shown.place_of(volume_of(ino)) or (volume_of(ino), 0)
         is_root = cred.root or self.actors.get(call.peer, who).root_of
         roots = {make_ino(volume, 1)} | ({make_ino(volume_of(ino), 1)} - {ino})
         if not is_root and not all(machine_rights.may(self.state.inode(root), cred, SEARCH) for root in roots):
-            raise FsError(errno.EACCES, "who may not enter the volume gets no further")
+            raise FsError(errno.EACCES, "a user who may not enter the volume gets no further")
         return Cred(cred.uid, cred.gid, cred.groups, cred.root, reader=True)
 
     def is_past(self, ino: int) -> bool:
@@ -299,7 +299,7 @@ class Core:
             self.rounds.lost((inode.ino,))
 
     def read_directly(self, ino: int, layout: Layout) -> set[int]:
-        """Return which copies of a file kernels read by themselves, on nodes that are heard of: that cannot be called back, so these stay."""
+        """Return which copies of a file kernels read by themselves, on nodes that are heard of: that cannot be recalled, so these stay."""
         nodes = {(self.nodes.get(client, ""),) for client in self.leasing.table.direct_users(ino)}
         return {at for at, replica in enumerate(layout.replicas) if replica.osds in nodes}
 
@@ -331,7 +331,7 @@ class Core:
         return volume in self._pauses
 
     async def wait_unpaused(self, client: str, ino: int) -> None:
-        """Wait for a snapshot that is being made of a volume, or a copy of a file. Not who writes the inode already: that may be needed to give it back."""
+        """Wait for a snapshot that is being made of a volume, or a copy of a file. Not a client that writes the inode already: that may be needed to give it back."""
         while (pause := self._pauses.get(volume_of(ino)) or self.rounds.held(ino)) is not None and self.leasing.table.held(client, ino).level < Level.WRITE:
             await pause.wait()
 
@@ -372,7 +372,7 @@ class Core:
             self.execute(do.Promise(inode.ino, end))
 
     async def make_room(self, ino: int, end: int) -> None:
-        """Call back what others were promised and have not used, if a file cannot become `end` bytes long without; as far as that goes."""
+        """Recall what others were promised and have not used, if a file cannot become `end` bytes long without; as far as that goes."""
         started_s = self.leasing.now_s()
         while (left_s := started_s + WITHDRAW_S - self.leasing.now_s()) > 0:
             inode = self.state.find_inode(ino)
@@ -412,7 +412,7 @@ class Core:
         return False
 
     def _going_s(self, volume: int, since_s: float) -> float:
-        """Return how long who waits since then should go on. A removed file that outlasts one wait is open: no other wait is for it, until it is closed."""
+        """Return how long a caller that waits since then should go on. A removed file that outlasts one wait is open: no other wait is for it, until it is closed."""
         now_s, known, leases = self.leasing.now_s(), self._awaited.get(volume, {}), self.leasing.table
         there = [schema.ino_of(key) for key, _value in self.state.kv.scan(*schema.volume_range(schema.ORPHAN, volume), GOING_MAX)]
         self._awaited[volume] = {ino: known.get(ino, now_s) if leases.in_use(ino) else now_s for ino in there}
@@ -429,7 +429,7 @@ class Core:
             self._freed.set_result(None)
 
     async def withdraw(self, inos: Sequence[int], within_s: float = WITHDRAW_S) -> None:
-        """Call the right to write these files back from all who have it, and with that what they were promised."""
+        """Recall the right to write these files from all who have it, and with that what they were promised."""
         await self.leasing.withdraw(inos, within_s)
         for ino in inos:  # a grant whose answer was lost has a writer on record that knows nothing of it
             if self.state.find_promise(ino) is not None and not self.leasing.table.is_written(ino):
@@ -438,7 +438,7 @@ class Core:
                     self.execute(do.Update(ino, done=True))
 
     async def withdraw_all(self, volume: int, *, folders_only: bool = False) -> None:
-        """Call the right to write back for all of a volume: what it says of a limit is not true any more. Or only that to make names ahead."""
+        """Recall the right to write for all of a volume: what it says of a limit is not true any more. Or only that to make names asynchronously."""
         until_s = self.leasing.now_s() + WITHDRAW_S
         inos = list(dict.fromkeys(self.state.writing(volume)))
         if folders_only:
@@ -447,12 +447,12 @@ class Core:
             await self.withdraw(inos[start : start + WITHDRAW_FILES], max(0.0, until_s - self.leasing.now_s()))
 
     async def settle(self, client: str, ino: int) -> None:
-        """Wait until the store says all of a directory: who makes names in it ahead tells of them first. FsError(ETIMEDOUT)."""
+        """Wait until the store says all of a directory: a client that makes names in it asynchronously tells of them first. FsError(ETIMEDOUT)."""
         if not self.leasing.table.is_settled(client, ino) and not await self.leasing.withdraw((ino,), SETTLE_S):
-            raise FsError(errno.ETIMEDOUT, "who makes names in that directory does not answer")
+            raise FsError(errno.ETIMEDOUT, "the client that makes names in that directory does not answer")
 
     async def folder(self, call: ServerCall, client: str, cred: Cred, ino: int) -> Grant:
-        """Return what a client is told of a directory. Who may not enter it gets no lease of it: he could keep its owner waiting. Raises as `settle`."""
+        """Return what a client is told of a directory. A user who may not enter it gets no lease of it: he could keep its owner waiting. Raises as `settle`."""
         await self.settle(client, ino)
         inode, leases = self.state.inode(ino), self.leasing.table
         may_enter = machine_rights.may(inode, cred, SEARCH)
@@ -467,13 +467,13 @@ class Core:
         held[ino] = held.get(ino, 0) | rights
 
     def allow_user(self, client: str, cred: Cred, inode: Inode, rights: int) -> None:
-        """As `allow`, for who may not own the inode: it is open there as long as he acts there."""
+        """As `allow`, for a user who may not own the inode: it is open there as long as he acts there."""
         self.allow(client, inode.ino, rights)
         if cred.uid == inode.uid:
             return
         own = rights & (
             (READ if machine_rights.may_load(inode, cred) else 0) | (WRITE if machine_rights.may(inode, cred, WRITE) else 0)
-        )  # the others he has from who opened it
+        )  # the others he has from the user who opened it
         if own:
             self._open_for(client, cred.uid, inode.ino, own)
 
@@ -519,9 +519,9 @@ class Core:
         return inode.mode, inode.uid, inode.gid
 
     def held(self, peer: Peer, client: str, cred: Cred, inode: Inode) -> int:
-        """Return the rights by which an inode is open at a client and `cred` may go on with it: his own, and those of who acts there still.
+        """Return the rights by which an inode is open at a client and `cred` may go on with it: his own, and those of the users who act there still.
 
-        A program can have an open file from another user's. Who opened it and acts there no more has been withdrawn, and nobody has it from him.
+        A program can have an open file from another user's. A user who opened it and acts there no more has been withdrawn, and nobody has it from him.
         """
 
         def counts(uid: int) -> bool:

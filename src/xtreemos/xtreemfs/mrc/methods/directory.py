@@ -52,7 +52,7 @@ class Telling:
         self._core = core
         self._events = events
         self._turns: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
-        """By volume: held by who writes its record."""
+        """By volume: held by the task that writes its record."""
 
     async def make(self, row: Volume) -> VolumeRecord:
         """Make a new volume known to DIR for a user who waits. Raises FsError as `_new`; Untold: it is there, and known later."""

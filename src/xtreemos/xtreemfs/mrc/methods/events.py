@@ -57,7 +57,7 @@ class Feed:
             await self._more.wait()
 
     def end(self) -> None:
-        """Wake who waits for more: the volume is gone."""
+        """Wake a caller that waits for more: the volume is gone."""
         self._more.set()
 
 

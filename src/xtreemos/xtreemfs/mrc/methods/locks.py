@@ -17,7 +17,7 @@ from xtreemos.xtreemfs.mrc.errors import SessionOver
 from xtreemos.xtreemfs.mrc.machine import rights
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE
 from xtreemos.xtreemfs.mrc.methods.core import Core
-from xtreemos.xtreemfs.protocol_heirs import Inherit
+from xtreemos.xtreemfs.protocol import Inherit
 
 
 class Locking:

@@ -92,7 +92,7 @@ class Files(Changing):
                 rights = core.held(call.peer, client, cred, found)
                 if machine_rights.may(found, cred, READ):
                     rights |= READ
-                    core.allow_user(client, cred, found, READ)  # the true size is at the OSD: who may read can ask there
+                    core.allow_user(client, cred, found, READ)  # the true size is at the OSD: a user who may read can ask there
                 layout = core.state.cold(m.ino).layout
                 give = Give(m.ino, shared=Level.READ, epoch=allowed[m.ino].epoch)
                 return Plan((give,), lambda given: core.open_grant(client, node, found, given[0], layout, rights))
@@ -145,7 +145,7 @@ class Files(Changing):
         return p.ListedEntry(name, row.cookie, row.ino, inode.mode, attr, link)
 
     async def statfs(self, call: ServerCall) -> p.StatFsAnswer:
-        """What leaves least to who asks: the volume's quota, their own, or what the OSDs have. Size and rest of one of them: mixed, they seem a full disk."""
+        """What leaves least to the caller: the volume's quota, their own, or what the OSDs have. Size and rest of one of them: mixed, they seem a full disk."""
         core = self._core
         m = calls.message_of(call.params, p.StatFs)
         cred = core.cred(call, m.who, m.ino)

@@ -29,14 +29,14 @@ from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine import schema, views
 from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
-from xtreemos.xtreemfs.protocol_executing import Executing
+from xtreemos.xtreemfs.protocol import Executing
 
 CLAIMS_MAX: Final = 250_000  # what one client may say it has: more than LEASES_PER_CLIENT_MAX, for older ones have more
 ENDED_MAX: Final = 10_000  # in one record of the log
 LOCKS_MAX: Final = locks.ROWS_PER_CLIENT_MAX  # of one client that comes back: it was given no more
 STEP_CLAIMS: Final = 1_000  # looked at before others are served
 FORGOT_S: Final = 60.0
-"""So long after a start a client is believed that it opened something: who did was in our memory only."""
+"""So long after a start a client is believed that it opened something: who did that was in our memory only."""
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
 
 
@@ -214,7 +214,7 @@ class Opening:
             await core.make_room(m.ino, m.end)
 
         def execute(allowed: Allowed) -> Plan:
-            nonlocal rights  # who opened it may have been withdrawn meanwhile
+            nonlocal rights  # a user who opened it may have been withdrawn meanwhile
             if alone and m.mode:
                 core.executed.refuse_elsewhere(client, m.ino)
             found = core.state.inode(m.ino)
@@ -236,14 +236,14 @@ class Opening:
 
             brief = alone and core.executed.is_elsewhere(
                 client, m.ino
-            )  # who writes on with what he has open asks when he opens it again
+            )  # a client that writes on with what it has open asks when it opens it again
             return Plan((give,), finish, (table.Withdraw((m.ino,)),) if brief else ())
 
         need = Need(m.ino, How.ALONE if alone else How.READ)
         return await core.leasing.ask(client, lambda: (need,), execute)  # type: ignore[no-any-return]
 
     async def executing(self, call: ServerCall) -> None:
-        """A file is executed at the client, or no more. Who may not execute it could keep its owner from writing it."""
+        """A file is executed at the client, or no more. A user who may not execute it could keep its owner from writing it."""
         core = self._core
         m, client = core.opened(call, Executing)
         if m.over:
@@ -251,7 +251,7 @@ class Opening:
         else:
             machine_rights.require(core.state.inode(m.ino), core.cred(call, m.who, m.ino), SEARCH)
             core.executed.begin(client, m.ino)
-            if Level.WRITE in core.leasing.table.others(client, m.ino):  # else who has it asks nobody when he opens the file
+            if Level.WRITE in core.leasing.table.others(client, m.ino):  # else a client that has it asks nobody when it opens the file
                 core.leasing.feed(table.Withdraw((m.ino,)))
         await core.leasing.ordered(None, call)
 
@@ -264,10 +264,10 @@ class Opening:
         if wanted:
             needs_more = (
                 m.level >= Level.WRITE and not (wanted | held) & WRITE
-            )  # who only reads may not set sizes by a lease either
+            )  # a client that only reads may not set sizes by a lease either
             machine_rights.require(inode, cred, wanted | (WRITE if needs_more else 0))
             return READ if wanted & SEARCH else wanted
-        owns = machine_rights.owns(inode, cred)  # as with NFS: who could change the mode need not, to go on with what he has open
+        owns = machine_rights.owns(inode, cred)  # as with NFS: the user who could change the mode need not, to go on with what he has open
         if m.level >= Level.WRITE and not held & WRITE:
             if not owns and not machine_rights.may(inode, cred, WRITE):
                 if self._core.rights.get(client, {}).get(inode.ino, 0) & WRITE:
@@ -340,7 +340,7 @@ class Opening:
         if m.through == Level.WRITE and held.epoch and writes:
             core.execute(do.Writer(client, m.ino, held.epoch, m.through))
         if m.void and leases.has(client, m.ino) and not (leases.others(client, m.ino) or leases.in_grace):
-            core.execute(do.Free((m.ino,)))  # who waits for it is told that it is gone, which it was when he asked
+            core.execute(do.Free((m.ino,)))  # a program that waits for it is told that it is gone, which it was when it asked
         core.leasing.feed(table.Release(client, m.ino, Level(m.level), m.seq, m.pin, Level(m.through), m.unsure))
         if not m.unsure:  # one that gave up writes stays a writer on record until it is fenced
             self._note_end(client, m.ino, wrote=writes)
@@ -377,7 +377,7 @@ class Opening:
         return await self._core.leasing.ordered(answer, call)
 
     def _apply(self, client: str, m: p.Update) -> Inode:
-        """Refuses (ESTALE) who does not hold WRITE under that epoch."""
+        """Refuses (ESTALE) a client that does not hold WRITE under that epoch."""
         core = self._core
         held = core.leasing.table.held(client, m.ino)
         if not m.epoch and m == p.Update(m.ino, 0, atime_ns=m.atime_ns):

@@ -49,7 +49,7 @@ class Snapshots:
         self._refused: dict[int, float] = {}
         """Volumes that got no nightly snapshot, and when that was tried."""
         self._late: dict[int, int] = {}
-        """Files that are written under rights from before a snapshot, by who did not answer -> their epochs."""
+        """Files that are written under rights from before a snapshot, by the clients that did not answer -> their epochs."""
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""

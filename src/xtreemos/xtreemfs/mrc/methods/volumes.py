@@ -215,7 +215,7 @@ class Admin:
     # -- quotas and names ------------------------------------------------------------------------------------------------
 
     async def volstat(self, call: ServerCall) -> p.Quotas:
-        """Use and limits of a volume and its owners; who does not own it sees the volume and itself."""
+        """Use and limits of a volume and its owners; a user who does not own it sees the volume and itself."""
         m = calls.message_of(call.params, p.VolumeStat)
         row = self._volume(m.name)
         actor = self._core.actors.get(call.peer, m.who)
@@ -242,7 +242,7 @@ class Admin:
         before = self._core.state.limits(row.record.id, None if owner < 0 else owner)
         self._core.execute(do.SetQuota(row.record.id, owner, m.bytes_max, m.files_max))
         first = (m.bytes_max and not before.bytes) or (m.files_max and not before.files)
-        if first:  # its writers, and who makes names ahead, go on without bound until they ask anew
+        if first:  # its writers, and clients that make names asynchronously, go on without bound until they ask anew
             self._core.limited_since[row.record.id] = self._core.leasing.last_epoch
             await self._core.withdraw_all(row.record.id)
         self._core.note_volume(self._volume(m.name))
@@ -252,7 +252,7 @@ class Admin:
                 await self.telling.change(row.record.id)
 
     async def setahead(self, call: ServerCall) -> None:
-        """Whether names are made ahead in a volume; when it is answered with "no", all that were are told."""
+        """Whether names are made asynchronously in a volume; when it is answered with "no", all that were are told."""
         m = calls.message_of(call.params, SetAhead)
         row = self.owned(call, m.who, m.name)
         self._core.note_volume(self._core.execute(do.SetAhead(row.record.id, m.on)))
@@ -315,7 +315,7 @@ class Admin:
     # -- watching --------------------------------------------------------------------------------------------------------
 
     async def events(self, call: ServerCall) -> None:
-        """Changes of a volume, for its owner and administrators; stays open until the volume is removed, or who asks may not follow it any more."""
+        """Changes of a volume, for its owner and administrators; stays open until the volume is removed, or a user who asks may not follow it any more."""
         m = calls.message_of(call.params, p.Follow)
         row = self.owned(call, m.who, m.name)
         feed = self._events.feed(row.record.id)

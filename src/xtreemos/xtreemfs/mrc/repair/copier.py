@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 RIGHTS_S: Final = 600
 HELD_S: Final = 3.0
-"""So long at most somebody waits who wants to write a file that is being copied."""
+"""So long at most a client waits that wants to write a file that is being copied."""
 HELD_BYTES: Final = 32 << 20
 """Files up to this are copied in one round, in which nobody writes."""
 GIVE_BACK_S: Final = 2.0
@@ -155,13 +155,13 @@ class Copier:
         return True
 
     async def _ask_back(self, ino: int, lack: Lack) -> None:
-        """Have who writes a file give it back. Who is away keeps it, unless its machine seems to be lost with a copy."""
+        """Recall a file from its writer. A writer that is away keeps it, unless its machine seems to be lost with a copy."""
         core, table = self._core, self._core.leasing.table
         if table.is_written(ino):
             await core.leasing.withdraw([ino], GIVE_BACK_S, needed=bool(set(lack.instead) & set(self._fleet().lost)))
         writers = core.state.writers_of(ino)
         if writers and not table.is_written(ino) and core.state.find_inode(ino) is not None:
-            # At once: after a restart of ours who writes no more would be in the way of those who read, and of what they are about to write.
+            # At once: after a restart of ours a client that writes no more would be in the way of those who read, and of what they are about to write.
             core.execute(do.WritersDone(tuple((ino, client) for client in writers)))
 
     async def _copy(self, inode: Inode, layout: Layout, lack: Lack, target: Replica) -> bool:
@@ -178,7 +178,7 @@ class Copier:
                 is_alone = not self._core.leasing.table.is_written(ino)
                 if is_last and not is_alone:
                     return False
-                found.is_still = is_alone
+                found.start(is_alone=is_alone)
                 past = await self._pull(inode, layout, sources[before.failures % len(sources)], target, before)
                 if self._note(ino, layout, lack, target, past, found):
                     await self._core.leasing.ordered(None)

@@ -39,7 +39,7 @@ LOOK_S: Final = 300.0
 LOOK_PART: Final = 100
 """All files are looked at after so many seconds, or so many times what that takes."""
 LEAVING_LOOK_S: Final = 10.0
-"""The same while an object server is being emptied: who waits for that wants to know."""
+"""The same while an object server is being emptied: a caller that waits for that wants to know."""
 REST_PART: Final = 10
 """When there is another object server, or one less, they are looked at sooner."""
 STEP: Final = 128
@@ -201,7 +201,7 @@ class Repairing:
         began_s, fleet, count = time.monotonic(), self._fleet_now(), 0
         self._look_at_s = began_s + LOOK_S
         self._stuck.clear()
-        self._wanted.beyond = 0
+        self._wanted.count_anew()
         step_s = began_s
         leaving = {osd: 0 for osd, record in fleet.records.items() if record.leaving}
         balance, self._moves = Balance(fleet, len(self._core.directory.state.mrcs)), []

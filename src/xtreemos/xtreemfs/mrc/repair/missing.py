@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.mrc.machine.model import Inode
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.repair.wanted import Fleet
-from xtreemos.xtreemfs.protocol_writes import FenceRow
+from xtreemos.xtreemfs.protocol import FenceRow
 
 log = logging.getLogger(__name__)
 

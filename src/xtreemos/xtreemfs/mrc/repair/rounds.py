@@ -1,4 +1,4 @@
-"""Files of which a copy is being made, seen from those who want to write them: who begins to write ends the round, or waits for its end."""
+"""Files of which a copy is being made, seen from those who want to write them: a client that begins to write ends the round, or waits for its end."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ class Round:
         self.is_still = True
         self.over = asyncio.Event()
 
+    def start(self, *, is_alone: bool) -> None:
+        """The copying starts: earlier writers do not count, unless one still has the file."""
+        self.is_still = is_alone
+
 
 class Rounds:
     """All of one MRC."""
@@ -30,7 +34,7 @@ class Rounds:
         return ino in self._rounds
 
     def begin(self, ino: int, held_s: float) -> Round:
-        """Begin a round. Who wants to write waits for its end, but no longer than `held_s`; 0: nobody waits."""
+        """Begin a round. A client that wants to write waits for its end, but no longer than `held_s`; 0: nobody waits."""
         found = self._rounds[ino] = Round()
         if held_s:
             self._held[ino] = found.over
@@ -49,7 +53,7 @@ class Rounds:
             del self._held[ino]
 
     def held(self, ino: int) -> asyncio.Event | None:
-        """Return what somebody has to wait for who wants to begin to write a file; None: nothing."""
+        """Return what a client has to wait for before it begins to write a file; None: nothing."""
         return self._held.get(ino)
 
     def wrote(self, ino: int) -> None:

@@ -90,6 +90,10 @@ class Wanted:
     beyond: int = 0
     """Files that did not fit."""
 
+    def count_anew(self) -> None:
+        """All files are looked at again: those that did not fit will be noted once more."""
+        self.beyond = 0
+
     def __len__(self) -> int:
         return len(self._rows) + self.beyond
 

@@ -129,10 +129,10 @@ log = logging.getLogger(__name__)
 
 MAP_BYTES: Final = 256 << 30  # address space, not disk: the file grows as it is needed
 RESERVE_BYTES: Final = 256 << 20  # less free space than this, and nothing may be added
-LAST_RESERVE_BYTES: Final = 64 << 20  # and less than this, and that holds for what was made ahead, too
+LAST_RESERVE_BYTES: Final = 64 << 20  # and less than this, and that holds for what was made asynchronously, too
 READERS_MAX: Final = 8  # copies for standbys that are being made, and checks
 AHEAD_RESERVES: Final = (
-    4  # with less than so many times the reserve nothing is made ahead; what was finds room up to the last reserve
+    4  # with less than so many times the reserve nothing is made asynchronously; what was finds room up to the last reserve
 )
 AHEAD_AGAIN_RESERVES: Final = 5  # until there are so many again: free space goes up and down all the time
 SPACE_CHECK_COMMANDS: Final = 256  # between looks at the free space; a command writes some KiB at most, xattrs aside
@@ -226,7 +226,7 @@ class LmdbKv:
 
     def copy_to(self, descriptor: int) -> None:
         """See `Base`."""
-        self._env.copyfd(descriptor, compact=True)  # else it would wait for the writer, who never ends
+        self._env.copyfd(descriptor, compact=True)  # else it would wait for the writer, which never ends
 
     def close(self) -> None:
         """See `Base`."""
@@ -349,7 +349,7 @@ class Store:
         self.has_plenty = self._free_bytes >= self._reserve_bytes * (AHEAD_RESERVES if self.has_plenty else AHEAD_AGAIN_RESERVES)
 
     def _refusal(self, why: str = "") -> FsError:
-        """Return what who asks is told. The log says it once, for whoever looks after the disk: users see room in `df`, which is that of other disks."""
+        """Return what the caller is told. The log says it once, for whoever looks after the disk: users see room in `df`, which is that of other disks."""
         if not self._is_full:
             self._is_full = True
             free, needed = self._free_bytes >> 20, self._reserve_bytes >> 20

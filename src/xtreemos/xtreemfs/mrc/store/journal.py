@@ -61,6 +61,10 @@ class Journal:
         self.syncs = 0
         self.commands = 0
 
+    def wait_for(self, copies: Copies | None) -> None:
+        """From now on answers wait for these copies too; None: for our own disk only."""
+        self.copies = copies
+
     def execute(self, command: do.Command) -> apply.Outcome:
         """Apply a command now; it is on the disk when a later `then` is called. Raises as `Store.execute`."""
         if self._broken is not None:

@@ -277,15 +277,22 @@ class Log:
         self._closed = False
         self._flight: tuple[bytes, int] = (b"", 0)
         self._writing = threading.Lock()
-        """Held by `write_out`, and by who begins another segment."""
+        """Held by `write_out`, and by the caller that begins another segment."""
         self.segments: list[tuple[str, int]] = [
             (name, int(name.removeprefix(PREFIX), 16)) for name in disk.names() if name.startswith(PREFIX)
         ]
         """(name, number of its first record), ascending."""
-        self.tap: Callable[[int, bytes], None] | None = None
-        """Is told number and payload of each record as it is appended."""
+        self._tap: Callable[[int, bytes], None] | None = None
         self.wanted = 1 << 63
         """Records from this number on are kept for somebody who reads them."""
+
+    def keep_from(self, seq: int) -> None:
+        """Keep the records from this number on, for a reader."""
+        self.wanted = seq
+
+    def on_append(self, tap: Callable[[int, bytes], None] | None) -> None:
+        """Name the function that gets the number and payload of each record as it is appended; None: none."""
+        self._tap = tap
 
     def has(self, seq: int) -> bool:
         """Tell whether record `seq` can be read, or is the next one."""
@@ -320,8 +327,8 @@ class Log:
         data = encode_record(self.last, self.durable, payload)
         self._pending.append(data)
         self._pending_bytes += len(data)
-        if self.tap is not None:
-            self.tap(self.last, payload)
+        if self._tap is not None:
+            self._tap(self.last, payload)
         return self.last
 
     def take(self) -> tuple[bytes, int, int]:

@@ -143,7 +143,7 @@ class Asking:
     life = 0
 
     def __init__(self):
-        self.asked, self.outbox = [], SimpleNamespace(ahead=Ahead())
+        self.asked, self.outbox = [], SimpleNamespace(ahead=Ahead(), on_told=lambda _hear: None)
 
     async def call(self, _request, _ino, _method, make, _kind, **_more):
         self.asked.append(make(None).numbers)

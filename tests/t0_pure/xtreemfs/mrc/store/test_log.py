@@ -397,10 +397,10 @@ def test_a_log_is_read_while_it_is_written_and_says_if_it_has_been_cut():
     log.sync()
     assert reader.more(700) == [b"late"]
     assert log.has(1)
-    log.wanted = 20
+    log.keep_from(20)
     log.trim(101)
     assert log.has(20), "somebody reads it"
-    log.wanted = 1 << 63
+    log.keep_from(1 << 63)
     log.trim(101)
     assert log.has(102)
     assert not log.has(1)
