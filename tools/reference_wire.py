@@ -25,6 +25,8 @@ from xtreemos.xtreemfs import (
     model,
     protocol,
     protocol_ahead,
+    protocol_copies,
+    protocol_repair,
     protocol_snapshots,
     protocol_standby,
 )
@@ -34,6 +36,8 @@ MESSAGES = {
     "Values": model,
     "": protocol,  # has sections of its own
     "Asynchronous changes": protocol_ahead,
+    "Copies of files": protocol_copies,
+    "Making copies": protocol_repair,
     "Snapshots": protocol_snapshots,
     "Copies of names": protocol_standby,
 }

@@ -14,7 +14,7 @@ import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
 from xtreemos.errors import XosError
-from xtreemos.xtreemfs.model import MrcRecord
+from xtreemos.xtreemfs.model import MrcRecord, VolumePolicy
 
 pytestmark = pytest.mark.root
 
@@ -137,3 +137,19 @@ def test_names_survive_the_disk_of_their_server():
         synced(grid.paths[0], "late")
         assert len(os.listdir(grid.paths[0])) == 51
         wait_for(lambda: "n1" in {one.node for one in record(grid).standbys}, "the new disk has a copy")
+
+
+def test_a_sync_goes_on_when_the_server_of_the_names_dies_with_a_copy():
+    """The bytes have arrived, so the lease is idle by the time that another server can be told which copy is not synced."""
+    with FsGrid(osds=2, policy=VolumePolicy(copies=2)) as grid:
+        have_standbys(grid)
+        with (grid.paths[0] / "f").open("ab", buffering=0) as file:
+            file.write(b"synced")
+            os.fsync(file.fileno())
+            file.write(b" and more")
+            os.setxattr(file.fileno(), "user.xtreemfs.flush", b"1")
+            grid.osds[0].kill()
+            grid.mrc.kill()
+            os.fsync(file.fileno())
+        assert os.getxattr(grid.paths[0] / "f", "xtreemfs.copies") == b"n2"
+        assert (grid.add_mount().path / "f").read_bytes() == b"synced and more"

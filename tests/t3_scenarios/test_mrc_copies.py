@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import time
 
 import pytest
 
-from kits.mrc import DIR, run
+from kits.mount import PEOPLE, answer, with_mount
+from kits.mrc import DIR, run, until
 from kits.osd import Osds as RealOsds
 from kits.osd import raw, with_osds
 from xtreemos.errors import RemoteError
+from xtreemos.xtreemfs.client.session.session import held_rows
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import MrcRecord, make_ino
-from xtreemos.xtreemfs.protocol import Grant
+from xtreemos.xtreemfs.fuse import model as m
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease.model import Claim
+from xtreemos.xtreemfs.model import Level, MrcRecord, make_ino, volume_of
+from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.protocol import Grant, Held, Recall
 from xtreemos.xtreemfs.protocol_copies import Judged, SetCopies, Strike, Struck, Wish
 
 
@@ -147,3 +154,48 @@ def test_only_an_mrc_says_that_losses_are_known(tmp_path):
             await osds.connections.close()
 
     asyncio.run(use())
+
+
+def test_a_reader_that_missed_a_change_of_copies_is_recalled_when_it_is_back(tmp_path):
+    """The server dies between the change and its recall; the next one believes the reader's lease."""
+
+    async def work(grid):
+        a, b, made = await written(grid)
+        same = (await a.create(make_ino(volume_of(made.attr.ino), 1), "same", 0o100666)).entry
+        read = [await b.acquire(one.attr.ino, 1, "r") for one in (made, same)]
+        grid.server.worker.opening.flush_ended()
+        grid.server.core.execute(do.Strike(("n2",), (made.attr.ino,)))
+        await grid.server.leasing.ordered(None)
+        await grid.kill()
+        await grid.start()
+        held = tuple(Held(one.attr.ino, 1, one.layout.version + 1, True) for one in read)
+        back = await grid.again(b, ticket=b"local:bob", held=held, life=b.welcome.life, copies=True)
+        await until(lambda: back.recalls)
+        assert (back.welcome.lost, [(one.ino, one.level) for one in back.recalls]) == ((), [(made.attr.ino, 0)])
+
+    run(tmp_path, work)
+
+
+def test_a_mount_claims_its_layouts_and_asks_for_closed_files_as_their_writer(tmp_path):
+    """A sync of all files has no program behind it, and the machine's root may not enter a home."""
+
+    async def work(grid):
+        async def use(ops, root):
+            client, alice = ops.client, PEOPLE["alice"]
+            await answer(ops.setattr(m.SetAttr(1, root, alice, alice, 0, mode=0o700)))
+            made = await answer(ops.create(m.Create(2, root, alice, alice, 0, os.O_WRONLY, 0o600, 0, 0, b"f")))
+            inode = client.inodes.get(client.ino_of(made.entry.nodeid))
+            await answer(ops.release(m.Release(3, made.entry.nodeid, 0, 0, 0, made.opened.fh, 0, 0, 0)))
+            other = await grid.client(copies=True)
+            await other.acquire(inode.ino, 1, "r")
+            assert [row.epoch for row in held_rows((Claim(inode.ino, Level.READ, 0, False),), client.inodes)] == [inode.layout.version + 1]
+            assert len((await client.grants.strike(inode, ("n2",))).replicas) == 1
+            await other.unlink(root, "f")
+            await other.give(Recall(0, inode.ino, 0, ()))
+            await until(lambda: grid.server.core.state.find_inode(inode.ino) is None)
+            with pytest.raises(FuseError, match="ESTALE"):
+                await client.grants.ask_anew(inode)
+
+        await with_mount(grid, use, copies=2)
+
+    run(tmp_path, work)

@@ -68,7 +68,7 @@ class Held(Message, frozen=True, array_like=True, gc=False):
 
     ino: int
     level: int
-    epoch: int
+    epoch: int  # of a right to write. With READ: 1 + the version of the layout that it reads by, or 0; if there is a newer one the lease is recalled
     pin: bool
     through: int = 0  # level of passthrough: the kernel reads or writes the OSD's file itself
     shared: int = 0  # level without a lease: each read and write goes to the OSDs

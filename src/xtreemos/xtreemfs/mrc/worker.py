@@ -136,9 +136,9 @@ class Worker:
     def _start_recalling(self, volume: int) -> None:
         if volume not in self._calling_back:
             self._calling_back.add(volume)
-            self._beside.start(self._call_back(volume), f"calling back leases of volume {volume}")
+            self._beside.start(self._recall(volume), f"recalling leases of volume {volume}")
 
-    async def _call_back(self, volume: int) -> None:
+    async def _recall(self, volume: int) -> None:
         """Somebody may do less in a volume than before: whoever relied on it tells what was done, and asks anew."""
         try:
             await self.core.withdraw_all(volume)

@@ -29,7 +29,7 @@ DEPTH_MAX: Final = 256  # folders of a path
 class Opened:
     """Who has an inode open here. Only the methods here assign the fields."""
 
-    __slots__ = ("appended", "handles", "mappers", "openers", "storers", "writers")
+    __slots__ = ("appended", "handles", "mappers", "openers", "storers", "writer", "writers")
 
     def __init__(self) -> None:
         self.handles = self.writers = self.storers = self.mappers = 0
@@ -37,6 +37,8 @@ class Opened:
         many of those perhaps without asking, by a mapping (O_RDWR)."""
         self.openers: tuple[tuple[int, bool, int], ...] = ()
         """Rows of (handle, whether it writes, local uid that opened it)."""
+        self.writer: int | None = None
+        """The local uid that opened it for writing last. What it has left unsynced is still its business when the file is closed."""
         self.appended = False
         """By a program here since one has locked it."""
 
@@ -54,9 +56,14 @@ class Opened:
             self.openers = tuple([row for row in self.openers if row[0] != fh])
         if uid is not None:
             self.openers += ((fh, writes, uid),)
+            self.writer = uid if writes else self.writer
         self.writers += change * writes
         self.storers += change * stores
         self.mappers += change * maps
+
+    def askers(self, *, by_program: bool) -> tuple[tuple[int, bool, int], ...]:
+        """Return on whose behalf the MRC may be asked, as `openers`. For what the mount does by itself that is the last writer, too: root is nobody in the VO."""
+        return self.openers if by_program or self.writer is None else ((0, True, self.writer), *self.openers)
 
     def disown(self, handles: set[int]) -> None:
         """Nothing is asked for any more on behalf of the openers of these."""

@@ -124,7 +124,7 @@ class Grants:
         """
         known = self._inodes.get(ino)
         if not mode and known is not None:
-            q = asker(known.opened.openers, q, level)
+            q = asker(known.opened.askers(by_program=q is not None), q, level)
         proof = known.proof if known is not None and not mode else b""
         asked_at = self.count
         grant = await session.call(

@@ -52,7 +52,7 @@ class Recall:
 
     async def ask(self, session: Session, peer: Peer, op: Op, level: Level) -> protocol.Grant:
         inode = self._core.inodes.get(op.ino)
-        openers = inode.opened.openers if inode is not None else ()
+        openers = inode.opened.askers(by_program=op.request is not None) if inode is not None else ()
         return await asked_as(openers, op.request, level, lambda whose: self._ask_as(session, peer, whose, op.ino, level))
 
     async def _ask_as(self, session: Session, peer: Peer, request: Request | None, ino: int, level: Level) -> protocol.Grant:

@@ -120,9 +120,14 @@ def granted(grant: protocol.Grant, *, asked: bool = False) -> h.Granted:
     return h.Granted(grant.attr.ino, Level(grant.level), grant.epoch, Level(grant.shared), asked, grant.watched)
 
 
-def held_rows(claims: tuple[Claim, ...]) -> tuple[protocol.Held, ...]:
+def held_rows(claims: tuple[Claim, ...], inodes: Inodes) -> tuple[protocol.Held, ...]:
     """Return `OpenSession.held` for what the holder claims."""
-    return tuple([protocol.Held(row.ino, row.level, row.epoch, row.pin, row.through, row.shared) for row in claims])
+
+    def epoch(row: Claim) -> int:
+        inode = inodes.get(row.ino) if row.level == Level.READ else None
+        return inode.layout.version + 1 if inode is not None and inode.placed and inode.layout is not None else row.epoch
+
+    return tuple([protocol.Held(row.ino, row.level, epoch(row), row.pin, row.through, row.shared) for row in claims])
 
 
 async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
@@ -221,7 +226,7 @@ class Session:
         self.ops: dict[int, Op] = {}
         self.waiting: dict[int, dict[int, Op]] = {}
         """Inode -> operations that wait for its lease, by number, in their order."""
-        self._caches = caches
+        self._caches, self._inodes = caches, inodes
         self._former, self._anew = former, anew
         self._feeding = False
         self._events: deque[h.Event] = deque()
@@ -686,7 +691,7 @@ class Session:
 
     async def _open(self, peer: Peer, opening: h.OpenSession) -> bool:
         """Open the session on a connection; tell whether it stands. False: it was over, and the holder has heard that."""
-        sent, held, locks, executed = now_s(), held_rows(opening.held), self._caches.locks(self), self.executed.say_all()
+        sent, held, locks, executed = now_s(), held_rows(opening.held, self._inodes), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
             self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True
         )

@@ -38,17 +38,31 @@ class Strikes:
             FuseError: ESTALE, the lease is lost; ETIMEDOUT, the MRC is away. It may have been done.
         """
         session = self._session_of(inode.ino)
-        if session.holder.epoch(inode.ino):
-            await self._told(session, inode, osds)
-        else:  # it was written before others had it, and is synced now: they have to hear which copies are left
-            op = session.begin(inode.ino, Level.WRITE, None)
-            await session.ready(op)
-            try:
-                await self._told(session, inode, osds)
-            finally:
-                session.end(op)
+        voided = inode.voided
+        try:
+            await self._under_lease(session, inode, osds)
+        except FuseError as error:
+            if error.errno != errno.ESTALE or session.holder.epoch(inode.ino) or inode.voided != voided:
+                raise
+            await self._under_lease(session, inode, osds)  # it was on its way back already, and nothing is lost
         assert inode.layout is not None, "it came with the answer"
         return inode.layout
+
+    async def _under_lease(self, session: Session, inode: Attributes, osds: tuple[str, ...]) -> None:
+        """Tell it as an operation under WRITE. A sync is none: while its MRC is away the lease would count as idle, and go back before this is heard.
+
+        Without the lease it is taken anew: the file was written before others had it, and they have to hear which copies are left.
+        """
+        level = session.holder.level(inode.ino)
+        if level < Level.WRITE and session.holder.epoch(inode.ino):  # shared
+            await self._told(session, inode, osds)
+            return
+        op = session.begin(inode.ino, Level.WRITE, None, writeback=level == Level.WRITE)  # a recall may wait for the write that waits for this
+        await session.ready(op)
+        try:
+            await self._told(session, inode, osds)
+        finally:
+            session.end(op)
 
     async def _told(self, session: Session, inode: Attributes, osds: tuple[str, ...]) -> None:
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -102,8 +102,11 @@ class Opening:
         kv = core.state.kv
         there: list[p.Held] = []
         gone: list[p.Held] = []
+        moved: list[int] = []
         async for row in _in_steps(m.held):
             (gone if kv.get(schema.inode_key(row.ino)) is None else there).append(row)
+            if self._has_moved(row):
+                moved.append(row.ino)
         claims = tuple(
             Claim(row.ino, Level(row.level), row.epoch, row.pin, self._through(node, row), Level(row.shared)) for row in there
         )
@@ -121,7 +124,14 @@ class Opening:
         except BaseException:
             core.leasing.detach(call, m.client)
             raise
+        if moved:  # copies were made or given up while it was away, or the server that did it died before its recall
+            core.leasing.feed(table.Moved(tuple(moved)))
         return m.client, ended
+
+    def _has_moved(self, row: p.Held) -> bool:
+        """Whether a client reads a file by an older layout than it has."""
+        layout = self._core.state.cold(row.ino).layout if row.level == Level.READ and row.epoch else None
+        return layout is not None and layout.version >= row.epoch
 
     def _through(self, node: str, said: p.Held | p.Release) -> Level:
         """Return what is believed of a kernel's direct use of an OSD's file: only that of its own node can have lent it."""
