@@ -50,6 +50,8 @@ class Outcome:
 
     read_s: float = 0.0
     write_s: float = 0.0
+    slowest: str = ""
+    """Which workload, on which machine, had that step."""
     done: int = 0
     problems: list[str] = field(default_factory=list)
 
@@ -192,8 +194,8 @@ def _count(outcome: Outcome, one: Running, log: check.Log) -> None:
     longest_s = max((event.returned_at - event.invoked_at for event in log.events if event.returned_at is not None), default=0.0)
     if one.name == "quiet":
         outcome.read_s = max(outcome.read_s, longest_s)
-    else:
-        outcome.write_s = max(outcome.write_s, longest_s)
+    elif longest_s > outcome.write_s:
+        outcome.write_s, outcome.slowest = longest_s, f"{one.name} on {one.node}"
     outcome.done += sum(event.is_done for event in log.events)
     failed = [f"{event.op}: {os.strerror(event.error)} at {event.returned_at:.1f}" for event in log.events if event.error]
     failed += [f"open or lock: {os.strerror(number)}" for number in log.refusals]

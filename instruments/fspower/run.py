@@ -85,7 +85,7 @@ def line_of(cut: Cut, outcome: Outcome) -> str:
     under = f" under {', '.join(program.name for program in cut.programs)}" if cut.programs else ""
     return (
         f"{cut.victim}{' with its disk' if cut.for_good else ''}{under} in {cut.folder}: {outcome.done} steps, "
-        f"reads stood {outcome.read_s:.1f} s, writes and names {outcome.write_s:.1f} s"
+        f"reads stood {outcome.read_s:.1f} s, writes and names {outcome.write_s:.1f} s ({outcome.slowest})"
     )
 
 

@@ -1,4 +1,4 @@
-"""Machines of a lab of four lose their power under programs: a core node for a while, another machine with its disk. For `make soak`."""
+"""Machines of a lab of four lose their power under programs. One cut is in `make test`; those with XOS_POWER_CUTS are for `make soak`."""
 
 from __future__ import annotations
 
@@ -13,10 +13,31 @@ from instruments.fspower.run import Series, line_of, under_programs
 from kits.fsgrid import need_loop_devices
 from kits.grid import until
 
-pytestmark = [pytest.mark.timeout(1800), pytest.mark.skipif("XOS_POWER_CUTS" not in os.environ, reason="minutes of power cuts: `make soak` runs them")]
+pytestmark = [pytest.mark.timeout(1800), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
 
-def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(tmp_path, capsys):
+@pytest.fixture(scope="module")
+def machines():
+    need_loop_devices()
+    with Machines(f"t5-{os.getpid()}-power") as lab:
+        yield lab
+
+
+@pytest.fixture(scope="module")
+def series(machines, tmp_path_factory):
+    return Series(machines, tmp_path_factory.mktemp("power") / "cut")
+
+
+def survive(series, cut, capsys, meanwhile=lambda: None):
+    outcome = series.cut(cut, meanwhile)
+    with capsys.disabled():
+        print(f"\n{line_of(cut, outcome)}")
+    assert outcome.problems == []
+
+
+def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
+    """A core node dies whose names they use: another one serves these, and they go back when it is there again."""
+
     def names():
         return [line for row in machines.ask("n1", "status")["vos"] for line in row["names"]]
 
@@ -24,17 +45,12 @@ def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(tmp_path, c
         assert any("n3 are served by" in line for line in names())
         assert b"n3 are served by" in machines.sh("n1", "xos fs volumes 2>&1")
 
-    need_loop_devices()
-    everyday = [program for program in installed() if program.name != "PostgreSQL"]  # its start takes long: in `make soak`
-    with Machines(f"t5-{os.getpid()}-power") as machines:
-        series = Series(machines, tmp_path / "cut")
-        for cut, meanwhile in (
-            (under_programs(machines, "n3", everyday), while_n3_is_off),
-            (Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), lambda: None),
-        ):
-            outcome = series.cut(cut, meanwhile)
-            with capsys.disabled():
-                print(f"\n{line_of(cut, outcome)}")
-            assert outcome.problems == []
-        until(lambda: not names(), "n3 has its names again", 150)
-        assert series.changed("n3") == []
+    survive(series, Cut("n3", for_good=False, folder=f"{machines.volumes['n3']}/off"), capsys, while_n3_is_off)
+    until(lambda: not names(), "n3 has its names again", 150)
+    assert series.changed("n1") == []
+
+
+@pytest.mark.skipif("XOS_POWER_CUTS" not in os.environ, reason="minutes of power cuts: `make soak` runs them")
+def test_everyday_programs_end_right_and_a_lost_disk_loses_nothing(machines, series, capsys):
+    survive(series, under_programs(machines, "n3", installed()), capsys)
+    survive(series, Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), capsys)

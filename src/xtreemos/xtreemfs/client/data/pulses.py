@@ -52,8 +52,8 @@ class Pulses:
         return not self._silent.isdisjoint(nodes)
 
     async def _feel(self, node: str) -> None:
+        ticks, asked = 0, asyncio.ensure_future(self._is_there(node))
         try:
-            ticks, asked = 0, asyncio.ensure_future(self._is_there(node))
             while not (asked.done() and asked.result()):
                 if asked.done():
                     asked = asyncio.ensure_future(self._is_there(node))
@@ -70,6 +70,8 @@ class Pulses:
             if node in self._silent:
                 log.info("the OSD on %s is there again", node)
         finally:
+            if not asked.done():  # else it would hold up the end of the process until its deadline
+                self.leave(asked)
             self._silent.discard(node)
             del self._feeling[node]
 
@@ -94,4 +96,5 @@ class Pulses:
 
     async def close(self) -> None:
         """End all questions."""
-        await cancel_all([*self._feeling.values(), *self._left])
+        await cancel_all(self._feeling.values())
+        await cancel_all(self._left)
