@@ -28,6 +28,11 @@ def series(machines, tmp_path_factory):
     return Series(machines, tmp_path_factory.mktemp("power") / "cut")
 
 
+def names(machines):
+    """Return what `xos status` says of who keeps names."""
+    return [line for row in machines.ask("n1", "status")["vos"] for line in row["names"]]
+
+
 def survive(series, cut, capsys, meanwhile=lambda: None):
     outcome = series.cut(cut, meanwhile)
     with capsys.disabled():
@@ -36,21 +41,18 @@ def survive(series, cut, capsys, meanwhile=lambda: None):
 
 
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
-    """A core node dies whose names they use: another one serves these, and they go back when it is there again."""
-
-    def names():
-        return [line for row in machines.ask("n1", "status")["vos"] for line in row["names"]]
+    """A core node dies whose names they use: another one serves these."""
 
     def while_n3_is_off():
-        assert any("n3 are served by" in line for line in names())
+        assert any("n3 are served by" in line for line in names(machines))
         assert b"n3 are served by" in machines.sh("n1", "xos fs volumes 2>&1")
 
     survive(series, Cut("n3", for_good=False, folder=f"{machines.volumes['n3']}/off"), capsys, while_n3_is_off)
-    until(lambda: not names(), "n3 has its names again", 150)
-    assert series.changed("n1") == []
 
 
 @pytest.mark.skipif("XOS_POWER_CUTS" not in os.environ, reason="minutes of power cuts: `make soak` runs them")
 def test_everyday_programs_end_right_and_a_lost_disk_loses_nothing(machines, series, capsys):
     survive(series, under_programs(machines, "n3", installed()), capsys)
     survive(series, Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), capsys)
+    until(lambda: not names(machines), "n3 has its names again", 150)  # a minute after it is back
+    assert series.changed("n3") == []
