@@ -56,6 +56,21 @@ def test_a_server_that_dies_under_writes_costs_two_seconds_once_and_no_byte(how)
             assert (there / name).read_bytes() == data
 
 
+def test_a_writer_that_waits_for_a_dead_machine_learns_meanwhile_that_its_server_is_silent():
+    with FsGrid(osds=2, mounts=2, policy=TWO) as grid:
+        here, there = grid.paths
+        write_synced(here / "f", b"old")
+        assert (there / "f").read_bytes() == b"old"
+        grid.mounts[1].pause()
+        grid.osds[1].pause()
+        with (here / "f").open("r+b", buffering=0) as file:  # when the reader's lease has ended
+            assert "the OSD on n2 is silent" in grid.mounts[0].text()
+            file.write(b"new")
+            os.fsync(file.fileno())
+        assert copies_of(here / "f") == ["n1"]
+        grid.osds[1].resume()
+
+
 def read_wrong(*, careless):
     """Change files while one of their two servers is away; return which of them are read wrong when it is back, from either copy, and the longest sync."""
     with FsGrid(osds=2, mounts=3, together=True, policy=TWO) as grid:

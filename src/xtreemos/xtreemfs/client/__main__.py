@@ -26,7 +26,7 @@ from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.ledger import Ledger
-from xtreemos.xtreemfs.client.mount import Client, tidy
+from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.takeover import SessionFile, take_away_dead
 from xtreemos.xtreemfs.client.volumes import VolumeService
@@ -227,6 +227,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         await desk.start(found.users)
     housekeeping.keep("writing back", client.limits.run)
     housekeeping.keep("giving up what is idle", partial(tidy, client))
+    housekeeping.keep("watching object servers", partial(watch_osds, client))
     if guard is not None:
         housekeeping.keep("looking after people", guard.run)
     ends = [asyncio.create_task(stop.wait()), asyncio.create_task(mounted.wait_ended())]

@@ -30,6 +30,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError, SessionEnded
 
 log = logging.getLogger(__name__)
 
+WATCH_S = 2.5  # twice this and the 2 s of a silence are less than the 7.5 s that a dead machine's lease lasts at least
 TIDY_S = 5.0
 LOOKED_AT = 1000  # at a time, between requests
 SYNCED_AT_ONCE = 64  # an OSD brings them to its disk together
@@ -87,6 +88,20 @@ class Client(Core):
         await self.limits.close()
         await self.osds.close()
         self.probe.close()
+
+
+async def watch_osds(client: Client) -> None:
+    """While a program waits long, find out whether the object servers are there; for ever.
+
+    It may wait for a lease or a lock of a dead machine. By the time it gets that, the machine's object server is known to be silent, and costs no second wait.
+    """
+    before = frozenset[int]()
+    while True:
+        await asyncio.sleep(WATCH_S)
+        waiting = client.kernel.unanswered() if client.kernel is not None else frozenset()
+        if not waiting.isdisjoint(before):
+            client.limits.pulses.doubt([node for node, link in client.osds.links().items() if link.peer is not None])
+        before = waiting
 
 
 async def tidy(client: Client) -> None:

@@ -396,6 +396,10 @@ class Session(Notifications):
         """Return a further descriptor of this mount, to be read by another process; each request goes to one of them."""
         return device.clone(self.fd)
 
+    def unanswered(self) -> frozenset[int]:
+        """Return the uniques of the requests that wait for their handlers."""
+        return frozenset(self._waiting)
+
     def statistics(self) -> Statistics:
         """Return what happened so far."""
         return Statistics(

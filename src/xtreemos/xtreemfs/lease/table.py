@@ -17,8 +17,10 @@ from xtreemos.xtreemfs.lease.model import (
     LAPSED_S,
     LEASE_S,
     LEASES_PER_CLIENT_MAX,
+    MARGIN_S,
     OPS_PER_CLIENT_MAX,
     RECALL_ANSWER_S,
+    RENEW_S,
     SESSIONS_MAX,
     SHRINK_BATCH,
     Claim,
@@ -202,6 +204,10 @@ class Table:
         """Tell whether a client's session has not expired."""
         session = self._sessions.get(client)
         return session is not None and session.live
+
+    def is_anybody_late(self, now_s: float) -> bool:
+        """Tell whether a session stands whose client is away, or has missed a renewal: others may be waiting for its end."""
+        return any(row.live and (not row.connected or row.expires_s < now_s + LEASE_S - RENEW_S - MARGIN_S) for row in self._sessions.values())
 
     def is_closed(self, client: str, ino: int) -> bool:
         """Tell whether nobody but `client` is known to have an inode open, waits for it, or is away: of others are there at most leases that they would give back at once."""

@@ -199,6 +199,7 @@ class Server:
         self.shipping = Shipping(
             store, self.journal, self.post, (folder / KEYS_FILE).read_bytes(), standbys=self._standbys.union(note.standbys if note is not None else ()),
             has_begun=has_begun, home=self.core.group, reach=self._reach, replaced=self._was_replaced,
+            is_anybody_late=lambda: self.leasing.table.is_anybody_late(self.leasing.now_s()),
         )  # fmt: skip
 
     def _numbers(self, names: tuple[tuple[str, str], ...]) -> list[int]:

@@ -671,3 +671,13 @@ def test_all_who_waited_for_a_client_go_on_when_its_session_lapses():
     assert mrc.ask("a", Need(D, How.ALONE)) == mrc.ask("b", Need(D, How.NAMES, (b"y",))) == []
     out = mrc.pass_time(LEASE_S, "b", "c")
     assert {effect.op for effect in out if isinstance(effect, Proceed)} == {waiting, waiting + 2}
+
+
+def test_a_client_is_late_from_a_missed_renewal_until_its_session_ends():
+    mrc = Driver("a")
+    assert [mrc.table.is_anybody_late(now_s) for now_s in (model.RENEW_S, 2 * model.RENEW_S)] == [False, True]
+    mrc(Cut("a"))
+    assert mrc.table.is_anybody_late(0.0)
+    mrc.now = LEASE_S
+    mrc(Tick())
+    assert not mrc.table.is_anybody_late(LEASE_S)

@@ -85,6 +85,7 @@ class Shipping:
         standbys: frozenset[str],
         has_begun: bool,
         home: str,
+        is_anybody_late: Callable[[], bool],
         reach: Callable[[Standby], Awaitable[Peer]],
         replaced: Callable[[Replaced], None],
     ) -> None:
@@ -98,11 +99,13 @@ class Shipping:
             standbys: nodes that may take our place, by all that is known.
             has_begun: whether the log says that another server has begun to write it; else nobody can follow.
             home: node whose names these are: if it is another one it gets them back when it has been a standby for HOME_S.
+            is_anybody_late: whether a client may just have died.
             reach: connects to a copy as a client would.
             replaced: is called once when another server has taken our place.
         """
         self._store, self._journal, self._post, self._key, self._reach = store, journal, post, key, reach
         self._replaced, self._home, self._home_s = replaced, home, math.inf
+        self._is_anybody_late = is_anybody_late
         self._machine = Primary(standbys, store.seq, now_s())
         self._readers: dict[str, _Reader] = {}
         self._places: dict[str, Standby] = {}
@@ -254,10 +257,15 @@ class Shipping:
                 self._flush_soon()
             self._machine.heard(reader.node, m.last, m.beat, now_s())
             self._journal.deliver()
-            if reader.node == self._home and now_s() > self._home_s + HOME_S:
+            if reader.node == self._home and self._may_go_home():
                 log.info("%s is back: it keeps its names again", reader.node)
                 reader.call.send_event(Over())  # a standby has everything that was answered, and in this step we stop answering
                 self._give_way(Replaced(reader.node))
+
+    def _may_go_home(self) -> bool:
+        """Not while a dead client's session runs out: the next primary would count its 10 s anew. But not much later either."""
+        back_s = now_s() - self._home_s
+        return back_s > HOME_S and (back_s > 2 * HOME_S or not self._is_anybody_late())
 
     async def _look_whether_reached(self, reader: _Reader) -> None:
         """Find out whether clients would reach that server; else it would be of no use in our place."""
