@@ -58,7 +58,7 @@ class RevocationSet:
         self.synced = False
 
     def mark_synced(self) -> None:
-        """The registry's whole state has been seen."""
+        """The registry's whole state has been applied."""
         self.synced = True
 
     def apply(self, key: str, revocation: Revocation) -> bool:

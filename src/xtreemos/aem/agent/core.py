@@ -13,18 +13,21 @@ import logging
 import os
 import signal
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from xtreemos.aem import options
 from xtreemos.aem.agent.description import describe
+from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
-from xtreemos.aem.jobspec import JobSpec, to_wire
+from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost
 from xtreemos.foundation.cancelling import Tasks
@@ -59,26 +62,29 @@ COMMANDS = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoa
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
+Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 
 
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(
-        self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, commands: Any = None
-    ) -> None:
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None) -> None:
         """`grid`: the folder of the grid that the session is of."""
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
         self.local = local
-        self.commands = commands
+        self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
         self._trials = itertools.count(1)
         self._beside = Tasks()
 
     # -- words -----------------------------------------------------------------------------------------------------------
+
+    def offer(self, command: Command) -> None:
+        """Have all commands but `run` carried out by this, which gets their name and words."""
+        self._command = command
 
     async def launch(self, hello: Hello) -> Run | Done:
         """Carry out one command line; errors become one line and an exit code."""
@@ -88,10 +94,9 @@ class AgentCore:
                 check_same_grid(self.vo, self.grid, wanted)
             if name == "run":
                 return await self.run(options.parse("run", words), hello)
-            if self.commands is None:
+            if self._command is None:
                 raise UsageError(f"`xos {name}` is not offered here")
-            answer: Run | Done = await self.commands.start(name, words, hello)
-            return answer
+            return await self._command(name, words, hello)
         except options.HelpWanted as wanted:
             return Done(0, str(wanted).encode(), b"")
         except XosError as error:
@@ -104,10 +109,16 @@ class AgentCore:
         if chosen.vo not in (None, self.vo):
             raise UsageError(f"this session is of VO {self.vo}, not {chosen.vo}", f"log in first: xos login USER@{chosen.vo}")
         spec = describe(chosen, hello, self.vo, self.user)
-        await self.check(spec)
+        if chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment)):
+            env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
+            spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
+        if chosen.where:
+            await self.pool.check_query(chosen.where)
         placement = await self._place_here(spec, chosen, hello)
         # if placed: it has the descriptors itself
         run = self.follow(spec, placement, no_stdin=placement is not None or chosen.no_stdin, times=chosen.times)
+        if spec.display:
+            run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
         if chosen.no_stdin:
             await run.close_stdin()
         return run

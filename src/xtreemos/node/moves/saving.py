@@ -73,7 +73,7 @@ class Saver:
 
     def whose(self, user: str, vo: str) -> Whose:
         """Return a member with the numbers that they have here."""
-        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.gids(user, vo))
+        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.host.gids(user, vo))
 
     def folder(self, running: Running) -> Path:
         """Return where the files of a job's image are while somebody has its turn."""
@@ -96,6 +96,8 @@ class Saver:
             return f"node {self.jobs.node} cannot save programs: {self.trouble}"
         if running.array:
             return "shares its sandbox with other tasks of its array"
+        if running.has_display:
+            return "has its user's display"
         if running.own_streams:
             return "reads and writes its caller's own descriptors"
         return obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""

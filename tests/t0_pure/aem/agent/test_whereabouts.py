@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kits.virtualtime import run_virtual
+from xtreemos.aem.agent.session import Session
 from xtreemos.aem.agent.whereabouts import follow
 from xtreemos.vo.grid import GridFile, VoEntry, load_grid, save_grid
 
@@ -40,7 +41,9 @@ def session(told):
         assert method == "grid.facts"
         return {"endpoints": told.endpoints, "fabric": told.fabric}
 
-    return SimpleNamespace(entry=entry("10.0.0.1"), cda=SimpleNamespace(endpoints=[], ask=ask))
+    one = Session(entry("10.0.0.1"), SimpleNamespace(trust=None))
+    one.cda.ask = ask
+    return one
 
 
 @pytest.mark.parametrize("is_node", [True, False])
