@@ -77,7 +77,7 @@ def osds_text(rows: list[dict[str, Any]]) -> str:
 def _on_copies(rows: list[dict[str, Any]]) -> list[str]:
     """Return lines about copies that missed a change."""
     return [
-        f"{row['node']} has {row['old_copies']} copies that missed a change: their files are read from others"
+        f"{row['node']} has {row['old_copies']} {'copy' if row['old_copies'] == 1 else 'copies'} that missed a change: others are read instead"
         for row in rows
         if row.get("old_copies")
     ]

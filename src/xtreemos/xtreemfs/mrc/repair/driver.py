@@ -316,7 +316,7 @@ class Repairing:
     async def _repairs(self, call: ServerCall) -> Lacking:
         message_of(call.params, Repairs)
         waiting, beside = len(self._wanted) + len(self._running), (*self._running.values(), *self._stuck.values())
-        left_s = -1 if waiting else 0
+        left_s = -1 if waiting or self._later else 0
         if waiting and self._began_s and self._done_bytes:
             cost = self._wanted.cost_bytes() + sum(row.size + FILE_COST_BYTES for row in self._running.values())
             left_s = 1 + int(cost * (time.monotonic() - self._began_s) / self._done_bytes)

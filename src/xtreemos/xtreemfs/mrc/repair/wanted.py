@@ -16,7 +16,7 @@ from xtreemos.xtreemfs.mrc.machine.model import Inode
 
 FILES_MAX: Final = 100_000
 """In memory; the next look finds the others."""
-FILE_COST_BYTES: Final = 64 << 10
+FILE_COST_BYTES: Final = 512 << 10
 """To make a copy of an empty file takes as long as so many bytes."""
 
 
