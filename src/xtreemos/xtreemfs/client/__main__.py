@@ -20,14 +20,13 @@ from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs.client import takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
-from xtreemos.xtreemfs.client.cache.probe import Probe
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES
 from xtreemos.xtreemfs.client.identity import Identities, PlainIdentities
 from xtreemos.xtreemfs.client.jobs.service import JobService
 from xtreemos.xtreemfs.client.ledger import Ledger
-from xtreemos.xtreemfs.client.mount import Client, tidy
+from xtreemos.xtreemfs.client.mount import Client, tidy, watch_osds
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.takeover import SessionFile, take_away_dead
 from xtreemos.xtreemfs.client.volumes import VolumeService
@@ -214,7 +213,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     except BaseException:
         place.ended()
         raise
-    client.probe = Probe(mounted.mountpoint)
+    client.probe.look_in(mounted.mountpoint)
     if place.is_kept:
         hand_over = partial(takeover.hand_over, client, mounted.session)
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: client.start(hand_over()))
@@ -228,6 +227,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         await desk.start(found.users)
     housekeeping.keep("writing back", client.limits.run)
     housekeeping.keep("giving up what is idle", partial(tidy, client))
+    housekeeping.keep("watching object servers", partial(watch_osds, client))
     if guard is not None:
         housekeeping.keep("looking after people", guard.run)
     ends = [asyncio.create_task(stop.wait()), asyncio.create_task(mounted.wait_ended())]

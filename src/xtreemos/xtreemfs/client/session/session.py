@@ -120,9 +120,14 @@ def granted(grant: protocol.Grant, *, asked: bool = False) -> h.Granted:
     return h.Granted(grant.attr.ino, Level(grant.level), grant.epoch, Level(grant.shared), asked, grant.watched)
 
 
-def held_rows(claims: tuple[Claim, ...]) -> tuple[protocol.Held, ...]:
+def held_rows(claims: tuple[Claim, ...], inodes: Inodes) -> tuple[protocol.Held, ...]:
     """Return `OpenSession.held` for what the holder claims."""
-    return tuple([protocol.Held(row.ino, row.level, row.epoch, row.pin, row.through, row.shared) for row in claims])
+
+    def epoch(row: Claim) -> int:
+        inode = inodes.get(row.ino) if row.level == Level.READ else None
+        return inode.layout.version + 1 if inode is not None and inode.placed and inode.layout is not None else row.epoch
+
+    return tuple([protocol.Held(row.ino, row.level, epoch(row), row.pin, row.through, row.shared) for row in claims])
 
 
 async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
@@ -221,7 +226,7 @@ class Session:
         self.ops: dict[int, Op] = {}
         self.waiting: dict[int, dict[int, Op]] = {}
         """Inode -> operations that wait for its lease, by number, in their order."""
-        self._caches = caches
+        self._caches, self._inodes = caches, inodes
         self._former, self._anew = former, anew
         self._feeding = False
         self._events: deque[h.Event] = deque()
@@ -348,7 +353,7 @@ class Session:
         again: bool = False,
         deadline_s: float = DEADLINE_S,
     ) -> M:
-        """Make a call on behalf of who made a request of the kernel (None: of the local root). FuseError as `Link.call`.
+        """Make a call on behalf of the user who made a request of the kernel (None: of the local root). FuseError as `Link.call`.
 
         If it is about what was changed ahead, the MRC hears of that first.
         """
@@ -686,7 +691,7 @@ class Session:
 
     async def _open(self, peer: Peer, opening: h.OpenSession) -> bool:
         """Open the session on a connection; tell whether it stands. False: it was over, and the holder has heard that."""
-        sent, held, locks, executed = now_s(), held_rows(opening.held), self._caches.locks(self), self.executed.say_all()
+        sent, held, locks, executed = now_s(), held_rows(opening.held, self._inodes), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
             self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True
         )
@@ -710,7 +715,7 @@ class Session:
             self.feed(h.Cut())
             return False
         self.token, self._call = token, call
-        self._changes.life = welcome.life
+        self._changes.begin_life(welcome.life)
         self._former, self._anew = (), False
         lost = self.lost_by(welcome)
         self._caches.lost(self, lost, welcome.lost_locks)
@@ -719,7 +724,7 @@ class Session:
         return True
 
     def lost_by(self, welcome: protocol.Welcome) -> tuple[int, ...]:
-        """Return which inodes were given to others. What was made ahead is claimed before the MRC has said that it heard of it: it may be news to it."""
+        """Return which inodes were given to others. What was made asynchronously is claimed before the MRC has said that it heard of it: it may be news to it."""
         return tuple(ino for ino in welcome.lost if self.outbox.ahead.find(ino) is None)
 
     async def _read_recalls(self) -> None:

@@ -85,6 +85,7 @@ class Shipping:
         standbys: frozenset[str],
         has_begun: bool,
         home: str,
+        is_anybody_late: Callable[[], bool],
         reach: Callable[[Standby], Awaitable[Peer]],
         replaced: Callable[[Replaced], None],
     ) -> None:
@@ -98,11 +99,13 @@ class Shipping:
             standbys: nodes that may take our place, by all that is known.
             has_begun: whether the log says that another server has begun to write it; else nobody can follow.
             home: node whose names these are: if it is another one it gets them back when it has been a standby for HOME_S.
+            is_anybody_late: whether a client may just have died.
             reach: connects to a copy as a client would.
             replaced: is called once when another server has taken our place.
         """
         self._store, self._journal, self._post, self._key, self._reach = store, journal, post, key, reach
         self._replaced, self._home, self._home_s = replaced, home, math.inf
+        self._is_anybody_late = is_anybody_late
         self._machine = Primary(standbys, store.seq, now_s())
         self._readers: dict[str, _Reader] = {}
         self._places: dict[str, Standby] = {}
@@ -209,7 +212,7 @@ class Shipping:
         """Tell it from where on commands follow; return the last one that it has by then."""
         self._begin()
         after = verdict.after if verdict.kind == "log" else await self._copy(reader)
-        self._store.log.wanted = min(self._store.log.wanted, after + 1)
+        self._store.log.keep_from(min(self._store.log.wanted, after + 1))
         reader.call.send_event(Lead(after, self._key))
         return after
 
@@ -217,7 +220,7 @@ class Shipping:
         """Send the store as it is; return its last command."""
         self._journal.commit()
         after = self._store.committed
-        self._store.log.wanted = min(self._store.log.wanted, after + 1)
+        self._store.log.keep_from(min(self._store.log.wanted, after + 1))
         log.info("%s gets a copy of the names, up to command %d", reader.node, after)
         source, sink = os.pipe()
         copying = asyncio.ensure_future(asyncio.to_thread(_copy_into, self._store, sink))
@@ -254,10 +257,15 @@ class Shipping:
                 self._flush_soon()
             self._machine.heard(reader.node, m.last, m.beat, now_s())
             self._journal.deliver()
-            if reader.node == self._home and now_s() > self._home_s + HOME_S:
+            if reader.node == self._home and self._may_go_home():
                 log.info("%s is back: it keeps its names again", reader.node)
                 reader.call.send_event(Over())  # a standby has everything that was answered, and in this step we stop answering
                 self._give_way(Replaced(reader.node))
+
+    def _may_go_home(self) -> bool:
+        """Not while a dead client's session runs out: the next primary would count its 10 s anew. But not much later either."""
+        back_s = now_s() - self._home_s
+        return back_s > HOME_S and (back_s > 2 * HOME_S or not self._is_anybody_late())
 
     async def _look_whether_reached(self, reader: _Reader) -> None:
         """Find out whether clients would reach that server; else it would be of no use in our place."""
@@ -280,18 +288,20 @@ class Shipping:
         """From now on the journal asks us, and new commands are kept here until all have them."""
         if self._journal.copies is None:
             self._store.sync()  # what is older is read from the disk
-            self._first, self._machine.last = self._store.seq + 1, self._store.seq
-            self._store.log.tap = self._tap
-            self._journal.copies = self
+            self._first = self._store.seq + 1
+            self._machine.executed(self._store.seq)
+            self._store.log.on_append(self._tap)
+            self._journal.wait_for(self)
 
     def _rest(self) -> None:
         """Nobody follows, and nobody may take our place: this is a server alone again."""
         if self._journal.copies is not None and not self._readers and not self._machine.standbys:
-            self._journal.copies = self._store.log.tap = None
+            self._journal.wait_for(None)
+            self._store.log.on_append(None)
             self._recent, self._recent_bytes = [], 0
 
     def _tap(self, seq: int, payload: bytes) -> None:
-        self._machine.last = seq
+        self._machine.executed(seq)
         self._recent.append(payload)
         self._recent_bytes += len(payload)
         if self._recent_bytes > 2 * RECENT_BYTES:
@@ -368,7 +378,7 @@ class Shipping:
 
     def _hold(self) -> None:
         """Keep those parts of the log that somebody still needs."""
-        self._store.log.wanted = min((reader.next for reader in self._readers.values() if not reader.is_live), default=FAR)
+        self._store.log.keep_from(min((reader.next for reader in self._readers.values() if not reader.is_live), default=FAR))
 
     # -- the machine -----------------------------------------------------------------------------------------------------
 

@@ -39,7 +39,7 @@ LOOK_S: Final = 300.0
 LOOK_PART: Final = 100
 """All files are looked at after so many seconds, or so many times what that takes."""
 LEAVING_LOOK_S: Final = 10.0
-"""The same while an object server is being emptied: who waits for that wants to know."""
+"""The same while an object server is being emptied: a caller that waits for that wants to know."""
 REST_PART: Final = 10
 """When there is another object server, or one less, they are looked at sooner."""
 STEP: Final = 128
@@ -201,7 +201,7 @@ class Repairing:
         began_s, fleet, count = time.monotonic(), self._fleet_now(), 0
         self._look_at_s = began_s + LOOK_S
         self._stuck.clear()
-        self._wanted.beyond = 0
+        self._wanted.count_anew()
         step_s = began_s
         leaving = {osd: 0 for osd, record in fleet.records.items() if record.leaving}
         balance, self._moves = Balance(fleet, len(self._core.directory.state.mrcs)), []
@@ -316,7 +316,7 @@ class Repairing:
     async def _repairs(self, call: ServerCall) -> Lacking:
         message_of(call.params, Repairs)
         waiting, beside = len(self._wanted) + len(self._running), (*self._running.values(), *self._stuck.values())
-        left_s = -1 if waiting else 0
+        left_s = -1 if waiting or self._later else 0
         if waiting and self._began_s and self._done_bytes:
             cost = self._wanted.cost_bytes() + sum(row.size + FILE_COST_BYTES for row in self._running.values())
             left_s = 1 + int(cost * (time.monotonic() - self._began_s) / self._done_bytes)

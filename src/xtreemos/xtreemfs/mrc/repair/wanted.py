@@ -16,7 +16,7 @@ from xtreemos.xtreemfs.mrc.machine.model import Inode
 
 FILES_MAX: Final = 100_000
 """In memory; the next look finds the others."""
-FILE_COST_BYTES: Final = 64 << 10
+FILE_COST_BYTES: Final = 512 << 10
 """To make a copy of an empty file takes as long as so many bytes."""
 
 
@@ -89,6 +89,10 @@ class Wanted:
     """The same, the first one first; also what does not hold any more."""
     beyond: int = 0
     """Files that did not fit."""
+
+    def count_anew(self) -> None:
+        """All files are looked at again: those that did not fit will be noted once more."""
+        self.beyond = 0
 
     def __len__(self) -> int:
         return len(self._rows) + self.beyond
