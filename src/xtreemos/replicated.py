@@ -82,7 +82,7 @@ def replicated(cls: Class | None = None, /, *, kind: str = "active", save_s: flo
         def at(group: str, *, timeout_s: float = CALL_S) -> Any:
             return _Far(cls, topics.short_name(group, "services"), timeout_s)
 
-        cls.at = staticmethod(at)  # type: ignore[attr-defined]  # that is what the decorator is for
+        setattr(cls, "at", staticmethod(at))  # noqa: B010  # the class is the user's, and has no such attribute until now
         _ways[cls] = (kind, save_s)
         return cls
 
@@ -219,9 +219,7 @@ class _Far:
         return f"{self._kind.__name__}.at({self._group!r})"
 
     def _ask(self, body: Any) -> Answer:
-        caller = caller_of(self._group)
-        caller.why = "no member answers; is one running?"
-        return caller.call(body, self._timeout_s)
+        return caller_of(self._group).call(body, self._timeout_s)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         if name not in _methods(self._kind):

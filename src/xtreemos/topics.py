@@ -399,7 +399,7 @@ class Link:
         self.payload_bytes_max = 1 << 20
         self._held = bytearray()
         self._pongs = 0
-        self.refused = ""
+        self._refused = ""
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         try:
             self.sock.settimeout(LET_IN_S)
@@ -425,9 +425,13 @@ class Link:
         self.sock.sendall(b"PING\r\n")
         while self._pongs == before:
             self.read()
-        refused, self.refused = self.refused, ""
-        if refused:
+        if refused := self.take_refusal():
             raise PermissionError(refused)
+
+    def take_refusal(self) -> str:
+        """Return what the fabric has refused last, once; "" if nothing."""
+        refused, self._refused = self._refused, ""
+        return refused
 
     def read(self) -> None:
         """Wait for more; ConnectionError or TimeoutError if nothing comes any more."""
@@ -469,7 +473,7 @@ class Link:
             raise PermissionError(rest or text)
         if text.startswith("Permissions Violation"):
             what = text.rpartition(" to ")[2].strip('"')
-            self.refused = f"the VO's rules do not let you {'publish' if 'Publish' in text else 'listen'} to {what}"
+            self._refused = f"the VO's rules do not let you {'publish' if 'Publish' in text else 'listen'} to {what}"
         else:
             raise _Refused(text)
 

@@ -117,8 +117,8 @@ class Bus:
             reader = self._readers.get(number)
             if reader is not None:
                 reader[1](message)
-        if link.refused:
-            refused, link.refused = link.refused.rpartition(" to ")[2].removeprefix("$g.").partition(".")[0], ""
+        if refusal := link.take_refusal():
+            refused = refusal.rpartition(" to ")[2].removeprefix("$g.").partition(".")[0]
             self._words.pop(refused, None)
             for word, hear in list(self._readers.values()):
                 if word == refused:

@@ -34,8 +34,8 @@ FLYING_MAX = 2
 class Caller:
     """What this process wishes of one group."""
 
-    def __init__(self, log: GroupLog) -> None:
-        """Raises PermissionError, ConnectionError."""
+    def __init__(self, log: GroupLog, silence: str = "nobody answers") -> None:
+        """`silence`: what it means if a wish is stored and not answered. Raises PermissionError, ConnectionError."""
         self.log = log
         self._lock = threading.Lock()
         self._waiting: dict[int, SimpleQueue[Answer | Exception | None]] = {}
@@ -48,8 +48,9 @@ class Caller:
         self._reader = log.bus.listen(log.word, self._hear)
         self._wishes = Wishes(f"{log.ask('open')[0]['last']}.{self._reader}")
         self._is_forgotten = False
-        self.why = "nobody answers"
-        """What a TimeoutError says."""
+        self._silence = silence
+        self._refusal = ""
+        """Why the fabric did not store the last message."""
 
     @property
     def client(self) -> str:
@@ -101,7 +102,7 @@ class Caller:
                     raise answer
                 if answer not in (None, AHEAD):
                     return answer, tries
-            raise TimeoutError(f"{self.log.group}: {self.why}")
+            raise TimeoutError(f"{self.log.group}: {self._refusal or self._silence}")
         finally:
             with self._lock:
                 self._wishes.hear(number)
@@ -156,9 +157,9 @@ class Caller:
             self.take(found)
             return
         if why := refusal(heard.data):
-            self.why = f"nothing can be stored: {why}"
+            self._refusal = f"nothing can be stored: {why}"
         elif heard.data:
-            self._stored_at = time.monotonic()
+            self._stored_at, self._refusal = time.monotonic(), ""
         with self._lock:
             if self._flying:
                 self._flying.popleft()
@@ -207,7 +208,7 @@ def caller_of(group: str) -> Caller:
     """Return what this process calls a group by, made when it is needed first, and again when its connection has failed for good."""
     with _finding:
         if group not in _callers or _callers[group].is_over:
-            _callers[group] = Caller(GroupLog(group))
+            _callers[group] = Caller(GroupLog(group), "no member answers; is one running?")
         return _callers[group]
 
 

@@ -51,10 +51,9 @@ class Copy:
 
     def _begin(self, log: GroupLog) -> Ledger:
         begin = log.begin()
-        ledger = Ledger(self._make(begin.seq))
+        ledger = Ledger(self._make(begin.seq), begin.seq)
         if begin.snapshot is not None:
             ledger.load(begin.snapshot)
-        ledger.seq = begin.seq
         return ledger
 
     def _keep(self, log: GroupLog, seq: int, snapshot: bytes) -> None:

@@ -54,10 +54,11 @@ class Objects:
     began has seen one moment.
     """
 
-    def __init__(self) -> None:
-        self.version = 0
+    def __init__(self, seq: int = 0) -> None:
+        """An empty space, whose log begins after message `seq`. One that was thrown away goes on with later versions, so that nothing of before counts."""
+        self.version = seq << IN_MESSAGE_BITS
         """Of the last transaction that counted."""
-        self.names_version = 0
+        self.names_version = self.version
         """Of the last one that made or removed an object."""
         self.objects: dict[str, Held] = {}
         self.turns: list[int] = []

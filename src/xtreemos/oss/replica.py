@@ -11,7 +11,7 @@ from xtreemos.groups.copies import Copy
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import names
 from xtreemos.infra.log.machine import FORGOTTEN
-from xtreemos.oss.machine import BAD, BUSY, IN_MESSAGE_BITS, VOID, Changes, Objects
+from xtreemos.oss.machine import BAD, BUSY, VOID, Changes, Objects
 
 LEVEL_S = 60.0
 """A copy that is not level after so long is an error."""
@@ -46,7 +46,7 @@ class Replica:
 
     def _follow(self) -> None:
         try:
-            for _log, ledger, done in Copy(self.group, self._begin).follow():
+            for _log, ledger, done in Copy(self.group, Objects).follow():
                 with self._news:
                     # A copy that begins anew is shown when it is level: nobody sees again what was before.
                     self._is_level = done is None or (self._is_level and ledger.state is self.objects)
@@ -59,13 +59,6 @@ class Replica:
             with self._news:
                 self._error = error
                 self._news.notify_all()
-
-    @staticmethod
-    def _begin(seq: int) -> Objects:
-        """Return an empty space. One that was thrown away goes on with later versions, so that nothing of before counts."""
-        objects = Objects()
-        objects.version = objects.names_version = seq << IN_MESSAGE_BITS
-        return objects
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float, what: str = "") -> bool:
         """Wait until the log has made it true. False after `timeout_s`, or ConnectionError if `what` is given."""

@@ -122,7 +122,7 @@ class Job(Attributes):
     def __init__(self, service: Service, description: Description | None, native_id: str = "") -> None:
         self.service = service
         self._description = description
-        self._native_id = native_id
+        self._grid_id = native_id
 
     @property
     def description(self) -> Description:
@@ -134,14 +134,14 @@ class Job(Attributes):
     @property
     def job_id(self) -> str:
         """Its id, by which other programs find it; "" before it has begun."""
-        return f"[{self.service.url}]-[{self._native_id}]" if self._native_id else ""
+        return f"[{self.service.url}]-[{self._grid_id}]" if self._grid_id else ""
 
     id = job_id
 
     @property
     def state(self) -> State:
         """Where it is."""
-        return STATES[self._known().state] if self._native_id else State.NEW
+        return STATES[self._known().state] if self._grid_id else State.NEW
 
     @property
     def state_detail(self) -> str:
@@ -191,10 +191,10 @@ class Job(Attributes):
 
     def run(self) -> Self:
         """Submit it. It is durable when this returns."""
-        if self._native_id:
+        if self._grid_id:
             raise IncorrectState("the job has begun already")
         with _grid():
-            (self._native_id,) = self.service.jobs.submit(wanted(self.description))
+            (self._grid_id,) = self.service.jobs.submit(wanted(self.description))
         self.service.forget()
         return self
 
@@ -260,7 +260,7 @@ class Job(Attributes):
         if metric not in METRICS:
             raise NotThere(f"there is no metric {metric}", f"there is {METRICS[0]}; `xos ps --json` has more")
         self._begun()
-        watching = threading.Thread(target=self._watch, args=[metric, callback], name=f"callback of {self._native_id}", daemon=True)
+        watching = threading.Thread(target=self._watch, args=[metric, callback], name=f"callback of {self._grid_id}", daemon=True)
         watching.start()
         return watching
 
@@ -282,12 +282,12 @@ class Job(Attributes):
             return self.service.jobs.output(self._begun())
 
     def _begun(self) -> str:
-        if not self._native_id:
+        if not self._grid_id:
             raise IncorrectState("the job has not begun", "call run() first")
-        return self._native_id
+        return self._grid_id
 
     def _known(self) -> GridJob:
         known = self.service.look().get(self._begun())
         if known is None:
-            raise DoesNotExist(f"the grid does not know job {self._native_id} any more", "ended jobs are kept for a day")
+            raise DoesNotExist(f"the grid does not know job {self._grid_id} any more", "ended jobs are kept for a day")
         return known

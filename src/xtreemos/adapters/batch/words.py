@@ -52,7 +52,7 @@ class BatchParser(Parser):
 
 class _Note(argparse.Action):
     def __call__(self, _parser: object, namespace: argparse.Namespace, _values: object, option: str | None = None) -> None:
-        namespace.notes = [*namespace.notes, f"{option} does nothing here: {self.const}"]
+        setattr(namespace, self.dest, [*getattr(namespace, self.dest), f"{option} does nothing here: {self.const}"])
 
 
 class _Refuse(argparse.Action):

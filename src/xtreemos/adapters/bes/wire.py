@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from xml.etree.ElementTree import Element, ParseError, fromstring, register_namespace, tostring
+from xml.etree.ElementTree import Element, ParseError, TreeBuilder, fromstring, register_namespace, tostring
 
 from xtreemos.errors import EXIT_PERMISSION, EXIT_USAGE, XosError
 from xtreemos.jobs.model import State
@@ -69,8 +69,10 @@ def read(data: bytes) -> Request:
 def element(name: str, *inside: Element | str, **attributes: str) -> Element:
     """Make an element `prefix:Name` with its text or children."""
     prefix, _, local = name.rpartition(":")
-    made = Element(f"{{{SPACES[prefix]}}}{local}" if prefix else local, attributes)
-    made.text = _NO_XML.sub(" ", "".join(one for one in inside if isinstance(one, str)))
+    tag, builder = f"{{{SPACES[prefix]}}}{local}" if prefix else local, TreeBuilder()
+    builder.start(tag, attributes)
+    builder.data(_NO_XML.sub(" ", "".join(one for one in inside if isinstance(one, str))))
+    made = builder.end(tag)
     made.extend([one for one in inside if not isinstance(one, str)])
     return made
 

@@ -37,6 +37,11 @@ class Mux:
         """Bytes that a program has taken, of which the other end has not been told; what else of the window is missing is on its way."""
         self._held: dict[int, int] = {}
 
+    def begin_with(self, code: bytes) -> None:
+        """Send the program of the other end, which is read there before any frame."""
+        assert not self.out
+        self.out += code
+
     def open(self, port: int) -> int:
         """Begin a connection to a port at the other end; return its channel."""
         self._last += 1

@@ -79,7 +79,7 @@ class Near:
         assert self._job.stderr is not None
         self._errors = self._job.stderr.fileno()
         self._line = pump.Pump(self._job.stdout.fileno(), self._job.stdin.fileno(), self._hear)
-        self._line.mux.out += code
+        self._line.mux.begin_with(code)
         self._line.mux.tell(command=[*command], file=file, connection=connection)
         self._line.watch(self._errors, selectors.EVENT_READ, self._hear_errors)
         self._listeners = listeners

@@ -89,7 +89,8 @@ class Service(cpi.Service):  # type: ignore[misc]
     @_called
     def run_job(self, command: str, host: str | None) -> Any:
         description = rs.job.Description()
-        description.executable, description.candidate_hosts = command, [host] if host else []
+        description.set_attribute(rs.job.EXECUTABLE, command)
+        description.set_attribute(rs.job.CANDIDATE_HOSTS, [host] if host else [])
         job = self.create_job(description)
         job.run()
         return job

@@ -89,10 +89,10 @@ class _Client:
 class Ledger:
     """One copy of a group. `seq`: the last message that it has applied."""
 
-    def __init__(self, state: State | Deferring) -> None:
+    def __init__(self, state: State | Deferring, seq: int = 0) -> None:
         self.state = state
         self._take = state.take if isinstance(state, Deferring) else self._answer_at_once
-        self.seq = 0
+        self.seq = seq
         self._clients: dict[str, _Client] = {}
         """Whom the log named last comes last."""
         self._forgotten = 0
