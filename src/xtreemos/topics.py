@@ -69,6 +69,9 @@ TOPIC_CHARS_MAX = 256
 WAITING_MAX = 100_000
 """Messages that wait for the program; then no more are read, and if that lasts the servers cut the connection, and what came meanwhile is missing."""
 
+PASSING = ("User Authentication Revoked", "User Authentication Expired")
+"""What a server says when it ends a link whose token is void. The door has a new one for who still may."""
+
 OTHERS = "$vo."
 """Topics that other VOs share with ours are `$vo.VO.TOPIC` here."""
 
@@ -276,8 +279,11 @@ class Topic:
 
 
 def _tell(loop: asyncio.AbstractEventLoop, more: asyncio.Event) -> None:
-    if not loop.is_closed():
+    try:
         loop.call_soon_threadsafe(more.set)
+    except RuntimeError:
+        if not loop.is_closed():  # asked afterwards: the program may end it at any moment
+            raise
 
 
 class _Reader:
@@ -352,16 +358,22 @@ class _Reader:
 
 
 def _subscribe(pattern: str, messages: deque[Message] | None = None) -> Link:
-    link = connect(was_in=messages is not None)
-    if messages is not None:
-        link.messages = messages
-    try:
-        link.sock.sendall(b"SUB %b 1\r\n" % pattern.encode())
-        link.confirm()
-    except BaseException:
-        link.close()
-        raise
-    return link
+    """Connect and subscribe; again if the connection breaks in between, as all do when the VO's rules or members change."""
+    was_in, end = messages is not None, time.monotonic() + AWAY_S
+    while True:
+        link = connect(was_in=was_in)
+        if messages is not None:
+            link.messages = messages
+        try:
+            link.sock.sendall(b"SUB %b 1\r\n" % pattern.encode())
+            link.confirm()
+        except BaseException as error:
+            link.close()
+            if not isinstance(error, (ConnectionError, TimeoutError)) or isinstance(error, _Refused) or time.monotonic() > end:
+                raise
+            was_in = True
+        else:
+            return link
 
 
 def _filter(where: str) -> Any:
@@ -474,6 +486,8 @@ class Link:
         if text.startswith("Permissions Violation"):
             what = text.rpartition(" to ")[2].strip('"')
             self._refused = f"the VO's rules do not let you {'publish' if 'Publish' in text else 'listen'} to {what}"
+        elif text in PASSING:
+            raise ConnectionError(text)
         else:
             raise _Refused(text)
 

@@ -38,6 +38,8 @@ class FakeDoor:
         """Which topics lose what is published there."""
         self.is_on_dead_server: Callable[[str], bool] = lambda _reader: False
         """Whose consumers never come to life."""
+        self.revoking: list[str] = []
+        """At which of the next verbs of programs, in this order, their token turns out to be void."""
         self.loop = asyncio.new_event_loop()
 
     @contextlib.contextmanager
@@ -85,6 +87,10 @@ class FakeDoor:
         with contextlib.suppress(ConnectionError, asyncio.IncompleteReadError):
             while line := (await reader.readline()).split():
                 match [line[0].decode(), *map(bytes.decode, line[1:])]:
+                    case [verb, *_] if self.revoking[:1] == [verb]:
+                        del self.revoking[0]
+                        writer.write(b"-ERR 'User Authentication Revoked'\r\n")
+                        break
                     case ["PING"]:
                         writer.write(b"PONG\r\n")
                     case ["SUB", pattern, sid]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import select
 import subprocess
@@ -44,12 +45,13 @@ def test_the_chat_of_the_page_runs_between_machines(grid, started):
         until(lambda: speaker.stdin.write("hello\n") and _arrived(listener, f"{name}: hello"), f"{name} is heard")  # noqa: B023  # called at once
     for one in (alice, bob):
         one.stdin.close()
-        assert one.wait(WAIT_S) == 0
+        assert one.wait(WAIT_S) == 0, one.stderr.read()
 
 
 def _arrived(listener, line):
     """Tell whether a line comes: who talks before the other listens must say it again."""
-    return _readable(listener.stdout) and line in listener.stdout.readline()
+    assert listener.poll() is None, listener.stderr.read()
+    return _readable(listener.stdout) and line.encode() in os.read(listener.stdout.fileno(), 1 << 16)  # select sees no buffer
 
 
 def _readable(stream):

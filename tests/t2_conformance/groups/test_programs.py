@@ -154,6 +154,14 @@ def test_who_listens_to_all_topics_of_a_word_hears_nothing_of_its_groups(door):
         assert next(heard).topic == "sim.heat"
 
 
+def test_a_listener_begins_although_tokens_become_void_just_then(door):
+    door.revoking += ["PING", "SUB", "SUB"]
+    with topics.topic("sim.>") as heard:
+        assert not door.revoking
+        topics.publish_now("sim.heat", 21.5)
+        assert next(heard).value == 21.5
+
+
 def test_eventual_assignments_wait_for_nobody_and_arrive(door):
     board, strict = oss.space("sim.board", model="eventual"), oss.space("sim.board")
     door.losing = lambda topic: ".log." in topic
