@@ -61,6 +61,7 @@ JOB_DOOR = "/run/xos/app/door.sock"
 AWAY_S = 60.0
 """A connection that broke is made again for so long before that is an error."""
 SILENT_S = 20.0  # servers say something every 5 s
+SIEVE_SILENT_S = 6.0  # a sieve says something each second
 LET_IN_S = 15.0
 AGAIN_S = 0.05
 AGAIN_S_MAX = 1.0
@@ -130,7 +131,7 @@ def topic(pattern: str, *, where: str = "") -> Topic:
 
     Args:
         pattern: `sim.temperature`, `sim.*.heat`, `sim.>`.
-        where: only messages whose content fits: `value>20`, `room==hall and heat<=3`.
+        where: only messages whose content fits: `value>20`, `room==hall and heat<=3`. A core node judges that if it can.
 
     Raises:
         ValueError: the pattern or filter is none.
@@ -209,12 +210,18 @@ class Topic:
     def __init__(self, pattern: str, where: str = "") -> None:
         self.pattern = pattern
         self._reader: Source | None = None
-        self._fits = _filter(where)
+        self._where = where.strip()
+        self._fits = filter_of(where) if self._where else None
 
     @property
     def breaks(self) -> int:
         """How often the connection broke so far: messages may be missing there."""
         return self._reader.breaks if self._reader is not None else 0
+
+    @property
+    def is_sifted(self) -> bool:
+        """Whether a core node judges the filter just now, so that only what fits comes to this machine."""
+        return isinstance(self._reader, _Reader) and self._reader.is_sifted
 
     def open(self) -> Self:
         """Begin: what is published after this has returned is heard. PermissionError, ConnectionError."""
@@ -227,7 +234,7 @@ class Topic:
         return self._reader
 
     def _listen(self) -> Source:
-        return _Reader(self.pattern)
+        return _Reader(self.pattern, self._where)
 
     def close(self) -> None:
         """End it. May be repeated."""
@@ -289,18 +296,32 @@ def _tell(loop: asyncio.AbstractEventLoop, more: asyncio.Event) -> None:
 class _Reader:
     """Reads a subscription in a thread of its own: a program that works long on one message misses none of the next, up to WAITING_MAX."""
 
-    def __init__(self, pattern: str) -> None:
+    def __init__(self, pattern: str, where: str) -> None:
         self.breaks = 0
-        self._pattern = pattern
+        self._pattern, self._where = pattern, where
         self._hides = pattern.startswith(("*", ">"))
         """Whether what `groups` sends is left out."""
-        self._link = _subscribe(pattern)
-        self._messages = self._link.messages
+        self._messages: deque[Message] = deque()
+        self._link = self._connect(was_in=False)
         self._error: Exception | None = None
         self._closed = False
         self._wake: Callable[[], object] | None = None
         self._room = threading.Event()
         threading.Thread(target=self._run, name=f"topic {pattern}", daemon=True).start()
+
+    @property
+    def is_sifted(self) -> bool:
+        """See `Topic`."""
+        return isinstance(self._link, _Sifted)
+
+    def _connect(self, *, was_in: bool) -> Link | _Sifted:
+        if self._where and self._pattern[0].isalnum():  # rights go by the first word, so a sieve needs one
+            link = connect(was_in=was_in, headers=True)
+            try:
+                return _Sifted(link, self._pattern, self._where, self._messages)
+            except OSError:  # whatever is in the way, we can judge the filter ourselves
+                link.close()
+        return _subscribe(self._pattern, self._messages, was_in=was_in)
 
     def next(self, fits: Callable[[Message], bool] | None) -> Message | None:
         """Return the next message that is there, None if there is none yet. Raises why there will be none any more."""
@@ -351,19 +372,73 @@ class _Reader:
             self._error = ValueError("the subscription was closed")
             return
         try:
-            self._link = _subscribe(self._pattern, self._messages)
+            self._link = self._connect(was_in=True)
             self.breaks += 1
         except OSError as error:
             self._error, self._closed = error, True
 
 
-def _subscribe(pattern: str, messages: deque[Message] | None = None) -> Link:
+class SieveTopics:
+    """Where a sieve and its reader speak. To `out` come its beats, and to `out.TOPIC` what fits; to `back` the reader's answers."""
+
+    def __init__(self, pattern: str, reader: str) -> None:
+        word = pattern.partition(".")[0]
+        self.ask, self.out, self.back = f"$g.{word}.ask.sieve.{word}", f"$g.{word}.fit.{reader}", f"$g.{word}.sieve.{reader}"
+
+
+class _Sifted:
+    """A subscription by way of a sieve on a core node (`xtreemos.sieve`), used like a Link."""
+
+    def __init__(self, link: Link, pattern: str, where: str, messages: deque[Message]) -> None:
+        """Returns when the sieve listens; OSError if there is none to be had."""
+        reader = os.urandom(8).hex()
+        self._link, self._messages, self._topics = link, messages, SieveTopics(pattern, reader)
+        self._is_on = False
+        self._heard_at = time.monotonic()
+        out, asked = self._topics.out, json.dumps({"pattern": pattern, "where": where, "to": reader})
+        link.sock.settimeout(SIEVE_SILENT_S)
+        for lines in (f"SUB {out} 1\r\nSUB {out}.{pattern} 2\r\n", f"PUB {self._topics.ask} {out} {len(asked)}\r\n{asked}\r\n"):
+            link.sock.sendall(lines.encode())
+            link.confirm()  # who may not listen has none started
+        self._take()
+        while not self._is_on:
+            self.read()
+
+    def read(self) -> None:
+        """Wait for more; OSError if the link or the sieve has ended."""
+        self._link.read()
+        self._take()
+        if time.monotonic() > self._heard_at + SIEVE_SILENT_S:
+            raise TimeoutError("the sieve is silent")
+
+    def _take(self) -> None:
+        skip = len(self._topics.out) + 1
+        while self._link.messages:
+            message = self._link.messages.popleft()
+            self._heard_at = time.monotonic()
+            if name := message.topic[skip:]:
+                self._messages.append(Message(name, message.data, message.reply))
+            elif message.data == b"on":
+                self._is_on = True
+                self._link.sock.sendall(f"PUB {self._topics.back} 0\r\n\r\n".encode())
+            elif message.data.strip() != b"{}":  # which is the core node's yes
+                raise ConnectionError("the sieve has ended, or was refused")
+
+    def close(self) -> None:
+        """End the link and the sieve."""
+        try:
+            self._link.sock.sendall(f"PUB {self._topics.back} 3\r\noff\r\n".encode())
+        except OSError:
+            pass  # then it ends by itself, a little later
+        self._link.close()
+
+
+def _subscribe(pattern: str, messages: deque[Message], *, was_in: bool) -> Link:
     """Connect and subscribe; again if the connection breaks in between, as all do when the VO's rules or members change."""
-    was_in, end = messages is not None, time.monotonic() + AWAY_S
+    end = time.monotonic() + AWAY_S
     while True:
         link = connect(was_in=was_in)
-        if messages is not None:
-            link.messages = messages
+        link.messages = messages
         try:
             link.sock.sendall(b"SUB %b 1\r\n" % pattern.encode())
             link.confirm()
@@ -376,9 +451,8 @@ def _subscribe(pattern: str, messages: deque[Message] | None = None) -> Link:
             return link
 
 
-def _filter(where: str) -> Any:
-    if not where.strip():
-        return None
+def filter_of(where: str) -> Callable[[Message], bool]:
+    """Return what tells whether a message fits a filter; raise ValueError if it is none."""
     from xtreemos.errors import XosError
     from xtreemos.foundation import query
 

@@ -22,9 +22,10 @@ from xtreemos.groups import bus
 from xtreemos.infra.keeper import Keeper
 from xtreemos.infra.kept.service import KeptService
 from xtreemos.infra.log.service import LogService
+from xtreemos.infra.sieves import Sieves
 from xtreemos.vo import topiclinks
 from xtreemos.vo.model import TopicLinks
-from xtreemos.vo.topicrights import permissions
+from xtreemos.vo.topicrights import OF_SIEVES, permissions
 
 NO_LINKS = TopicLinks()
 WAIT_S = 60.0
@@ -58,10 +59,10 @@ class TopicsGrid(NatsGrid):
         await (await self.system_account()).push_account(token, copies=len(self.servers))
         self.void = void_at
 
-    def shown(self, user: str = "alice", *, named=(), publish=free, listen=free, account: KeyPair | None = None) -> Credentials:
+    def shown(self, user: str = "alice", *, named=(), publish=free, listen=free, account: KeyPair | None = None, rights=None) -> Credentials:
         """What a member shows to the servers."""
         key, now = KeyPair.generate(KeyKind.USER), max(int(time.time()), self.void + 1)
-        rights = permissions(named, publish, listen)
+        rights = rights or permissions(named, publish, listen)
         signer = account or self.topics
         token = jwt.mint_user(
             signer, account=signer.public, user=key.public, name=user, now=now, expires_at=now + 3600, permissions=rights
@@ -111,11 +112,16 @@ async def groups(grid: TopicsGrid, folder: Path, vouch=None):
     """What groups need: their service on each server, and a door that processes with `env_of(folder)` find, and this one."""
     path = folder / "topics.sock"
     fabrics, book = [await grid.connect("service", f"core{at}", server=at) for at in range(len(grid.servers))], Book(grid)
-    services = [LogService(fabric, KeptService(fabric, book).questions) for fabric in fabrics]
+    sieves = Sieves(folder / "sieves.sock")
+    services = [LogService(fabric, KeptService(fabric, book).questions | sieves.questions) for fabric in fabrics]
+
+    async def for_sieves(_uid, _refused):
+        return "sieve", grid.shown("sieve", rights=OF_SIEVES)
+
     tasks = [asyncio.create_task(one.run()) for one in services]
     topics.use_door(str(path))
     try:
-        async with grid.door(path, vouch):
+        async with grid.door(path, vouch), grid.door(folder / "sieves.sock", for_sieves):
             yield
     finally:
         bus.close_all(PermissionError("the door was closed for good"))  # ends copies, too, which would go on trying

@@ -65,6 +65,13 @@ def test_commands_filter_what_jobs_and_others_publish(grid, started):
     assert heard.communicate()[0] == '{"topic": "sim.heat", "value": 21.5}\n'
 
 
+def test_a_core_node_judges_the_filter_of_a_job(grid):
+    code = "from xtreemos.topics import *; t = topic('sim.>', where='value>20').open(); publish_now('sim.t', 3, 30); print(t.is_sifted, next(t).value)"
+    assert grid.out(f'PYTHONPATH=/run/xos/app xos run --node n2 -- python3 -c "{code}"') == "True 30\n"
+    knock = "import socket as s; s.socket(s.AF_UNIX).connect('/run/xtreemos/fit/demo/door.sock')"
+    assert b"PermissionError" in grid.sh(f'python3 -c "{knock}"').stderr
+
+
 def test_the_durable_subscription_of_the_page_misses_nothing(grid, started):
     make, *publish, read, listed, drop = next(block for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "--durable" in block).splitlines()
     grid.out("\n".join(["set -e", make, *publish]))

@@ -28,6 +28,8 @@ EVERYTHING: Final = ">"
 ANOTHER: Final = ""
 """Stands for every topic that no rule names."""
 SUBSCRIPTIONS_MAX: Final = 1000
+OF_SIEVES: Final = Permissions(pub_allow=(f"{GROUPS}.*.fit.>",), sub_allow=(EVERYTHING,), sub_deny=SERVERS_OWN)
+"""A core node's sieves hear everything, and speak to their readers only."""
 
 Judge = Callable[[str], bool]
 """Tells whether topics with this first word may be used."""

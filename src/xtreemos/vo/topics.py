@@ -19,11 +19,12 @@ from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.link import Credentials
+from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed, Revoked
 from xtreemos.vo.model import CREDENTIAL_S_MAX, Issue, User
-from xtreemos.vo.topicrights import account_key, permissions
+from xtreemos.vo.topicrights import OF_SIEVES, account_key, permissions
 
 RENEW_AT: Final = 0.5
 """Part of a token's life after which new links get a new one."""
@@ -63,6 +64,18 @@ def table(desk: Desk) -> dict[str, Method]:
         return {"token": token, "expires_at": expires_at}
 
     return {"topics": Method(kinds("user", "node"), TopicsParams, topics, audited=False)}
+
+
+async def for_sieves(desk: Desk) -> Credentials:
+    """Return what a core node shows for one link of its own that judges a reader's filter (`infra.sieves`)."""
+    await desk.show_topics()
+    issued_at = max(desk.now(), await desk.registry.topics_void_at() + 1)
+    signer, key = account_key(desk.keys.secrets), KeyPair.generate(KeyKind.USER)
+    expires_at = issued_at + CREDENTIAL_S_MAX
+    token = jwt.mint_user(
+        signer, account=signer.public, user=key.public, name="sieve", now=issued_at, expires_at=expires_at, permissions=OF_SIEVES
+    )
+    return Credentials(token, key)
 
 
 async def _active(desk: Desk, name: str) -> User:

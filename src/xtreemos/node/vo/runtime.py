@@ -39,11 +39,10 @@ from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NATS_PORT, NodePaths
-from xtreemos.infra.kept.service import KeptService
-from xtreemos.infra.log.service import LogService
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.vo.account import VoAccount
+from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.vo.admission import Admission
@@ -60,7 +59,6 @@ from xtreemos.vo.programs import ProgramLog
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
 from xtreemos.vo.tokens import sign_consent
-from xtreemos.vo.topicshares import DurableBook
 from xtreemos.vo.watching import follow
 from xtreemos.xtreemfs.directory import CLOCK_KEY
 
@@ -244,8 +242,9 @@ class VoRuntime:
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
         """Stand for manager of the VO's jobs and serve the logs of its groups from now on, unless this node was taken out."""
         if self.manager is not None and self.cda is not None and not self.is_out:
-            logs = LogService(self.fabric, KeptService(self.fabric, DurableBook(self.cda.desk)).questions)
-            self._managing = [spawn(self.manager.run(), f"manager {self.vo}"), spawn(logs.run(), f"logs {self.vo}")]
+            folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
+            logs = serve_applications(self.fabric, self.cda.desk, self.issued.trust.document.fabric_ca, folder)
+            self._managing = [spawn(self.manager.run(), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
 
     def stop_managing(self) -> None:
         """End what `manage` began, until the next start."""
