@@ -54,6 +54,7 @@ class Modules(build_py):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
             build("preload/criu", Path(self.build_lib) / "xtreemos/native/libxoscriu.so", "-shared", "-fPIC")
+            build("preload/shm", Path(self.build_lib) / "xtreemos/native/libxosshm.so", "-shared", "-fPIC")
 
 
 class Commands(Distribution().get_command_class("build_scripts")):

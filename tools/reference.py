@@ -39,6 +39,7 @@ SETTINGS = {
     "XOS_KEEP": "Set by the supervisor for a mount process: two descriptors, in which its mount outlives it.",
     "XOS_NODE": "Set in a job: the node that it runs on.",
     "XOS_VO": "Set in a job: the virtual organisation that it runs in.",
+    "XOS_VOLATILE": "Set for the command of `xos fs volatile`: the folder of its volume.",
 }
 EXIT_CODES = """| exit code | means |
 |---|---|

@@ -93,9 +93,11 @@ build_native() {
 	source=src/xtreemos/native/drmaa/drmaa.c
 	[ build/bin/libdrmaa.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-soname,libdrmaa.so.1.0 \
 		$source -o build/bin/libdrmaa.so || die "cannot compile $source"
-	source=src/xtreemos/native/preload/criu.c
-	[ build/bin/libxoscriu.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC $source -o build/bin/libxoscriu.so ||
-		die "cannot compile $source"
+	for name in criu shm; do
+		source=src/xtreemos/native/preload/$name.c
+		[ build/bin/libxos$name.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC $source -o build/bin/libxos$name.so ||
+			die "cannot compile $source"
+	done
 }
 install_command() {
 	ln -sfn ../../build/bin/xos .venv/bin/xos
