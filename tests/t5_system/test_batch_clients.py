@@ -96,12 +96,13 @@ def test_psij_s_tests_pass(home, system, executor, options, passed):
     )
 
 
-def test_snakemake_s_tests_pass_over_drmaa(home):
-    assert "2 passed" in run(home, "slurm", f"{PYTEST} --noconftest --basetemp work {OURS}/snakemake_on_grid.py")
+@pytest.mark.parametrize("plug_in", ["TestDrmaa", "TestSlurm"])
+def test_snakemake_s_tests_pass(home, plug_in):
+    assert "2 passed" in run(home, "slurm", f"{PYTEST} --noconftest --basetemp work {OURS}/snakemake_on_grid.py -k {plug_in}")
 
 
 def test_snakemake_s_plug_in_for_slurm_runs_a_workflow(home):
-    """Not those of its tests: they ask Slurm for 5 MB and use more, and the grid holds jobs to what they ask for."""
+    """By its command line, which its tests do not use."""
     options = "--executor slurm --slurm-init-seconds-before-status-checks 3 --jobs 2 --default-resources mem_mb=500 runtime=10"
     script = f"cat > Snakefile <<'E'\n{SNAKEFILE}\nE\n/usr/bin/python3 -m snakemake {options} && cat out.txt"
     assert run(home, "slurm", script).endswith("1\n2\n")
@@ -119,8 +120,7 @@ def test_fsspec_s_tests_pass_on_a_volume(home):
 
 
 def test_jupyter_s_tests_for_kernels_pass(home):
-    """But one, which IPython fails without a grid, too."""
-    assert "11 passed" in run(home, "slurm", f"{KERNEL}\n{PYTEST} --noconftest -k 'not history' {OURS}/jupyter_on_grid.py")
+    assert "12 passed" in run(home, "slurm", f"{KERNEL}\n{PYTEST} --noconftest {OURS}/jupyter_on_grid.py")
 
 
 def test_jupyter_s_client_has_a_kernel_on_another_machine(home):
