@@ -1,4 +1,4 @@
-"""XOSAGA: what SAGA has no words for, since only this system has it. VOs, machines that answer about themselves, why something was refused, topics.
+"""XOSAGA: what SAGA has no words for, since only this system has it. VOs, machines that answer about themselves, why something was refused.
 
     from xtreemos import xosaga
 
@@ -6,12 +6,15 @@
         print(node.name, node.free)
 
 Each function is one command of `xos`, with its rights and errors (`xtreemos.errors.XosError`). `vo` is the VO, for who is logged in to several.
+Topics, shared and replicated objects and overlays are here under their own names. The grid has no reservations.
 """
 
 from __future__ import annotations
 
+from xtreemos import durable, oss, overlay
 from xtreemos.errors import NotFound, XosError
 from xtreemos.jobs.client import Jobs
+from xtreemos.replicated import replicated
 from xtreemos.topics import Message, Topic, publish, publish_now, topic
 from xtreemos.xosaga.model import Decision, Identity, Member, Node
 
@@ -24,10 +27,14 @@ __all__ = [
     "Topic",
     "XosError",
     "audit",
+    "durable",
     "members",
     "nodes",
+    "oss",
+    "overlay",
     "publish",
     "publish_now",
+    "replicated",
     "restart",
     "topic",
     "vos",

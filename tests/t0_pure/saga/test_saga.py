@@ -186,7 +186,7 @@ def test_urls_of_jobs_and_their_parts():
 def test_what_is_absent_says_so_and_stands_on_the_page():
     with pytest.raises(saga.NotImplemented, match="which calls functions on the grid"):
         saga.rpc  # noqa: B018
-    rows = dict(re.findall(r"^\| `([\w.]+)` \| (.+) \|$", PAGE, re.MULTILINE))
+    rows = {name: text for names, text in re.findall(r"^\| `([\w.` ]+)` \| (.+) \|$", PAGE, re.MULTILINE) for name in names.split("` `")}
     assert {name: text for name, text in rows.items() if name in ABSENT} == ABSENT
     for name in (name.split(".") for name in ABSENT if "." in name):
         assert hasattr(getattr(getattr(saga, name[0]), name[1]), "clone")
