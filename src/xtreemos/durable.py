@@ -26,7 +26,8 @@ from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from xtreemos import topics
-from xtreemos.groups.bus import Heard
+from xtreemos.groups.bus import Heard, lines_of
+from xtreemos.groups.calls import refusal
 from xtreemos.groups.log import ASK_AGAIN_S, ASK_S, GroupLog
 from xtreemos.infra.kept import model
 from xtreemos.infra.log import names
@@ -40,6 +41,8 @@ AHEAD_MAX = 256
 """Messages that are fetched before the program asks for them."""
 FLYING_MAX = 256
 """Messages that are sent before their confirmations are waited for."""
+TOGETHER_BYTES_MAX = 1 << 20
+"""Of messages that are stored in one step. For larger ones the syncs do not matter."""
 VALUE_BYTES_MAX = (1 << 20) - 1024
 
 
@@ -240,11 +243,41 @@ def _check_kept(name: str) -> None:
 
 
 def _store(name: str, messages: list[bytes]) -> None:
-    """Send messages until each is confirmed. The stream knows one that comes again by its id."""
+    """Have messages stored: together, or if that is in doubt one by one. The stream knows one that comes again by its id."""
+    mark = secrets.token_hex(8)
+    if len(messages) == 1 or sum(map(len, messages)) > TOGETHER_BYTES_MAX or not _store_together(name, messages, mark):
+        _store_each(name, messages, mark)
+
+
+def _store_together(name: str, messages: list[bytes], mark: str) -> bool:
+    """Send an atomic batch of NATS, once; tell whether it is confirmed. A single server syncs once for it, and else for each message."""
+    word = name.partition(".")[0]
+    bus, heard = _log(word).bus, SimpleQueue[Heard]()
+    reader = bus.listen(word, heard.put)
+    heads = [f"Nats-Msg-Id: {mark}.{at}\r\nNats-Batch-Id: {mark}\r\nNats-Batch-Sequence: {at + 1}" for at in range(len(messages))]
+    lines = [lines_of(name, data, "", head) for data, head in zip(messages[:-1], heads, strict=False)]
+    lines.append(lines_of(name, messages[-1], names.answer_topic(word, reader), f"{heads[-1]}\r\nNats-Batch-Commit: 1"))
+    try:
+        bus.write(b"".join(lines))
+        end = time.monotonic() + ASK_AGAIN_S
+        while (what := heard.get(timeout=max(0.0, end - time.monotonic()))) is not None:
+            if _is_stored(what):
+                return True
+            if isinstance(what, Message) and refusal(what.data):
+                break
+    except Empty:
+        return False
+    finally:
+        bus.leave(reader)
+    return False
+
+
+def _store_each(name: str, messages: list[bytes], mark: str) -> None:
+    """Send messages until each is confirmed."""
     word = name.partition(".")[0]
     bus, heard = _log(word).bus, SimpleQueue[tuple[int, Heard]]()
     readers = [bus.listen(word, lambda what, at=at: heard.put((at, what))) for at in range(len(messages))]  # type: ignore[misc]  # `at` is bound now
-    unsure, mark, end = dict(enumerate(messages)), secrets.token_hex(8), time.monotonic() + ASK_S
+    unsure, end = dict(enumerate(messages)), time.monotonic() + ASK_S
     try:
         while True:
             for at, data in unsure.items():

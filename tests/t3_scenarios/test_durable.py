@@ -80,6 +80,28 @@ async def test_who_never_reads_loses_the_oldest_and_is_told_while_others_miss_no
     assert subjects.kept_stream("sim") not in await stream_names(fabric)
 
 
+@on_groups()
+async def test_values_that_are_stored_together_are_there_once_also_if_the_receipt_is_lost(grid, folder):
+    together, outcomes = durable._store_together, []
+
+    def unconfirmed(*given):
+        outcomes.append(together(*given))
+        return False
+
+    def run():
+        read("sim.>", "all", 0)
+        durable.publish_now("sim.t", *range(600))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(durable, "ASK_AGAIN_S", WAIT_S)
+            patch.setattr(durable, "_store_together", unconfirmed)
+            durable.publish_now("sim.t", *range(600, 700))
+        durable.publish_now("sim.t", 700)
+        assert outcomes == [True]
+        assert read("sim.>", "all", 701) == [("sim.t", number) for number in range(701)]
+
+    await asyncio.to_thread(run)
+
+
 async def closed(grid, _uid, _refused):
     return "bob", grid.shown("bob", named=["pay"], listen=lambda word: word != "pay")
 

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from xtreemos import topics
+from xtreemos.groups.rounds import Rounds
 from xtreemos.infra.log import names
 from xtreemos.topics import Link, Message
 
@@ -33,6 +34,14 @@ def read_delivery(reply: str) -> Delivery | None:
     return Delivery(parts[at], int(parts[at + 2]), int(parts[at + 3]))
 
 
+def lines_of(topic: str, data: bytes, reply: str = "", head: str = "") -> bytes:
+    """Return a message as it is sent."""
+    if head:
+        first = f"NATS/1.0\r\n{head}\r\n\r\n".encode()
+        return f"HPUB {topic} {reply} {len(first)} {len(first) + len(data)}\r\n".encode() + first + data + b"\r\n"
+    return f"PUB {topic} {reply} {len(data)}\r\n".encode() + data + b"\r\n"
+
+
 class Bus:
     """The connection by which this process reaches logs, made again when it breaks."""
 
@@ -49,6 +58,7 @@ class Bus:
         self._count = 0
         self._link = topics.connect(headers=True)
         self.broken: Exception | None = None
+        self.rounds = Rounds(self._try_write)
         threading.Thread(target=self._run, name="logs of groups", daemon=True).start()
 
     def listen(self, word: str, hear: Callable[[Heard], object]) -> str:
@@ -59,7 +69,7 @@ class Bus:
             self._readers[number] = (word, hear)
             if word not in self._words:  # before another thread can ask a question whose answer comes there
                 self._words[word] = self._count
-                self._write(self._subscription(word, self._count))
+                self.write(self._subscription(word, self._count))
         return f"{self._name}.{number}"
 
     def expect(self, consumer: str, reader: str) -> None:
@@ -74,11 +84,7 @@ class Bus:
 
     def send(self, topic: str, data: bytes, reply: str = "", head: str = "") -> None:
         """Send if the connection is there now: whoever wants to be sure waits for an answer, and sends again."""
-        if head:
-            first = f"NATS/1.0\r\n{head}\r\n\r\n".encode()
-            self._write(f"HPUB {topic} {reply} {len(first)} {len(first) + len(data)}\r\n".encode() + first + data + b"\r\n")
-        else:
-            self._write(f"PUB {topic} {reply} {len(data)}\r\n".encode() + data + b"\r\n")
+        self.write(lines_of(topic, data, reply, head))
 
     def close(self, error: Exception) -> None:
         """End the connection and all readers."""
@@ -88,9 +94,13 @@ class Bus:
     def _subscription(self, word: str, number: int) -> bytes:
         return f"SUB {names.answer_topic(word, self._name)}.* {number}\r\n".encode()
 
-    def _write(self, data: bytes) -> None:
+    def write(self, data: bytes) -> None:
+        """As `send`, for what `lines_of` has made."""
         if self.broken is not None:
             raise self.broken
+        self._try_write(data)
+
+    def _try_write(self, data: bytes) -> None:
         with self._writing:
             try:
                 self._link.sock.sendall(data)
@@ -102,7 +112,7 @@ class Bus:
             link = self._link
             try:
                 if answer := link.take(link.sock.recv(topics.READ_BYTES)):
-                    self._write(answer)
+                    self.write(answer)
             except PermissionError as error:
                 self._fail(error)
             except OSError:

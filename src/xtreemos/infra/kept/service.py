@@ -111,6 +111,7 @@ class KeptService:
             "name": subjects.kept_stream(place.word),
             "subjects": [subjects.kept(place.word), subjects.kept(f"{place.word}.>")],
             "discard": "old",
+            "allow_atomic": True,  # many values of one call cost one sync of the disk
         }
         made = await ensure_fitting(self._fabric, config, BYTES_MAX, copies_possible(self._fabric))
         if (

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 INNER_FOLDER: Final = "/run/xos/app"
 CLIENT: Final = (
     "__init__.py", "errors.py", "urls.py", "topics.py", "durable.py", "replicated.py", "overlay.py", "foundation/__init__.py", "foundation/query.py",
-    "groups/__init__.py", "groups/bus.py", "groups/calls.py", "groups/copies.py", "groups/log.py",
+    "groups/__init__.py", "groups/bus.py", "groups/calls.py", "groups/copies.py", "groups/log.py", "groups/rounds.py",
     "groups/passive/__init__.py", "groups/passive/machine.py", "groups/passive/member.py",
     "oss/__init__.py", "oss/loose.py", "oss/machine.py", "oss/replica.py", "oss/sharing.py",
     "infra/__init__.py", "infra/log/__init__.py", "infra/log/names.py", "infra/log/wire.py", "infra/log/machine.py",
