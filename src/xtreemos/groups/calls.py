@@ -7,11 +7,11 @@ import os
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Hashable, Iterable
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from xtreemos.groups.bus import Heard
+from xtreemos.groups.bus import Heard, lines_of
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import names, wire
 from xtreemos.infra.log.machine import AHEAD, FORGOTTEN, Answer, Done, Wishes
@@ -34,8 +34,8 @@ FLYING_MAX = 2
 class Caller:
     """What this process wishes of one group."""
 
-    def __init__(self, log: GroupLog, silence: str = "nobody answers") -> None:
-        """`silence`: what it means if a wish is stored and not answered. Raises PermissionError, ConnectionError."""
+    def __init__(self, log: GroupLog, *, by_members: bool = False) -> None:
+        """`by_members`: other processes answer, in their own time; else this one reads its answers in the log. Raises PermissionError, ConnectionError."""
         self.log = log
         self._lock = threading.Lock()
         self._waiting: dict[int, SimpleQueue[Answer | Exception | None]] = {}
@@ -46,9 +46,11 @@ class Caller:
         self._stored_at = 0.0
         """When the fabric said last that it has stored a message."""
         self._reader = log.bus.listen(log.word, self._hear)
+        self._topic, self._reply = names.log_topic(log.group), names.answer_topic(log.word, self._reader)
         self._wishes = Wishes(f"{log.ask('open')[0]['last']}.{self._reader}")
         self._is_forgotten = False
-        self._silence = silence
+        self._by_members = by_members
+        self._silence = "no member answers; is one running?" if by_members else "nobody answers"
         self._refusal = ""
         """Why the fabric did not store the last message."""
 
@@ -86,8 +88,13 @@ class Caller:
             number = self._wishes.add(body)
             self._waiting[number], self._sizes[number] = heard, size
         end, wait_s, tries = time.monotonic() + timeout_s, AGAIN_S, 0
+        bus = self.log.bus
         try:
+            if not self._by_members:
+                bus.rounds.begin((self._reader, number))
             while (left_s := end - time.monotonic()) > 0:
+                if bus.broken is not None:
+                    raise bus.broken
                 tries, sent_at = tries + 1, time.monotonic()
                 with self._lock:
                     self._unsent[number] = None
@@ -95,6 +102,7 @@ class Caller:
                 try:
                     answer = heard.get(timeout=min(wait_s, left_s))
                 except Empty:
+                    bus.rounds.end((self._reader, number))  # no round waits for it again
                     if self._stored_at > sent_at:  # it is in the log, and each repetition makes that longer
                         wait_s = min(AGAIN_S_MAX, wait_s * 2)
                     continue
@@ -108,28 +116,32 @@ class Caller:
                 self._wishes.hear(number)
                 self._unsent.pop(number, None)
                 del self._waiting[number], self._sizes[number]
+            bus.rounds.end((self._reader, number))
 
     def take(self, answers: Iterable[tuple[int, Answer]]) -> None:
         """Hand answers to those who wait for them."""
-        with self._lock:
-            for number, answer in answers:
-                if number in self._waiting:
-                    self._waiting[number].put(answer)
+        for number, answer in answers:  # without the lock, which each thread that wakes wants at once
+            if (heard := self._waiting.get(number)) is not None:
+                heard.put(answer)
 
     def close(self) -> None:
         """Say that no answers are needed any more."""
         if self.log.bus.broken is None:
-            self._append(wire.dump_records([self._wishes.farewell()]))
+            self.log.bus.send(self._topic, wire.dump_records([self._wishes.farewell()]), self._reply)
 
     def _flush(self) -> None:
-        """Send what is unsent, unless enough is on its way."""
-        while True:
-            with self._lock:
-                now_s = time.monotonic()
-                while self._flying and self._flying[0] < now_s:
-                    self._flying.popleft()
-                if not self._unsent or len(self._flying) >= FLYING_MAX:
-                    return
+        """Have sent what is unsent."""
+        if self._unsent:
+            self.log.bus.rounds.send(self._take_unsent, at_once=self._by_members)
+
+    def _take_unsent(self) -> tuple[bytes, list[Hashable]]:
+        """Return messages with what is unsent, unless enough is on its way, and the wishes in them."""
+        lines, wishes = b"", list[Hashable]()
+        with self._lock:
+            now_s = time.monotonic()
+            while self._flying and self._flying[0] < now_s:
+                self._flying.popleft()
+            while self._unsent and len(self._flying) < FLYING_MAX:
                 together: list[Record] = []
                 size = 0
                 for number in list(self._unsent)[:TOGETHER_MAX]:
@@ -137,12 +149,11 @@ class Caller:
                     if together and size > WISH_BYTES_MAX:
                         break
                     together.append(self._wishes.record(number))
+                    wishes.append((self._reader, number))
                     del self._unsent[number]
                 self._flying.append(now_s + AGAIN_S)
-            self._append(wire.dump_records(together))
-
-    def _append(self, data: bytes) -> None:
-        self.log.bus.send(names.log_topic(self.log.group), data, names.answer_topic(self.log.word, self._reader))
+                lines += lines_of(self._topic, wire.dump_records(together), self._reply)
+        return lines, wishes
 
     def _hear(self, heard: Heard) -> None:
         """Called by the connection's thread: with answers of members, or what the fabric says to a record."""
@@ -189,8 +200,10 @@ def read_answers(data: bytes) -> list[tuple[int, Answer]] | None:
 
 def refusal(data: bytes) -> str:
     """Return why the fabric did not store a message; "" if it did."""
+    if b'"error"' not in data:
+        return ""
     try:
-        return str(json.loads(data or b"{}")["error"]["description"])
+        return str(json.loads(data)["error"]["description"])
     except (ValueError, TypeError, KeyError, RecursionError):
         return ""
 
@@ -208,7 +221,7 @@ def caller_of(group: str) -> Caller:
     """Return what this process calls a group by, made when it is needed first, and again when its connection has failed for good."""
     with _finding:
         if group not in _callers or _callers[group].is_over:
-            _callers[group] = Caller(GroupLog(group), "no member answers; is one running?")
+            _callers[group] = Caller(GroupLog(group), by_members=True)
         return _callers[group]
 
 

@@ -31,8 +31,8 @@ class Replica:
         self._news = threading.Condition()
         self._is_level = False
         self._judging = threading.Lock()
-        self._flying: dict[str, threading.Event] = {}
-        """What transactions of this process write that are on their way, and what tells of the end of each."""
+        self._flying: dict[str, threading.Lock] = {}
+        """What transactions of this process write that are on their way, and a lock that each holds to its end: an Event costs ten times as much."""
         self._error: Exception | None = None
         self._calling = threading.Lock()
         self._caller = Caller(GroupLog(group))
@@ -49,12 +49,14 @@ class Replica:
             for _log, ledger, done in Copy(self.group, Objects).follow():
                 with self._news:
                     # A copy that begins anew is shown when it is level: nobody sees again what was before.
-                    self._is_level = done is None or (self._is_level and ledger.state is self.objects)
-                    if self._is_level and isinstance(ledger.state, Objects):
+                    is_level = done is None or (self._is_level and ledger.state is self.objects)
+                    if is_level and isinstance(ledger.state, Objects):
                         self.objects = ledger.state
+                    self._is_level = is_level  # last: `_do` reads it without the lock
                     self._news.notify_all()
                 if done is not None:  # after it is known whether our copy has what the answer is about
-                    self._caller.take((one.number, one.answer) for one in done if one.client == self._caller.client)
+                    caller = self._caller
+                    caller.take([(one.number, one.answer) for one in done if one.client == caller.client])
         except Exception as error:  # noqa: BLE001  # whoever waits in another thread gets it
             with self._news:
                 self._error = error
@@ -77,7 +79,8 @@ class Replica:
 
         One that is bound to be void is not even sent: of the threads of a process each waits for the one before.
         """
-        written_by_us = threading.Event()
+        written_by_us = threading.Lock()
+        written_by_us.acquire()
         with self._judging:
             before = None if turn else next((self._flying[name] for name in read if name in self._flying), None)
             if before is None:
@@ -85,14 +88,17 @@ class Replica:
                     return VOID
                 self._flying.update(dict.fromkeys(written, written_by_us))
         if before is not None:
-            before.wait(TURN_S)
+            if before.acquire(timeout=TURN_S):
+                before.release()
             return VOID
         try:
             return str(self._do(["write", read, written, turn]))
         finally:
             with self._judging:
-                self._flying = {name: one for name, one in self._flying.items() if one is not written_by_us}
-            written_by_us.set()
+                for name in written:
+                    if self._flying.get(name) is written_by_us:
+                        del self._flying[name]
+            written_by_us.release()
 
     def take_turn(self) -> int:
         """Wait until nobody else changes the space; returns the number of our turn."""
@@ -158,7 +164,8 @@ class Replica:
                 caller = self._caller
             is_good, answer = found = caller.call(body)
             if found != FORGOTTEN:
-                self._wait(lambda: self._is_level, LEVEL_S, "its objects cannot be read")
+                if not self._is_level or self.is_over:
+                    self._wait(lambda: self._is_level, LEVEL_S, "its objects cannot be read")
                 return answer if is_good else BAD
 
 
@@ -168,6 +175,9 @@ _finding = threading.Lock()
 
 def replica_of(group: str) -> Replica:
     """Return this process's copy of a space, made when it is needed first, and again when it has failed for good."""
+    found = _replicas.get(group)
+    if found is not None and not found.is_over:  # for each attribute that is read: threads would queue at the lock
+        return found
     with _finding:
         if group not in _replicas or _replicas[group].is_over:
             _replicas[group] = Replica(group)
