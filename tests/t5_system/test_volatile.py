@@ -31,7 +31,7 @@ memory.close()
 
 
 def volatile_ones(grid):
-    return re.findall(r"volatile-\w+", grid.out("xos fs volumes"))
+    return sorted(set(re.findall(r"volatile-\w+", grid.out("xos fs volumes"))))
 
 
 def test_posix_shared_memory_is_shared_between_machines_and_goes_with_the_command(grid):

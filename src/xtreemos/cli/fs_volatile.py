@@ -110,15 +110,24 @@ async def _remove(vo: str | None, name: str) -> None:
 
 def _run(command: list[str], env: dict[str, str]) -> int:
     """Run the command to its end, whatever signal we get; return its exit code as a shell has it."""
+    started: list[subprocess.Popen[bytes]] = []
+    early: list[int] = []
+
+    def hear(number: int, _frame: object) -> None:
+        if not started:
+            early.append(number)
+        elif number in PASSED_ON:
+            started[0].send_signal(number)
+
+    for number in (*PASSED_ON, *FROM_TERMINAL):
+        if signal.getsignal(number) != signal.SIG_IGN:  # as by nohup: so it stays, for the command too
+            signal.signal(number, hear)
     try:
-        process = subprocess.Popen(command, env=env)
+        started.append(subprocess.Popen(command, env=env))
     except OSError as error:
         text.note(f"{command[0]}: {error.strerror}")
         return 127 if isinstance(error, FileNotFoundError) else 126
-    for number in PASSED_ON:
-        signal.signal(number, lambda got, _frame: process.send_signal(got))
-    for number in FROM_TERMINAL:
-        signal.signal(number, signal.SIG_IGN)
-    code = process.wait()
-    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for missed in early:
+        started[0].send_signal(missed)
+    code = started[0].wait()
     return code if code >= 0 else 128 - code
