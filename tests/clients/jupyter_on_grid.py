@@ -18,6 +18,6 @@ class TestKernel(jupyter_kernel_test.KernelTests):
     code_execute_result = ({"code": "1+2+3", "result": "6"},)
     code_display_data = ({"code": "from IPython.display import HTML, display; display(HTML('<b>x</b>'))", "mime": "text/html"},)
     code_history_pattern = "1?2*"
-    supported_history_operations = ("tail", "range", "search")
+    supported_history_operations = ("tail", "search")  # for a range IPython calls its own session 0, with or without a grid
     code_inspect_sample = "zip"
     code_clear_output = "from IPython.display import clear_output; clear_output()"
