@@ -120,7 +120,10 @@ def test_fsspec_s_tests_pass_on_a_volume(home):
 
 
 def test_jupyter_s_tests_for_kernels_pass(home):
-    assert "12 passed" in run(home, "slurm", f"{KERNEL}\n{PYTEST} --noconftest {OURS}/jupyter_on_grid.py")
+    """By unittest: pytest would end the test of the history at its part on ranges, which is skipped."""
+    told = run(home, "slurm", f"{KERNEL}\ncp {OURS}/jupyter_on_grid.py . && /usr/bin/python3 -m unittest jupyter_on_grid")
+    assert "Ran 12 tests" in told
+    assert "OK (skipped=1)" in told
 
 
 def test_jupyter_s_client_has_a_kernel_on_another_machine(home):
