@@ -54,7 +54,7 @@ class Modules(build_py):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
-            for name in ("criu", "catch", "view"):
+            for name in ("criu", "catch", "view", "shm"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
 
 

@@ -46,6 +46,7 @@ SETTINGS = {
     "XOS_NODE": "Set in a job: the node that it runs on.",
     "XOS_SMTP": "`HOST` or `HOST:PORT` of the mail server to which `--notify ADDRESS` hands its mail.",
     "XOS_VO": "Set in a job: the virtual organisation that it runs in.",
+    "XOS_VOLATILE": "Set for the command of `xos fs volatile`: the folder of its volume.",
 }
 EXIT_CODES = """| exit code | means |
 |---|---|

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import select
 import subprocess
@@ -44,12 +45,13 @@ def test_the_chat_of_the_page_runs_between_machines(grid, started):
         until(lambda: speaker.stdin.write("hello\n") and _arrived(listener, f"{name}: hello"), f"{name} is heard")  # noqa: B023  # called at once
     for one in (alice, bob):
         one.stdin.close()
-        assert one.wait(WAIT_S) == 0
+        assert one.wait(WAIT_S) == 0, one.stderr.read()
 
 
 def _arrived(listener, line):
     """Tell whether a line comes: who talks before the other listens must say it again."""
-    return _readable(listener.stdout) and line in listener.stdout.readline()
+    assert listener.poll() is None, listener.stderr.read()
+    return _readable(listener.stdout) and line.encode() in os.read(listener.stdout.fileno(), 1 << 16)  # select sees no buffer
 
 
 def _readable(stream):
@@ -61,6 +63,13 @@ def test_commands_filter_what_jobs_and_others_publish(grid, started):
     job = "xos run --node n2 -- python3 /run/xos/app/xtreemos/topics.py pub sim.heat 3 21.5"
     until(lambda: not grid.sh(job, user="bob").returncode and heard.poll() is not None, "the message has come")
     assert heard.communicate()[0] == '{"topic": "sim.heat", "value": 21.5}\n'
+
+
+def test_a_core_node_judges_the_filter_of_a_job(grid):
+    code = "from xtreemos.topics import *; t = topic('sim.>', where='value>20').open(); publish_now('sim.t', 3, 30); print(t.is_sifted, next(t).value)"
+    assert grid.out(f'PYTHONPATH=/run/xos/app xos run --node n2 -- python3 -c "{code}"') == "True 30\n"
+    knock = "import socket as s; s.socket(s.AF_UNIX).connect('/run/xtreemos/fit/demo/door.sock')"
+    assert b"PermissionError" in grid.sh(f'python3 -c "{knock}"').stderr
 
 
 def test_the_durable_subscription_of_the_page_misses_nothing(grid, started):
