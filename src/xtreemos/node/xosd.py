@@ -163,11 +163,7 @@ class Xosd:
             self.delegate = self.home_rule.delegate
             make_place = place_of
         self.jobs.live_in(self._host())
-        allowed = self.policy.check_ssh
-        self.seats = Seats(self.paths, self.accounts, self.vos, allowed, make_place, self.jobs.host.home, self.guests.gids)
-        self.logins = SshLogins(
-            jobs=self.jobs, accounts=self.accounts, vos=self.vos, doors=self.ssh, allowed=allowed, seats=self.seats, make_place=make_place
-        )
+        self.seats, self.logins = self._people(make_place)
         self.detached: dict[str, DetachedJobs] = {}
         self.leaving: set[str] = set()
         """VOs of which this node takes no new programs, because it waits for the last ones to end."""
@@ -177,6 +173,13 @@ class Xosd:
         self._tls = Server()
         self._stop = asyncio.Event()
         self.grows = growing.noted(self.paths) is not None
+
+    def _people(self, make_place: Callable[[str, str, int], object]) -> tuple[Seats, SshLogins]:
+        allowed = self.policy.check_ssh
+        seats = Seats(self.paths, self.accounts, self.vos, allowed, make_place, self.jobs.host.home, self.guests.gids)
+        return seats, SshLogins(
+            jobs=self.jobs, accounts=self.accounts, vos=self.vos, doors=self.ssh, allowed=allowed, seats=seats, make_place=make_place
+        )
 
     def _host(self) -> Host:
         host = Host(
