@@ -35,6 +35,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/fs.py
 	@$(PYTHON) bench/moves.py
 	@$(PYTHON) bench/shell.py
+	@$(PYTHON) bench/network.py
 
 soak: setup  ## long runs with faults
 	@XOS_EXPLORE=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t0_pure tests/t1_wire tests/t2_conformance

@@ -178,6 +178,8 @@ class Desk:
 
     async def _answer(self, words: list[str]) -> int:
         match words:
+            case ["processes" | "sums"] if not self._is_up():  # `ps` must not wait for it
+                self._view.clear()
             case ["processes"]:
                 await self._view.refresh()
             case ["sums"]:

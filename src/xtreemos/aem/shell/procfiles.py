@@ -15,6 +15,7 @@ from xtreemos.foundation.processes import Process
 FAR_PIDS = range(5_000_000, 10_000_000)  # as native/preload/shell.h has it
 FIELDS = 50  # of `stat`, behind the name
 STATE, PARENT, GROUP, SESSION, TERMINAL, FOREGROUND, THREADS, START, SIZE, RESIDENT = 0, 1, 2, 3, 4, 5, 17, 19, 20, 21
+SUMS = ("meminfo", "loadavg", "cpus")
 TICKS_PER_S = 100  # USER_HZ
 _STATES = {"R": "running", "S": "sleeping", "D": "disk sleep", "T": "stopped", "t": "tracing stop", "Z": "zombie"}
 

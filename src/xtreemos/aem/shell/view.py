@@ -108,6 +108,13 @@ class View:
             folder.rename(self._folder / str(pid))
         self._written[pid] = files
 
+    def clear(self) -> None:
+        """Show this machine as it is."""
+        for pid in list(self._written):
+            self.forget(pid)
+        for name in procfiles.SUMS:
+            (self._folder / name).unlink(missing_ok=True)
+
     def forget(self, pid: int) -> None:
         """Show a process no more."""
         if self._written.pop(pid, None) is not None:

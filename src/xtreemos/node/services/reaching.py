@@ -6,6 +6,7 @@ Where a connection comes from tells its job and user; where it was meant for, th
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import functools
 import logging
@@ -33,6 +34,7 @@ log = logging.getLogger(__name__)
 
 HOSTS = Path("/etc/hosts")
 CONNECTIONS_MAX = 250
+EACH_MAX = 100  # of one user
 SO_ORIGINAL_DST = 80
 IP_FREEBIND = 15
 
@@ -55,6 +57,7 @@ class Reaching:
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
         self._tickets: dict[tuple[str, str], bytes] = {}
         self._joined = Tasks()
+        self._open = collections.Counter[tuple[str, str]]()
 
     def follow(self, runtime: VoRuntime) -> None:
         """Keep the names of a VO's services true in its jobs, from now on."""
@@ -129,10 +132,17 @@ class Reaching:
         with contextlib.suppress(OSError):  # it was not meant for a service
             port, address = struct.unpack("!2xH4s8x", sock.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16))
             record = self._known.get(running.vo if running else "", {}).get(socket.inet_ntoa(address))
-        if running is None or record is None or record.port != port or len(self._joined) >= CONNECTIONS_MAX:
+        if running is None or record is None or record.port != port or len(self._joined) >= CONNECTIONS_MAX or self._open[running.vo, running.user] >= EACH_MAX:
             _reset(sock)
-        else:
-            self._joined.start(self._join(sock, running, record.name), f"{running.key} to {record.name}").add_done_callback(lambda _task: sock.close())
+            return
+        whose = running.vo, running.user
+
+        def over(_task: object) -> None:
+            self._open[whose] -= 1
+            sock.close()
+
+        self._open[whose] += 1
+        self._joined.start(self._join(sock, running, record.name), f"{running.key} to {record.name}").add_done_callback(over)
 
     def _ticket(self, running: Running) -> bytes:
         if not running.detached:

@@ -25,7 +25,8 @@ from xtreemos.xtreemfs.ticket import chain_judge, verify_ticket
 
 CONNECT_S = 2.0
 QUIET_S = 10.0  # a job that is to move has so long to finish its connections
-CONNECTIONS_MAX = 500  # of the 1024 descriptors that xosd may have
+CONNECTIONS_MAX = 400  # of the 1024 descriptors that xosd may have
+EACH_MAX = 200  # to one job
 
 
 def record_of(runtime: VoRuntime, name: str) -> Service | None:
@@ -108,6 +109,8 @@ class Serving:
         """Carry one connection to its end; False: the job does not take it."""
         if running.netns is None or running.key in self._quiet:
             return False
+        if self._open[running.key] >= EACH_MAX:
+            raise TryLater(f"job {running.job} of service {running.service} has {EACH_MAX} connections", "give it more --copies")
         self._open[running.key] += 1
         try:
             with tcp_socket_in(running.netns) as sock:
