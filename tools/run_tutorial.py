@@ -79,6 +79,16 @@ def commands(page: str) -> list[Command]:
     return found
 
 
+def behind_routers(page: str) -> list[Command]:
+    """Return a page's commands for a lab of four, whose n3 and n4 are behind routers and stand in for n2 and n3. Lists of machines are not compared."""
+    page = page.replace("n3", "n4").replace("n2", "n3").replace("'node!=n1'", "relayed").replace("--nodes 3", "--nodes 4 --core 1 --with routers")
+    found = commands(page)
+    for command in found:
+        if re.fullmatch(r"xos lab (up .*|list)|xos nodes", command.text) and len(command.expected) > 1:
+            command.expected = ["..."]
+    return found
+
+
 def _quoted(text: str) -> str:
     """Return a text as one word of bash, on one line."""
     return "$'" + text.replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n") + "'"
@@ -286,10 +296,12 @@ def main() -> int:
     parser = argparse.ArgumentParser(description="Type what documentation pages say, and compare.")
     parser.add_argument("pages", nargs="*", metavar="PAGE", default=[str(ROOT / "docs" / "tutorial.md")])
     parser.add_argument("--name", default="tutorial", help="name of the lab; removed first and at the end")
+    parser.add_argument("--routers", action="store_true", help="with two of four machines behind routers")
     chosen = parser.parse_args()
+    read = behind_routers if chosen.routers else commands
     down = [XOS, "lab", "down", "--name", chosen.name]
     subprocess.run(down, check=True, stdout=subprocess.DEVNULL)
-    todo = {page: [one for one in commands(Path(page).read_text(encoding="utf-8")) if "needs" not in one.directives] for page in chosen.pages}
+    todo = {page: [one for one in read(Path(page).read_text(encoding="utf-8")) if "needs" not in one.directives] for page in chosen.pages}
     if any(command.prompt.startswith("root@") for page in todo.values() for command in page):
         subprocess.run([XOS, "lab", "up", "--bare", "--nodes", "3", "--name", chosen.name], check=True, stdout=subprocess.DEVNULL)
     try:

@@ -63,6 +63,34 @@ def test_connections_between_parts_outlive_the_daemon_that_carries_them(grid):
     assert grid.out("cd moves/talk; touch go; until [ -s code ]; do sleep 0.05; done; cat out code").split() == ["1", "2", "0"]
 
 
+@pytest.mark.parametrize("start", ["xos sub --nodes 1 --", f"({BOTH} --"])
+def test_a_part_that_is_added_is_reached_by_name_and_ends_with_the_job(grid, start):
+    program = "echo $XOS_JOB >job; until [ -e up ]; do sleep 0.05; done; $XOS_RSH -n $(tail -1 $XOS_HOSTFILE) hostname >said"
+    script = f"""
+        {start} sh -c '{program}' {") </dev/null &>/dev/null &" if "(" in start else ">submitted"}
+        until [ -s job ]; do sleep 0.05; done
+        xos run -n --into $(cat submitted 2>/dev/null || cat job) --part --node n2 -- sh -c '$XOS_RSH -n p0 hostname; touch up; sleep 1000' 2>/dev/null || cat said
+    """
+    assert run(grid, script).split() == ["p0", "p2" if "(" in start else "p1"]
+
+
+def test_what_a_part_wrote_last_arrives(grid):
+    program = """
+import os, socket, time
+if os.environ["XOS_PART"] == "0":
+    line, count = socket.create_server(("", 5000)).accept()[0], 0
+    while data := line.recv(1 << 14):
+        count += len(data)
+    print(count)
+else:
+    while (line := socket.socket()).connect_ex(("p0", 5000)):
+        time.sleep(0.05)
+    line.sendall(bytes(20_000_000))
+    os._exit(0)
+"""
+    assert grid.out(f"{BOTH} --each -- python3 -c '{program}'") == "20000000\n"
+
+
 def test_a_job_that_wants_more_nodes_than_there_are_is_told_so(grid):
     done = grid.sh("xos run --nodes 3 -- true")
     assert (done.returncode, done.stderr) == (75, b"xos: the job wants 3 nodes, and 2 can take it; see `xos nodes`\n")

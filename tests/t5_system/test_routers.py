@@ -5,12 +5,14 @@ Programs that are not installed are skipped: `tools/parallel-clients.sh` fetches
 
 from __future__ import annotations
 
+import itertools
 import os
 import shutil
 
 import pytest
 
 from kits.grid import ROOT, Grid, until
+from kits.services import WEB, furnish
 
 CLIENTS = ROOT / "build" / "parallel-clients"
 RING = r"""
@@ -111,3 +113,95 @@ def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
         four.lab("heal", "n4")
     assert four.out("cat code") == "75\n"
     assert "part p2 on node n4 has ended" in four.out("cat err")
+
+
+def configure(grid: Grid, node: str, **settings: object) -> None:
+    change = f"import json; path = '/var/lib/xtreemos/node/node.json'; text = json.dumps(json.load(open(path)) | {settings!r}); open(path, 'w').write(text)"
+    grid.out("python3 - && xos up --restart", stdin=change.encode(), user=None, node=node, timeout_s=200)
+
+
+def test_the_others_hear_that_a_part_is_lost_and_go_on(four):
+    program = """
+import os, socket, time
+if os.environ["XOS_PART"] == "0":
+    line = socket.create_server(("", 5000)).accept()[0]
+    open("waits", "w")
+    for ask in (lambda: line.recv(1), lambda: socket.create_connection(("p2", 5000))):
+        try: ask()
+        except OSError as error: print(type(error).__name__)
+    print(*open(os.environ["XOS_HOSTFILE"]).read().split())
+while os.environ["XOS_PART"] == "2" and (line := socket.socket()).connect_ex(("p0", 5000)):
+    time.sleep(0.05)
+while os.environ["XOS_PART"] != "0" and not os.path.getsize("heard"):
+    time.sleep(0.2)
+"""
+    start = THREE.removesuffix("--") + "--each --lose-part -- python3 lose.py"
+    four.out(f"cat >lose.py; rm -f code waits; ({start} >heard 2>err; echo $? >code) </dev/null &>/dev/null &", stdin=program.encode())
+    until(lambda: four.home("n1", "waits").exists(), "it runs", 200)
+    four.lab("cut", "n4")
+    try:
+        until(lambda: four.home("n1", "code").exists(), "it ends", 200)
+    finally:
+        four.lab("heal", "n4")
+    assert four.out("cat code heard").split() == ["0", "ConnectionResetError", "ConnectionRefusedError", "p0", "p1"]
+
+
+def test_parts_speak_by_vxlan_where_both_owners_call_their_network_private(four):
+    talk = "head -c 50M /dev/zero | $XOS_RSH p1 cat | wc -c; $XOS_RSH -n p2 hostname; ip -o route get 10.245.0.2; ip -o route get 10.245.0.3"
+    for node, devices in (("n1", ["xg0", "xg0"]), ("n2", ["xv0", "xg0"])):
+        configure(four, node, private_networks=["10.78.0.0/16"])
+        until(lambda: four.out("xos nodes").count("by relay") == 2, "all are back", 100)
+        count, name, *routes = four.out(f"xos run --nodes 3 --on 'node!=n4' -- sh -c '{talk}'").splitlines()
+        assert (count, name, [route.split()[2] for route in routes]) == (str(50 << 20), "p2", devices)
+
+
+def test_a_machine_behind_a_router_keeps_files_if_its_owner_says_so(four):
+    def write(name: str) -> str:
+        return four.out(f"head -c 20M /dev/urandom >{name}; sync {name}; xos fs where {name}", node="n3")
+
+    assert "n3" not in write("far")
+    configure(four, "n3", stores_by_relay=True)
+    names = (f"near{number}" for number in itertools.count())
+    name = until(lambda: "n3" in write(one := next(names)) and one, "it gets files", 100)
+    assert len({four.out(f"sha256sum {name}", node=node) for node in ("n2", "n3", "n4")}) == 1
+    assert "n1 relays for n3: " in four.out("xos top -n 1")
+
+
+def test_ray_computes_on_its_parts(four):
+    start = "ray start --head --node-ip-address p0 --num-cpus 0 --include-dashboard false; for part in p1 p2; do $XOS_RSH -n $part ray start --address p0:6379 --num-cpus 1; done"
+    program = "import ray, socket\nray.init(logging_level=40)\nname = ray.remote(lambda: socket.gethostname())\n"
+    program += "print(*sorted(ray.get([name.options(resources={f'node:10.245.0.{n}': 0.1}).remote() for n in (2, 3)])))"
+    script = f"cat >rays.py; {client(four, 'ray')} sh -c '({start}) >ray.log 2>&1; python rays.py'"
+    assert four.out(script, stdin=program.encode(), timeout_s=600).splitlines()[-1] == "p1 p2"
+
+
+def test_a_notebook_starts_once_opens_in_the_browser_and_tells_what_it_lacks(four):
+    assert b"pip install jupyterlab" in four.sh("xos notebook --on 'node!=n1'", timeout_s=200).stderr
+    client(four, "jupyter")
+    browser = '#!/bin/sh\ncurl -sS "$1"api/status >~/seen 2>&1'
+    script = """
+        cat >browser; chmod +x browser; export BROWSER=$PWD/browser PATH=/opt/bin:$PATH
+        for time in 1 2; do rm -f ~/seen; xos notebook --on 'node!=n1' </dev/null & until [ -s ~/seen ]; do sleep 0.1; done; kill $!; wait; grep -o kernels ~/seen; done
+    """
+    said = four.out(script, stdin=browser.encode(), timeout_s=400)
+    four.kill_all()
+    assert [said.count(words) for words in ("starts as job", "runs as job", "kernels")] == [1, 1, 2]
+
+
+def test_the_world_reaches_a_service_only_while_its_user_and_the_owner_both_say_so(four):
+    certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -keyout /root/key -out /root/chain 2>/dev/null"
+    ask = "curl -sS --max-time 30 --cacert /root/chain https://localhost:8443"
+    furnish(four)
+    exposed = [{"service": name, "user": user, "port": port, "certificate": "/root/chain", "key": "/root/key"}
+               for name, user, port in (("wiki", "alice@demo", 8443), ("wiki", "bob@demo", 8444))]  # fmt: skip
+    configure(four, "n2", exposed=exposed)
+    assert "service wiki is not exposed at port 8443 with /root/chain: No such file" in four.out("xos status", user=None, node="n2")
+    four.out(certificate, user=None, node="n2")
+    configure(four, "n2")
+    four.out(f"xos sub --node n3 --name wiki --share vo {WEB}; xos run -- curl -sS wiki:8080")
+    assert four.sh(ask, user=None, node="n2").stdout == b""
+    four.out(f"xos sub --node n3 --name wiki --share world {WEB}")
+    until(lambda: four.sh(ask, user=None, node="n2").stdout == b"n3\n", "it answers")
+    assert four.sh(ask.replace("8443", "8444"), user=None, node="n2").stdout == b""
+    assert four.out(f"{certificate}; {ask}", user=None, node="n2") == "n3\n", "a renewed certificate is shown at once"
+    four.kill_all()

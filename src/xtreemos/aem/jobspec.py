@@ -6,6 +6,7 @@ Checked once, here, when it is built or decoded; everything behind this module m
 from __future__ import annotations
 
 import resource
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -76,17 +77,31 @@ class Input(msgspec.Struct, frozen=True):
 
 
 class Part(msgspec.Struct, frozen=True):
-    """One of `count` parts of a parallel job, whose name is that of its part 0, `of`. `each`: all run the program, not only the first."""
+    """One of `count` parts of a parallel job, whose name is that of its part 0, `of`. `each`: all run the program, not only the first.
+
+    `is_late`: it was added to the running job, and ends with part 0.
+    """
 
     of: str
     index: int
     count: int
     each: bool = False
+    is_late: bool = False
 
     def __post_init__(self) -> None:
         check_job(self.of)
         if not 0 <= self.index < self.count <= PARTS_MAX:
             raise BadSpec(f"a job has 1 to {PARTS_MAX} parts")
+
+
+def without(nodes: Sequence[str], index: int) -> list[str]:
+    """Return the nodes of a job's parts when one of these is gone. Its number is not used again."""
+    return ["" if at == index else node for at, node in enumerate(nodes)]
+
+
+def merged(known: Sequence[str], told: Sequence[str]) -> list[str]:
+    """Return what two lists of the nodes of a job's parts say together: parts come and go, and never change their node."""
+    return [*(ours and theirs and ours for ours, theirs in zip(known, told, strict=False)), *known[len(told) :], *told[len(known) :]]
 
 
 class Ancestor(msgspec.Struct, frozen=True, array_like=True):

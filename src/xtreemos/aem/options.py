@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, NoReturn
 
 from xtreemos.aem.course import CHECK_S
-from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX
+from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, both
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
 from xtreemos.names import ARRAY_TASKS_MAX, check_service
@@ -121,13 +121,15 @@ class RunOptions:
     standby: bool = False
     adopt: bool = False
     into: str | None = None
+    part: bool = False
+    """It is one more part of the parallel job `into`."""
 
 
 def _add_service(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     add("--name", default="", metavar="NAME", help="it is a service: jobs and `xos forward` reach its --port by this name")
     add("--port", type=int, default=0, metavar="PORT", help="on which it listens")
-    add("--share", default="owner", metavar="WHO", help="who may connect: owner (the default), group:NAME or vo")
+    add("--share", default="owner", metavar="WHO", help="who may connect: owner (the default), group:NAME, vo, or world: also where an owner exposes it")
     add("--copies", type=int, metavar="N", help="keep N of it alive under the one name")
     add("--standby", action="store_true", help="keep one alive, and never two: the next starts when this one is surely dead")
 
@@ -138,8 +140,8 @@ def _service(found: Any) -> dict[str, Any]:
         return {}
     if not found.name or not 0 < found.port < 65536:
         raise UsageError("a service needs a name and a port", "write for example --name wiki --port 8080")
-    if not re.fullmatch(r"owner|vo|group:[a-z0-9_-]{1,64}", found.share):
-        raise UsageError(f"--share {found.share[:64]} is none of owner, group:NAME and vo")
+    if not re.fullmatch(r"owner|vo|world|group:[a-z0-9_-]{1,64}", found.share):
+        raise UsageError(f"--share {found.share[:64]} is none of owner, group:NAME, vo and world")
     if found.count is not None or found.nodes or (found.copies is not None and (found.standby or not 1 <= found.copies <= COPIES_MAX)):
         raise UsageError(f"a service has 1 to {COPIES_MAX} --copies, or --standby; neither --count nor --nodes")
     kept = {"always": True, "count": found.copies or 1, "array": found.copies is not None} if found.copies or found.standby else {}
@@ -159,6 +161,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--no-stdin", action="store_true", help="give the program no standard input (like ssh -n)")
     parser.add_argument("--cpus", type=float, metavar="N", help="cores the program may use, fractions allowed")
     parser.add_argument("--memory", type=size_bytes, metavar="SIZE", help="memory limit, for example 2G")
+    parser.add_argument("--gpus", type=int, default=0, metavar="N", help="only nodes with so many GPUs; the program sees all of its node")
     parser.add_argument("--time", type=duration_s, metavar="TIME", help="wall-clock limit, for example 90s, 10m, 2h")
     parser.add_argument(
         "--on", type=_query_text, metavar="EXPR", help="only nodes that match, for example 'cpus>=8 and arch==x86_64'"
@@ -201,6 +204,7 @@ def _parser(name: str) -> Parser:
             help="a terminal on the far side even if only one side is one",
         )
         parser.add_argument("--into", metavar="JOB", help="beside a running job of yours: with its processes, its network and its folder")
+        parser.add_argument("--part", action="store_true", help="with --into: as one more part of that parallel job, on any node")
         parser.add_argument("-T", "--no-tty", dest="tty", action="store_false", help="no terminal on the far side")
         parser.add_argument("-X", dest="display", action="store_true", default=None, help="its windows open on your X11 display, all of which it can see")
         parser.add_argument("-x", dest="display", action="store_false", help="it does not get your display, though it is a program with windows")
@@ -283,6 +287,8 @@ def own_words(name: str, words: list[str]) -> list[str]:
 
 
 def _check_parts(found: Any) -> None:
+    if getattr(found, "part", False) and (not found.into or found.retry or found.keep is not None):
+        raise UsageError("--part needs --into JOB, and takes neither --retry nor --keep")
     if found.nodes is None and (found.each or found.lose_part):
         raise UsageError("--each and --lose-part are for parallel jobs", "add --nodes N")
     if found.nodes is not None and not 1 <= found.nodes <= PARTS_MAX:
@@ -319,7 +325,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         cpus=found.cpus,
         memory_bytes=found.memory,
         wall_s=found.time,
-        where=found.on,
+        where=both(found.on, f"gpus>={found.gpus}") if found.gpus > 0 else found.on,
         node=found.node,
         env=list(found.env),
         cwd=found.cwd or None,
@@ -344,5 +350,6 @@ def parse(name: str, words: list[str]) -> RunOptions:
         lose_part=found.lose_part,
         adopt=found.adopt,
         into=getattr(found, "into", None),
+        part=getattr(found, "part", False),
     )
     return replace(chosen, **_service(found))

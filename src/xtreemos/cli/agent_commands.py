@@ -31,6 +31,7 @@ COMMANDS = {
     "checkpoint": "Save a running job, which goes on; without a job, list your checkpoints.",
     "restart": "Go on from a checkpoint, as a new job.",
     "services": "List the VO's services.",
+    "notebook": "Start JupyterLab on a node, unless yours runs, and show it in your browser.",
     "forward": "Bring a service to a port of this machine: xos forward NAME [PORT].",
     "open": "Show a service in your browser.",
     "top": "Show your jobs and the nodes, again every second.",

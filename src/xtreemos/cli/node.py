@@ -161,6 +161,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
             print(f"VO {row['vo']}: {said}")
     for row in found["unserved"]:
         print(f"VO {row['vo']}: not served: {row['reason']}")
+    for why in found.get("unexposed", ()):
+        print(f"{why}; correct node.json, then `xos up --restart`")
     for vo in found.get("opening", ()):  # an older xosd does not tell
         print(f"VO {vo}: is being opened")
     if found.get("grows"):

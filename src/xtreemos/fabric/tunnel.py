@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from typing import Any
+from typing import Any, Protocol
 
 from xtreemos.fabric.rpc import Call
 from xtreemos.foundation.cancelling import cancel_all
@@ -14,13 +14,40 @@ from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame, Kind
 ACK_BYTES = WINDOW_BYTES // 4
 
 
-class Tunnel:
-    """One end. The socket is non-blocking, and stays its owner's."""
+class Wire(Protocol):
+    """Where a tunnel's bytes come from and go to. Raises OSError."""
 
-    def __init__(self, call: Call, sock: socket.socket, received: int = 0) -> None:
+    async def read(self) -> bytes:
+        """Return at most CHUNK_BYTES; none at the end."""
+
+    async def write(self, data: bytes) -> None:
+        """Write all of it."""
+
+    def end(self) -> None:
+        """Nothing more will be written."""
+
+
+class _Socket:
+    def __init__(self, sock: socket.socket) -> None:
+        self._sock = sock
+
+    async def read(self) -> bytes:
+        return await asyncio.get_running_loop().sock_recv(self._sock, CHUNK_BYTES)
+
+    async def write(self, data: bytes) -> None:
+        await asyncio.get_running_loop().sock_sendall(self._sock, data)
+
+    def end(self) -> None:
+        self._sock.shutdown(socket.SHUT_WR)
+
+
+class Tunnel:
+    """One end. A socket is non-blocking, and stays its owner's."""
+
+    def __init__(self, call: Call, wire: socket.socket | Wire, received: int = 0) -> None:
         """`received`: bytes that were taken from the call before."""
         self._call = call
-        self._sock = sock
+        self._wire: Wire = _Socket(wire) if isinstance(wire, socket.socket) else wire
         self._sent = self._acked = 0
         self._room = asyncio.Event()
         self._arrived: asyncio.Queue[bytes] = asyncio.Queue()
@@ -43,7 +70,7 @@ class Tunnel:
             await cancel_all([*tasks, ways, hearing])
 
     async def _send(self) -> None:
-        while data := await asyncio.get_running_loop().sock_recv(self._sock, CHUNK_BYTES):
+        while data := await self._wire.read():
             while self._sent + len(data) - self._acked > WINDOW_BYTES:
                 self._room.clear()
                 await self._room.wait()
@@ -70,9 +97,9 @@ class Tunnel:
     async def _write(self) -> None:
         told = 0
         while data := await self._arrived.get():
-            await asyncio.get_running_loop().sock_sendall(self._sock, data)
+            await self._wire.write(data)
             self._written += len(data)
             if self._written - told >= ACK_BYTES:
                 told = self._written
                 self._call.send_ack(0, told)
-        self._sock.shutdown(socket.SHUT_WR)
+        self._wire.end()

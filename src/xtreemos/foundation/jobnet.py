@@ -34,6 +34,8 @@ SERVICE_PORT = NODE_PORTS[0]
 FIRST, LAST = 2, 65534
 TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
+VXLAN_PORT = NODE_PORTS[0]  # of UDP
+VXLAN_MTU = 1450
 TABLE = "xtreemos_jobs"
 
 
@@ -81,11 +83,24 @@ def add_tun(path: str, name: str, address: str) -> None:
         f"route replace default via {GATEWAY} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
         f"link set {name} addrgenmode none mtu {TUN_MTU} txqueuelen {TUN_QUEUE}", f"link set {name} up",
     ]  # fmt: skip
-    _run(["nsenter", f"--net={path}", "ip", "-batch", "-"], "\n".join(lines))
+    run_in(path, "ip", lines)
 
 
-def ruleset(*, outgoing: bool, node_ports: Sequence[int]) -> str:
-    """Return the nftables rules of all job networks of a node. Pure; replaces what an earlier life left."""
+def add_vxlan(path: str, name: str, hardware: str, number: int, local: str, interface: str) -> None:
+    """Give a job's network a vxlan device whose UDP socket is the node's. It sends only where it is told to. Raises NetworkFailed."""
+    size, way = ("", f"dev {interface}") if interface else (f"mtu {VXLAN_MTU}", "")
+    _run(f"ip link add {name} netns {path} address {hardware} {size} type vxlan id {number} dstport {VXLAN_PORT} local {local} {way} nolearning".split())
+    run_in(path, "ip", [f"link set {name} addrgenmode none", f"link set {name} up"])
+
+
+def run_in(path: str, program: str, lines: Sequence[str]) -> None:
+    """Give `ip` or `bridge` commands in a job's network. Raises NetworkFailed."""
+    _run(["nsenter", f"--net={path}", program, "-batch", "-"], "\n".join(lines))
+
+
+def ruleset(*, outgoing: bool, node_ports: Sequence[int], private: Sequence[str] = ()) -> str:
+    """Return the nftables rules of all job networks of a node; vxlan is taken from the `private` networks only. Pure; replaces what an earlier life left."""
+    strangers = f"udp dport {VXLAN_PORT} ip saddr != {{ {', '.join(private)} }} drop" if private else ""
     listed = ", ".join(map(str, node_ports))
     allowed = f'iifname "{PREFIX}*" tcp dport {{ {listed} }} accept' if node_ports else ""
     leave = "accept" if outgoing else "reject with icmpx admin-prohibited"
@@ -99,6 +114,7 @@ table inet {TABLE} {{
     iifname "{PREFIX}*" icmp type echo-request accept
     iifname "{PREFIX}*" ct status dnat tcp dport {SERVICE_PORT} accept
     {allowed}
+    {strangers}
     iifname "{PREFIX}*" reject with icmpx admin-prohibited
   }}
   chain forward {{
@@ -107,6 +123,7 @@ table inet {TABLE} {{
     iifname "{PREFIX}*" ip saddr != {SUBNET} drop
     iifname "{PREFIX}*" meta nfproto ipv6 drop
     iifname "{PREFIX}*" tcp dport {NODE_PORTS[0]}-{NODE_PORTS[-1]} reject with tcp reset
+    iifname "{PREFIX}*" udp dport {VXLAN_PORT} drop
     iifname "{PREFIX}*" {leave}
     oifname "{PREFIX}*" ct state established,related accept
     oifname "{PREFIX}*" drop
@@ -147,14 +164,14 @@ class JobNetPool:
         self._last = FIRST - 1
         self._lock = threading.Lock()
 
-    def open(self, keep: Sequence[str] = ()) -> None:
+    def open(self, keep: Sequence[str] = (), private: Sequence[str] = ()) -> None:
         """Remove what an earlier life left, but for the paths in `keep` (of running jobs); set the rules, switch forwarding on.
 
         Call once, before anything else.
         """
         self._dir.mkdir(parents=True, exist_ok=True, mode=0o711)
         self.destroy_all(keep)
-        _run(["nft", "-f", "-"], ruleset(outgoing=self._outgoing, node_ports=self._node_ports))
+        _run(["nft", "-f", "-"], ruleset(outgoing=self._outgoing, node_ports=self._node_ports, private=private))
         if self._outgoing:
             Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 

@@ -9,6 +9,7 @@ import socket
 import struct
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import TypeVar
 
 CLONE_NEWNET = 0x40000000
@@ -45,3 +46,13 @@ def open_tun(netns: str, name: str) -> int:
         os.close(fd)
         raise
     return fd
+
+
+def tcp_table(netns: str) -> str:
+    """Return the kernel's tables of TCP sockets there, as /proc/net/tcp has them. Raises OSError."""
+    return _made_in(netns, lambda: "".join(path.read_text() for path in Path("/proc/thread-self/net").glob("tcp*")))
+
+
+def take_any_way_back(netns: str) -> None:
+    """Have a network take packets at devices that are made from now on, though it would answer by another one. Raises OSError."""
+    _made_in(netns, lambda: [Path(f"/proc/sys/net/ipv4/conf/{which}/rp_filter").write_text("0") for which in ("all", "default")])

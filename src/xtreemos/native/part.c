@@ -3,6 +3,7 @@
  *
  *   part INDEX COUNT first|each PROGRAM ...   serve remote shells; wait until all parts are there; then become the program,
  *                                             with `first` in part 0 only: the others wait for their end
+ *   part INDEX COUNT late PROGRAM ...         the same in a part that is added to a running job: it waits for nobody
  *   rsh [-OPTION ...] pN WORDS ...            have part N run the words by `sh -c`, as ssh would (-n: without input); what mpirun calls
  *
  * Only the job's own parts reach these ports, so nobody is asked who he is.
@@ -181,7 +182,7 @@ int main(int argc, char **argv)
         return remote_shell(argv + 1);
     int index = argc > 4 ? atoi(argv[1]) : -1, count = argc > 4 ? atoi(argv[2]) : 0;
     if (index < 0 || index >= count || count > PARTS_MAX)
-        return dprintf(2, "usage: part INDEX COUNT first|each PROGRAM ...\n"), 2;
+        return dprintf(2, "usage: part INDEX COUNT first|each|late PROGRAM ...\n"), 2;
     int listener = socket_at(index, SHELL_PORT, 1);
     if (listener < 0)
         die(EXIT_TRY_LATER, "the job has no network of its own");
@@ -193,8 +194,9 @@ int main(int argc, char **argv)
         serve(listener);
     }
     close(listener);
-    meet(index, count);
-    while (index && strcmp(argv[3], "each"))
+    if (strcmp(argv[3], "late"))
+        meet(index, count);
+    while (index && !strcmp(argv[3], "first"))
         pause();
     execvp(argv[4], argv + 4);
     if (errno == ENOENT)

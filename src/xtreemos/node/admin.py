@@ -68,6 +68,7 @@ class Daemon(moving.Daemon, Protocol):
     moves: MoveService
     calling: dict[str, Calling]
     relay: Relay
+    unexposed: list[str]
 
     def vo_folder(self, vo: str) -> Path: ...
     async def open_vo(self, entry: VoEntry) -> VoRuntime: ...
@@ -135,6 +136,7 @@ class Admin:
             "node": node.config.name, "address": node.config.address, "core": node.config.core and not node.config.relays,
             "grid": node.config.grid, "pid": os.getpid(),
             "ailments": sorted(ailments - {""}), "jobs": node.jobs.running_count, "free": node.jobs.free, "jobd": node.jobs.life != "", "vos": rows,
+            "unexposed": node.unexposed,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
             "tmp": node.scratch.trouble, "paused": wishes.is_paused(node.paths),

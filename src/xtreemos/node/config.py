@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import ipaddress
-from typing import Any, Literal
+from typing import Annotated, Any, Literal
 
 import msgspec
 
@@ -15,6 +15,17 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import check_node
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import NoGrid
+
+
+class Exposed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A service that the world reaches by TLS at a port of this machine, if it is that of `user`, written NAME@VO, and he shares it so."""
+
+    service: str
+    user: str
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+    certificate: str
+    """Path of a PEM file with the chain, and with the key unless `key` names another one."""
+    key: str = ""
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,6 +54,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """If nobody reaches it, it lets members come by the relays of core nodes."""
     relay_bytes_per_s: int = 100 << 20
     """What a core node's relay carries for each such node; 0: it is none."""
+    stores_by_relay: bool = False
+    """It gets new files though others reach it only by a relay."""
+    private_networks: list[str] = []
+    """Such as 10.1.0.0/16: nobody listens in there, so parts of jobs may speak without encryption."""
+    exposed: list[Exposed] = []
     site: str = ""
     """Where the machine stands, in the owner's word, for policies that are the same on many machines."""
     files: Literal["grid", "local"] = "grid"
@@ -115,7 +131,20 @@ def complaints(paths: NodePaths, config: NodeConfig) -> list[str]:
         said.append(f'in {path} "network" is neither "outgoing" nor "none": programs of guests reach no other machine')
     if config.metrics and metrics_at(config) is None:
         said.append(f'in {path} "metrics" is no address with a port, such as "127.0.0.1:9176": none are served')
+    said += [f'in {path} "private_networks" has {text!r}, which is no network such as "10.1.0.0/16"' for text in config.private_networks if not _network(text)]
     return said
+
+
+def _network(text: str) -> list[ipaddress.IPv4Network]:
+    try:
+        return [ipaddress.IPv4Network(text, strict=False)]
+    except ValueError:
+        return []
+
+
+def private_networks(config: NodeConfig) -> list[ipaddress.IPv4Network]:
+    """Return the networks that the owner calls private, of which none lies in another."""
+    return list(ipaddress.collapse_addresses(network for text in config.private_networks for network in _network(text)))
 
 
 def metrics_at(config: NodeConfig) -> tuple[str, int] | None:

@@ -85,6 +85,7 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.services.exposing import Door
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.tree.service import Trees
@@ -141,9 +142,11 @@ class Xosd:
         )
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.displays = Displays(self.jobs)
-        self.parts = Parts(self.jobs, self.vos)
+        self.parts = Parts(self.jobs, self.vos, lambda: self.config)
         self.serving = Serving(self.jobs, self.vos)
         self.reaching = Reaching(self.jobs, self.vos)
+        self.unexposed: list[str] = []
+        """Why services that the owner exposes are not."""
         self.arrays = Arrays(self.jobs)
         self.samples = Samples(self.jobs)
         self.deposits = Deposits(self.vos)
@@ -155,7 +158,7 @@ class Xosd:
         self.calling: dict[str, Calling] = {}
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
-        self.dir = DirService(self.vos, self.config.name)
+        self.dir = DirService(self.vos, self.config.name, self._relays, stores_by_relay=self.config.stores_by_relay)
         make_place: Callable[[str, str, int], object] = ensure_home
         self.delegate = folder_homes(self.policy, self.accounts.uid_for)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
@@ -254,6 +257,7 @@ class Xosd:
 
     def _give_net(self, path: str, vo: str) -> None:
         self.displays.close(path)
+        self.parts.let_go(path)
         if self.nets is not None:
             self.nets.give_back(path, vo)
 
@@ -312,8 +316,7 @@ class Xosd:
         self.spawn(self.moving.tell_nodes(), "tell that this node has moved")
         self.spawn(self.jobs.follow(), "follow jobd")
         self.spawn(orphans.reap(self.jobs), "orphans")
-        self.spawn(self.parts.recover(), "networks of parallel jobs")
-        self.spawn(self.reaching.run(), "the way to services")
+        self._start_networks()
         self.spawn(self.jobs.sweep(), "sweep")
         self.spawn(self.samples.run(), "what jobs use")
         self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
@@ -329,6 +332,11 @@ class Xosd:
             for runtime in self.vos.values():
                 self._look_whether_to_grow(runtime)
         self.opened.set()
+
+    def _start_networks(self) -> None:
+        self.spawn(self.parts.recover(), "networks of parallel jobs")
+        self.spawn(self.reaching.run(), "the way to services")
+        self.unexposed = [why for exposed in self.config.exposed if (why := Door(exposed, self.vos, self.reaching.dialer).open())]
 
     def _is_guest(self, uid: int) -> bool:
         """Tell whether a uid is a member's; as long as a VO has not been heard of, whoever was one still is."""

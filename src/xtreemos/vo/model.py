@@ -169,7 +169,7 @@ class JobSettings(Record, frozen=True, kw_only=True):
 class Service(Record, frozen=True, kw_only=True):
     """A name by which jobs of one user are reached, key `service.NAME` in bucket `pub`. It is his until he gives it up.
 
-    `share`: who else may connect: `owner` (nobody), `vo`, or `group:NAME`. `number`: makes its address in jobs. `job`: the last job or array
+    `share`: who else may connect: `owner` (nobody), `vo`, `group:NAME`, or `world`: the VO, and anybody where an owner exposes it. `number`: makes its address in jobs. `job`: the last job or array
     that was submitted for it; `alone`: no other may run beside that.
     """
 
@@ -183,7 +183,7 @@ class Service(Record, frozen=True, kw_only=True):
 
     def admits(self, user: PublicUser) -> bool:
         """Tell whether a member may connect."""
-        return user.state == "active" and (user.name == self.user or self.share in ("vo", *(f"group:{group}" for group in user.groups)))
+        return user.state == "active" and (user.name == self.user or self.share in ("vo", "world", *(f"group:{group}" for group in user.groups)))
 
 
 class TopicsVoid(Record, frozen=True, kw_only=True):

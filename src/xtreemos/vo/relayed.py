@@ -20,7 +20,7 @@ from xtreemos.vo.x509 import vo_dns
 
 AHEAD_S: Final = 0.3  # each way has so long before the next one is tried beside it
 ASK_S: Final = 3.0
-Door = Literal["rpc", "ssh"]
+Door = Literal["rpc", "ssh", "osd"]
 T = TypeVar("T", rpc.Peer, rpc.ClientCall, socket.socket)
 
 

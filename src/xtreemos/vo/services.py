@@ -24,7 +24,7 @@ class ClaimParams(msgspec.Struct, forbid_unknown_fields=True):
 
     name: str
     port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
-    share: Annotated[str, msgspec.Meta(pattern=r"^(owner|vo|group:[a-z0-9_-]{1,64})\Z")]
+    share: Annotated[str, msgspec.Meta(pattern=r"^(owner|vo|world|group:[a-z0-9_-]{1,64})\Z")]
     job: Annotated[str, msgspec.Meta(max_length=32)]
     after: str = ""
     alone: bool = False

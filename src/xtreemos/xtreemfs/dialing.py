@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import time
 
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Peer
+from xtreemos.vo import relayed
 from xtreemos.vo.grid import split_endpoint
 from xtreemos.vo.tls import Identity, client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
@@ -47,4 +49,8 @@ async def dial_tls(record: MrcRecord | OsdRecord, identity: Identity) -> Peer:
     host, port = split_endpoint(record.address)
     who = identify_node(identity.trust, time.time, record.node)
     context, name = client_context(identity.trust, identity), vo_dns(identity.trust.vo)
-    return await rpc.connect_tls(host, port, context, name, identify=who, reach_s=REACH_S)
+    direct = functools.partial(rpc.connect_tls, host, port, context, name, identify=who, reach_s=REACH_S)
+    if isinstance(record, MrcRecord) or not record.relays:
+        return await direct()
+    ways = relayed.ways(record.relays, record.node, "osd", identity.trust, identity)
+    return await relayed.first_of([direct, *(functools.partial(direct, way=way) for way in ways)])

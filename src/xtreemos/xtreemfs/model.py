@@ -405,6 +405,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     owner: str = ""
     leaving: bool = False
     """Its files move to others. `state` is `away` all the time, so that it gets no new ones."""
+    relays: tuple[str, ...] = ()
+    """Endpoints by which it is reached, if its node can only call out."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

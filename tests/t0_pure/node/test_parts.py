@@ -9,8 +9,11 @@ from hypothesis import strategies as st
 from xtreemos.aem import options
 from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.agent.parallel import choose
+from xtreemos.aem.jobspec import merged
 from xtreemos.errors import UsageError
-from xtreemos.node.parts.carrier import packets, receiver
+from xtreemos.node.config import NodeConfig
+from xtreemos.node.parts.direct import is_private
+from xtreemos.node.parts.packets import packets, receiver
 
 
 def packet(to: bytes, body: bytes) -> bytes:
@@ -43,3 +46,34 @@ def test_neighbours_are_preferred_and_all_jobs_take_nodes_in_one_order(count, no
 def test_what_no_parallel_job_can_be_is_refused(words):
     with pytest.raises(UsageError):
         options.parse("run", [*words.split(), "--", "true"])
+
+
+LISTS = st.lists(st.booleans(), max_size=5).map(lambda lives: [f"n{at}" if alive else "" for at, alive in enumerate(lives)])
+
+
+@given(LISTS, LISTS, LISTS)
+def test_news_of_parts_may_come_in_any_order_and_twice(one, other, third):
+    assert merged(one, other) == merged(other, one) == merged(merged(one, other), other)
+    assert merged(merged(one, other), third) == merged(one, merged(other, third))
+
+
+def test_no_news_gives_a_part_another_node_or_a_second_life():
+    assert merged(["a", "", "c"], ["x", "b", "", "d"]) == ["a", "", "", "d"]
+
+
+def test_only_open_connections_to_the_part_that_is_gone_are_knocked_at_and_a_reset_gets_no_answer():
+    rows = ["sl local rem st", "0: 0100F50A:1F90 0200F50A:C000 01", "1: 0100F50A:1F90 0300F50A:C000 01", "2: 0100F50A:1F90 0200F50A:C001 08",
+            "0: 0000000000000000FFFF00000100F50A:0050 0000000000000000FFFF00000200F50A:C002 01"]  # fmt: skip
+    made = list(knocks("\n".join(rows), 1))
+    assert [(receiver(one), one[20:24].hex()) for one in made] == [(0, "c0001f90"), (0, "c0020050")]
+    answer = reset(made[0])
+    assert (receiver(answer), reset(answer), reset(packet(bytes(4), bytes(30)))) == (1, None, None)
+
+
+@pytest.mark.parametrize(
+    ("networks", "far", "is_so"),
+    [(["10.1.0.0/16"], "10.1.2.3", True), (["10.1.0.0/16"], "10.2.0.1", False), (["10.1.0.0/16", "10.7.0.0/16"], "10.7.0.1", False),
+     (["10.1.0.0/16"], "10.1.0.1", False), ([], "10.1.0.2", False), (["all"], "10.1.0.2", False), (["10.1.0.0/16"], "::1", False)],
+)  # fmt: skip
+def test_packets_go_without_encryption_only_within_one_network_that_the_owner_names(networks, far, is_so):
+    assert is_private(NodeConfig(name="n1", address="10.1.0.1", private_networks=networks), far) == is_so

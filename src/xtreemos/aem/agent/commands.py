@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
 import logging
 import signal
@@ -18,7 +19,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import again, killing, moving, stat, submitting, trees
+from xtreemos.aem.agent import again, killing, moving, notebook, stat, submitting, trees
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.input import Given, input_for
 from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
@@ -289,15 +290,26 @@ class Commands:
             rows = await (self._rows_named(chosen.jobs) if chosen.jobs else self.rows())
             live = [row for row in rows if not has_ended(row)]
             nodes = await self._ask_nodes("")
+            relayed = await self._relayed(nodes)
             if chosen.json:
-                await out.write(json.dumps({"jobs": [trees.for_programs(row) for row in live], "nodes": [_node_row(one) for one in nodes]}, indent=1) + "\n")
+                told = {"jobs": [trees.for_programs(row) for row in live], "nodes": [_node_row(one) for one in nodes], "relayed": relayed}
+                await out.write(json.dumps(told, indent=1) + "\n")
                 return 0
-            screen = top_screen(name_tasks(live) if chosen.jobs else fold_arrays(rows, ended=False), nodes, out.size.cols if out.terminal else None)
+            screen = top_screen(name_tasks(live) if chosen.jobs else fold_arrays(rows, ended=False), nodes, out.size.cols if out.terminal else None, relayed)
             await out.write(("\x1b[H\x1b[2J" if out.terminal else "") + screen)
             shown += 1
             if chosen.n and shown >= chosen.n:
                 return 0
             await asyncio.sleep(max(0.1, chosen.d))
+
+    async def _relayed(self, nodes: list[Candidate]) -> list[dict[str, Any]]:
+        """Return what each relay that answers carries for each node."""
+        used = {relay for one in nodes for relay in one.relays}
+        rows: list[dict[str, Any]] = []
+        for relay in sorted(one.node for one in nodes if f"{one.address}:{one.port}" in used):
+            with contextlib.suppress(XosError):
+                rows += [{**row, "relay": relay} for row in (await self.core.pool.call(relay, "relay.list", timeout_s=ASK_S))["nodes"]]
+        return rows
 
     async def _find(self, job: str, called: str = "") -> dict[str, Any]:
         """Return the row of a job; if there is none, the user reads the name that he gave it."""
@@ -517,6 +529,19 @@ class Commands:
 
     async def _open(self, words: list[str], hello: Hello, out: Out) -> int:
         return await self._named().forward("open", words, hello, out.write, out.error)
+
+    async def _notebook(self, words: list[str], hello: Hello, out: Out) -> int:
+        services, (name, asked) = self._named(), notebook.submission(self.core.user, words)
+        if (row := await services.job_of(name)) is None or has_ended(row):
+            await out.write("JupyterLab starts as job ")
+            await self._sub(asked, hello, out, None)
+        else:
+            await out.write(f"JupyterLab runs as job {row['job']}\n")
+        if (ended := await services.wait_open(name)) is not None:
+            await out.error(await stat.failure(self.core.pool, ended, "JupyterLab"))
+            await out.error("it must be installed where nodes see it, such as in an activated venv in your home: pip install jupyterlab")
+            return exit_code_of(ended["exit"]) or EXIT_FAILURE
+        return await services.forward("open", [name], hello, out.write, out.error)
 
     # -- the VO ----------------------------------------------------------------------------------------------------------
 

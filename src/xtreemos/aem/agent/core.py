@@ -25,7 +25,7 @@ from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
-from xtreemos.aem.agent.parallel import ParallelRun
+from xtreemos.aem.agent.parallel import ParallelRun, add_part
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
@@ -61,7 +61,7 @@ ELSEWHERE = frozenset(
     }
 )
 COMMANDS: tuple[str, ...] = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart", "services", "forward", "open")
-COMMANDS += ("stat", "flow")
+COMMANDS += ("stat", "flow", "notebook")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
@@ -117,15 +117,20 @@ class AgentCore:
         if not (chosen.nodes or chosen.into) and (chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment))):
             env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
             spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
-        if chosen.into is not None:
+        if chosen.into is not None and not chosen.part:
             spec = await trees.beside(spec, chosen, self.pool)
         if chosen.where:
             await self.pool.check_query(chosen.where)
         if chosen.nodes:
             return ParallelRun(spec, chosen, self.pool, self.place, self.follow, self.own)
-        placement = await self._place_here(spec, chosen, hello)
-        # if placed: it has the descriptors itself
-        run = self.follow(spec, placement, no_stdin=placement is not None or chosen.no_stdin, times=chosen.times)
+        placement: Placement | None
+        if chosen.part:
+            host = await trees.host_of(str(chosen.into), self.user, self.pool, as_part=True)
+            spec, placement = await add_part(spec, self.pool, self.place, self.own, host)
+        else:
+            placement = await self._place_here(spec, chosen, hello)
+        has_descriptors = placement is not None and not chosen.part
+        run = self.follow(spec, placement, no_stdin=has_descriptors or chosen.no_stdin, times=chosen.times)
         if spec.display:
             run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
         if chosen.no_stdin:

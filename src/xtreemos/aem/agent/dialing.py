@@ -13,7 +13,7 @@ from typing import Any, Final
 from xtreemos.aem.agent.nodes import NodePool, NoNode
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.fabric.tunnel import Tunnel
+from xtreemos.fabric.tunnel import Tunnel, Wire
 from xtreemos.vo.relayed import first_of
 
 PATIENCE_S: Final = 10.0  # for a copy that starts or moves
@@ -28,7 +28,7 @@ class Dialer:
         self._here = here
         self._turns = itertools.count()
 
-    async def join(self, sock: socket.socket, name: str, proof: Mapping[str, Any]) -> None:
+    async def join(self, sock: socket.socket | Wire, name: str, proof: Mapping[str, Any]) -> None:
         """Carry a socket's bytes to a service and back, until they end. Raises XosError: why there is no connection, or it broke."""
         call = await self._dial(name, proof)
         try:
@@ -36,8 +36,12 @@ class Dialer:
         finally:
             call.close()
 
-    async def _dial(self, name: str, proof: Mapping[str, Any]) -> ClientCall:
-        end_s = time.monotonic() + PATIENCE_S
+    async def knock(self, name: str) -> None:
+        """Return if a service takes a connection. Raises XosError."""
+        (await self._dial(name, {}, 0.0)).close()
+
+    async def _dial(self, name: str, proof: Mapping[str, Any], patience_s: float = PATIENCE_S) -> ClientCall:
+        end_s = time.monotonic() + patience_s
         while True:
             try:
                 nodes = sorted(one.node for one in await self._pool.candidates(f"services=='{name}'", None))

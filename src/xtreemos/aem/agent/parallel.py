@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import os
 import signal
 from collections import Counter, deque
@@ -15,14 +16,17 @@ import msgspec
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.agent.ports import Ended, Message, Output, OutputEnded, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
-from xtreemos.aem.jobspec import JobSpec, Part, both
+from xtreemos.aem.jobspec import JobSpec, Part, both, without
 from xtreemos.aem.options import RunOptions
-from xtreemos.errors import XosError
+from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.names import job_id
 
+log = logging.getLogger(__name__)
+
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
+TELL_S = 2.0
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 
 
@@ -138,9 +142,18 @@ class ParallelRun:
         if self._outcome is None and index and has_failed:
             how = f"signal {record['signal']}" if record.get("signal") else f"exit code {record.get('code')}"
             await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._chosen.lose_part else 'ends'}"))
+        if self._outcome is None and has_failed:  # its node may be unable to say so
+            await self._tell_gone(index)
         ends_job = (has_failed or not self._chosen.each) if not index else has_failed and not self._chosen.lose_part
         if ends_job or not self._living:
             await self._end(record if ends_job else {"code": 0}, signal.SIGTERM)
+
+    async def _tell_gone(self, index: int) -> None:
+        nodes = without([run.node for run in self._runs], index)
+        for run in [self._runs[at] for at in sorted(self._living)]:
+            with contextlib.suppress(XosError):  # then the next one passes it on
+                await self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, TELL_S)
+                return
 
     async def _end(self, record: dict[str, Any], number: int) -> None:
         """The first reason is the job's end; it is told when no part is left."""
@@ -224,6 +237,26 @@ class ParallelRun:
         self._beside.cancel()
         for run in self._runs:
             run.detach()
+
+
+async def add_part(spec: JobSpec, pool: NodePool, place: Place, own: Callable[[JobSpec], JobSpec], host: tuple[str, str]) -> tuple[JobSpec, Placement]:
+    """Start a program as one more part of a running parallel job; `host`: its name, and the node of its part 0.
+
+    Raises:
+        XosError: why there is no such part; the job goes on.
+    """
+    (job, first), where = host, both(spec.where, "parallel")
+    node = pool.ordered(await pool.candidates(where, spec.node), frozenset())[0].node
+    nodes = (await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))["nodes"]
+    spec = own(msgspec.structs.replace(spec, where=where, node=node, part=Part(job, len(nodes) - 1, len(nodes), is_late=True)))
+    try:
+        placed = await place(spec, 1, frozenset(), log.info)
+    except XosError:
+        await pool.call(first, "part.join", {"job": job, "nodes": without(nodes, len(nodes) - 1)}, JOIN_S)
+        raise
+    with contextlib.suppress(RemoteError):  # it has ended already
+        await pool.call(node, "part.join", {"job": spec.job, "nodes": nodes}, JOIN_S)
+    return spec, placed
 
 
 def is_open(one: Candidate) -> bool:

@@ -27,6 +27,7 @@ from xtreemos.foundation.listener import accept_each
 from xtreemos.names import array_of, check_service
 
 CONNECTIONS_MAX = 256
+LOOK_S = 0.25
 Cda = Callable[[str, dict[str, Any]], Awaitable[Any]]
 Write = Callable[[str], Awaitable[None]]
 
@@ -68,6 +69,24 @@ class Services:
         wanted = {"name": chosen.name, "port": chosen.port, "share": chosen.share, "job": spec.job, "alone": chosen.standby}
         await self._cda("claim_service", wanted | {"after": old["job"] if old else ""})
         return msgspec.structs.replace(spec, service=chosen.name, where=both(spec.where, "serves"))
+
+    async def job_of(self, name: str) -> dict[str, Any] | None:
+        """Return the row of the user's job that was last submitted under a name."""
+        record = (await self._records()).get(name)
+        return next(iter(await self._detached.rows_of([record["job"]])), None) if record else None
+
+    async def wait_open(self, name: str) -> dict[str, Any] | None:
+        """Wait until a service takes connections; if its job ends before, return its row."""
+        while (row := await self.job_of(name)) is None or not has_ended(row):
+            try:
+                await self._dialer.knock(name)
+            except XosError as error:
+                if not error.retry:
+                    raise
+                await asyncio.sleep(LOOK_S)
+            else:
+                return None
+        return row
 
     async def show(self, words: list[str], write: Write) -> int:
         """Carry out `xos services`."""

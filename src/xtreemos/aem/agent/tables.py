@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 import time
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 from xtreemos.aem.agent.nodes import Candidate
@@ -220,10 +221,14 @@ def nodes_table(nodes: list[Candidate]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def top_screen(rows: list[dict[str, Any]], nodes: list[Candidate], width: int | None) -> str:
+def top_screen(rows: list[dict[str, Any]], nodes: list[Candidate], width: int | None, relayed: Sequence[dict[str, Any]] = ()) -> str:
     """Return one screen of `xos top`."""
     cpus = sum(int(one.facts.get("cpus", 0)) for one in nodes)
     running = sum(one.running for one in nodes)
     head = f"xos top - {time.strftime('%H:%M:%S')}, {len(nodes)} nodes, {cpus} cores, {running} jobs running in the VO, {len(rows)} yours\n\n"
     busiest = sorted(rows, key=lambda row: -float(row.get("cpu_s") or 0))
-    return head + nodes_table(nodes) + "\n" + ps_table(busiest, width)
+    carried = "".join(
+        f"{row['relay']} relays for {row['node']}: {row['connections']} connections, {size_text(row['bytes'])} so far, at most {size_text(row['bytes_per_s_max'])}/s\n"
+        for row in relayed
+    )
+    return head + nodes_table(nodes) + carried + "\n" + ps_table(busiest, width)

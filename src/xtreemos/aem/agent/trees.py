@@ -110,27 +110,34 @@ def _depth(row: Row) -> int:
 
 
 async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> JobSpec:
-    """Return the job that runs beside the one that `--into` names.
+    """Return the job that runs beside the one that `--into` names. Raises as `host_of`."""
+    if chosen.node or chosen.where or spec.retry:
+        raise UsageError("--into says where the program runs", "leave --node, --on, --retry and --keep away")
+    job, node = await host_of(str(chosen.into), spec.user, pool)
+    return msgspec.structs.replace(spec, into=job, node=node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new")
+
+
+async def host_of(name: str, user: str, pool: NodePool, *, as_part: bool = False) -> tuple[str, str]:
+    """Return the job that `--into` names, and its node. `as_part`: a detached parallel job stands for its part 0.
 
     Raises:
         UsageError, NotFound: that is no job of this user that runs now.
     """
-    job, array = split_name(str(chosen.into))
+    job, array = split_name(name)
     if array:
         raise UsageError(f"{array} is an array", f"name one of its tasks, such as {array}.0")
-    if chosen.node or chosen.where or spec.retry:
-        raise UsageError("--into says where the program runs", "leave --node, --on, --retry and --keep away")
-    nodes = await pool.ask(f"users=={spec.user}", ALL_NODES, GATHER_S)
+    nodes = await pool.ask(f"users=={user}", ALL_NODES, GATHER_S)
     answers = await asyncio.gather(*(pool.call(one.node, "job.list") for one in nodes), return_exceptions=True)
     for one, answer in zip(nodes, answers, strict=True):
         if isinstance(answer, XosError):
             continue  # it has gone away since it answered
         if isinstance(answer, BaseException):
             raise answer
-        if any(row["job"] == job and not has_ended(row) for row in answer["jobs"]):
-            if not one.facts.get("trees"):  # it would start an ordinary job
-                raise UsageError(f"node {one.node} is of a version without --into", "have its owner update it")
-            return msgspec.structs.replace(
-                spec, into=job, node=one.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"
-            )
-    raise NotFound(f"no job {chosen.into} of yours runs now", "see `xos ps`")
+        for row in answer["jobs"]:
+            names = row["job"], *(parent.job for parent in family.ancestors_in(row.get("ancestors"))[-1:])
+            is_meant = row.get("part") == 0 and job in names if as_part else row["job"] == job
+            if is_meant and not has_ended(row):
+                if not one.facts.get("trees"):  # it would start an ordinary job
+                    raise UsageError(f"node {one.node} is of a version without --into", "have its owner update it")
+                return row["job"], one.node
+    raise NotFound(f"no {'parallel ' if as_part else ''}job {name} of yours runs now", "see `xos ps`")

@@ -4,17 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import socket
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+import msgspec
+
 from xtreemos.errors import XosError
 from xtreemos.fabric.meeting import meet
+from xtreemos.fabric.rpcsockets import reached
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.node.address.relay import Allowance, carry
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import relayed
 from xtreemos.vo.grid import split_endpoint
+from xtreemos.xtreemfs.model import OsdRecord
 
 log = logging.getLogger(__name__)
 
@@ -29,10 +35,10 @@ class Calling:
 
     def __init__(self, runtime: VoRuntime, doors: Doors) -> None:
         self._runtime = runtime
-        self._doors = doors
+        self._beside = Tasks()
+        self._doors: Doors = {**doors, "osd": lambda sock, _address: self._beside.start(self._to_osd(sock), "caller of the object server")}
         self._open: set[str] = set()
         self._wake = asyncio.Event()
-        self._beside = Tasks()
 
     @property
     def relays(self) -> list[str]:
@@ -96,3 +102,14 @@ class Calling:
             log.info("a caller at relay %s was missed: %r", relay, error)
         else:
             self._doors[event["door"]](sock, str(event["address"]))
+
+    async def _to_osd(self, sock: socket.socket) -> None:
+        """Join a caller to this node's object server, which is another process."""
+        held = self._runtime.public.get(f"osd.{self._runtime.node}")
+        with sock:
+            try:
+                if held is not None:
+                    with await reached(*split_endpoint(msgspec.json.decode(held, type=OsdRecord).address), LOOK_S) as server:
+                        await carry(sock, server, Allowance(math.inf))
+            except OSError as error:
+                log.info("a caller has missed the object server: %r", error)

@@ -63,7 +63,15 @@ class Relay:
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
-        return {"relay.line": guarded(frozenset({"node"}), self._line), "relay.open": guarded(frozenset({"user", "node"}), self._open)}
+        return {
+            "relay.line": guarded(frozenset({"node"}), self._line),
+            "relay.open": guarded(frozenset({"user", "node"}), self._open),
+            "relay.list": guarded(frozenset({"user"}), self._list),
+        }
+
+    async def _list(self, call: ServerCall) -> Any:
+        """`relay.list` of a user: `{nodes}`, rows `{node, connections, bytes, bytes_per_s_max}` of what this relay carries for his VO."""
+        return {"nodes": self.statistics(call.caller.vo)}
 
     def statistics(self, vo: str) -> list[dict[str, Any]]:
         """Return a row for each node of a VO that has a line here."""
@@ -90,11 +98,11 @@ class Relay:
                 del self._lines[key]
 
     async def _open(self, call: ServerCall) -> Any:
-        """`relay.open {node, door}` of a user or node of the same VO: `{ticket}`, good once and for 5 s, for the node's `rpc` or `ssh`."""
+        """`relay.open {node, door}` of a user or node of the same VO: `{ticket}`, good once and for 5 s, for the node's `rpc` or `ssh`; for nodes also `osd`."""
         node, door, who = str(call.params.get("node")), call.params.get("door"), str(call.caller)
         line = self._lines.get((call.caller.vo, node))
-        if door not in ("rpc", "ssh"):
-            raise UsageError("a node has the doors rpc and ssh")
+        if door not in ("rpc", "ssh") and (door, call.caller.kind) != ("osd", "node"):
+            raise UsageError("a node has the doors rpc and ssh, and for other nodes osd")
         if line is None:
             raise NoConnection(f"node {node[:64]} has no line to this relay")
         if len(line.callers) >= CONNECTIONS_MAX or line.callers.count(who) >= EACH_MAX:
@@ -130,18 +138,22 @@ async def _join(ends: list[asyncio.Future[socket.socket]], allowance: Allowance)
     _there, missing = await asyncio.wait(ends, timeout=MEET_S)
     if missing:
         return
-    one, other = (end.result() for end in ends)
+    await carry(ends[0].result(), ends[1].result(), allowance, JOINED)
+
+
+async def carry(one: socket.socket, other: socket.socket, allowance: Allowance, first: bytes = b"") -> None:
+    """Say `first` to both, then copy between them until both have ended or one breaks."""
     try:
         async with asyncio.TaskGroup() as ways:
-            ways.create_task(_copy(one, other, allowance))
-            ways.create_task(_copy(other, one, allowance))
+            ways.create_task(_copy(one, other, allowance, first))
+            ways.create_task(_copy(other, one, allowance, first))
     except* OSError as broken:  # the other end hears it by the end of its own connection
         log.debug("a relayed connection has ended: %s", broken.exceptions[0])
 
 
-async def _copy(source: socket.socket, target: socket.socket, allowance: Allowance) -> None:
+async def _copy(source: socket.socket, target: socket.socket, allowance: Allowance, first: bytes) -> None:
     loop = asyncio.get_running_loop()
-    await loop.sock_sendall(target, JOINED)
+    await loop.sock_sendall(target, first)
     while data := await loop.sock_recv(source, PIECE_BYTES):
         await loop.sock_sendall(target, data)
         await asyncio.sleep(allowance.spend(len(data), time.monotonic()))

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import msgspec
@@ -38,7 +38,10 @@ WAITING_MAX = 4096  # changes not yet taken by a watcher; one that lags so far b
 class DirService:
     """Handlers over the VOs of a node."""
 
-    def __init__(self, vos: dict[str, VoRuntime], node: str) -> None:
+    def __init__(self, vos: dict[str, VoRuntime], node: str, relays: Callable[[str], list[str]] = lambda _vo: [], *, stores_by_relay: bool = False) -> None:
+        """`relays(vo)`: by which others reach this node, if they must."""
+        self._relays = relays
+        self._stores_by_relay = stores_by_relay
         self._vos = vos
         self._node = node
         self._told: dict[tuple[str, str], tuple[float, OsdRecord]] = {}
@@ -90,8 +93,8 @@ class DirService:
             key.startswith(("osd.", "mrc.")) and key.partition(".")[2] != self._node
         ):
             raise PermissionRefused(f"{key} is no record of node {self._node}")
-        if key.startswith("osd.") and (runtime.reach.is_shut or runtime.clock_off_s):
-            value = without_new_files(value)
+        if key.startswith("osd."):
+            value = self._as_others_see(runtime, value)
         if self._is_news(runtime.vo, key, value):
             if runtime.secrets is not None:
                 await _check_node(runtime, self._node)
@@ -99,6 +102,12 @@ class DirService:
             else:
                 await runtime.ask_core("dir.put", {"key": key, "value": value})
         return {}
+
+    def _as_others_see(self, runtime: VoRuntime, value: bytes) -> bytes:
+        if relays := self._relays(runtime.vo):
+            value = msgspec.json.encode(msgspec.structs.replace(msgspec.json.decode(value, type=OsdRecord), relays=tuple(relays)))
+        is_far = runtime.reach.is_shut and not (relays and self._stores_by_relay)
+        return without_new_files(value) if is_far or runtime.clock_off_s else value
 
     async def _change(self, call: ServerCall) -> Any:
         """`dir.change {vo, key, was, value}` of root on a core node: writes the record `mrc.*` of a metadata server that runs here, if the record `was` (nil: none) is there. Answers `{held}`, the record that is there then."""

@@ -10,7 +10,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.jobnet import JobNet, JobNetPool
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.config import NodeConfig
+from xtreemos.node.config import NodeConfig, private_networks
 from xtreemos.node.people.sshd import noted
 
 log = logging.getLogger(__name__)
@@ -75,7 +75,7 @@ async def open_pool(paths: NodePaths, config: NodeConfig) -> Nets:
     keep = [str(row["meta"]["netns"]) for row in rows if (row.get("meta") or {}).get("netns") and row.get("exit") is None]
     keep += [one.network for one in noted(paths) if one.network]
     pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX, outgoing=config.network == "outgoing")
-    await asyncio.to_thread(pool.open, keep)
+    await asyncio.to_thread(pool.open, keep, [str(network) for network in private_networks(config)])
     nets = Nets(pool, keep)
     nets._fill()  # noqa: SLF001  # the first networks are made while the rest of the daemon starts
     return nets

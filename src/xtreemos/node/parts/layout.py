@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from xtreemos.aem.jobspec import Part
@@ -20,7 +21,7 @@ def address(index: int) -> str:
 
 def words(part: Part, argv: list[str]) -> list[str]:
     """Return what a part is started as."""
-    return [PROGRAM, str(part.index), str(part.count), "each" if part.each else "first", *argv]
+    return [PROGRAM, str(part.index), str(part.count), "late" if part.is_late else "each" if part.each else "first", *argv]
 
 
 def variables(part: Part) -> dict[str, str]:
@@ -33,6 +34,15 @@ def variables(part: Part) -> dict[str, str]:
         "PET_NNODES": str(part.count), "PET_NODE_RANK": str(part.index), "PET_MASTER_ADDR": "p0",
         "DASK_SCHEDULER_ADDRESS": "tcp://p0:8786",
     }  # fmt: skip
+
+
+def rewrite(folder: Path, known_count: int, nodes: Sequence[str]) -> None:
+    """Make the files of a running part say which parts there are. In place: it has these very files. Raises OSError."""
+    with (folder / "hosts").open("a", encoding="utf-8") as hosts:
+        hosts.writelines(f"\n{address(index)} p{index}\n" for index in range(known_count, len(nodes)))
+    with (folder / "hostfile").open("r+", encoding="utf-8") as hostfile:
+        hostfile.writelines(f"p{index}\n" for index, node in enumerate(nodes) if node)
+        hostfile.truncate()
 
 
 def binds(part: Part, folder: Path, hosts: str) -> tuple[Bind, ...]:

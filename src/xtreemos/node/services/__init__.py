@@ -1,1 +1,1 @@
-"""Services on a node: the copies that run here (`serving`), and the way from its jobs to any service (`reaching`)."""
+"""Services on a node: the copies that run here (`serving`), and the ways to any service from its jobs (`reaching`) and from the world (`exposing`)."""

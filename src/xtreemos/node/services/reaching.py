@@ -71,7 +71,7 @@ class Reaching:
 
         runtime.watchers.add(changed)
 
-    def _dialer(self, vo: str) -> Dialer:
+    def dialer(self, vo: str) -> Dialer:
         """Return the way to a VO's services, made anew when the VO has another document."""
         runtime = self._vos[vo]
         if vo not in self._dialers or self._dialers[vo][0] is not runtime.issued.trust:
@@ -154,7 +154,7 @@ class Reaching:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
-            await self._dialer(running.vo).join(sock, name, {"ticket": self._ticket(running)})
+            await self.dialer(running.vo).join(sock, name, {"ticket": self._ticket(running)})
         except XosError as error:
             running.say(error.line())
             _reset(sock)

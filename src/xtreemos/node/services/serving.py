@@ -81,7 +81,7 @@ class Serving:
     def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
         user = call.caller.name
         if call.caller.kind == "node":
-            if record.share == "vo":
+            if record.share in ("vo", "world"):
                 return
             judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
             user = verify_ticket(bytes(call.params.get("ticket") or b""), vo=runtime.vo, node=user, now_s=time.time(), verify_chain=judge).user

@@ -1,0 +1,62 @@
+"""IP packets of a job's network: whom they are for, and the answers that tell a program that a part is gone. Pure.
+
+Sources: RFC 791; RFC 9293, 3.10.7.1 (a segment for a closed port); RFC 5961, 4.2 (a SYN on an open connection).
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+
+from xtreemos.node.parts.layout import NETWORK
+
+HEADER_BYTES = 20
+TCP = 6
+SYN, RST, ACK = 0x02, 0x04, 0x10
+ESTABLISHED = "01"
+End = tuple[bytes, int]
+"""Address and port."""
+
+
+def receiver(packet: bytes | memoryview) -> int | None:
+    """Return the number of the part that a packet is for."""
+    return packet[19] - 1 if len(packet) >= HEADER_BYTES and packet[0] >> 4 == 4 and packet[16:19] == NETWORK else None
+
+
+def packets(data: bytes | memoryview) -> Iterator[memoryview]:
+    """Cut packets that follow one another, by the lengths that they say; stops at one that cannot be."""
+    rest = memoryview(data)
+    while HEADER_BYTES <= (size := int.from_bytes(rest[2:4], "big")) <= len(rest):
+        yield rest[:size]
+        rest = rest[size:]
+
+
+def _checksum(data: bytes) -> bytes:
+    return (0xFFFF - (int.from_bytes(data, "big") % 0xFFFF or 0xFFFF)).to_bytes(2, "big")
+
+
+def _segment(source: End, target: End, flags: int, sequence: int = 0, acknowledged: int = 0) -> bytes:
+    addresses = source[0] + target[0]
+    tcp = struct.pack("!HHIIBBH", source[1], target[1], sequence, acknowledged % (1 << 32), 5 << 4, flags, 0)
+    ip = struct.pack("!BBHIBB", 0x45, 0, 2 * HEADER_BYTES, 0, 64, TCP)
+    tcp += _checksum(addresses + struct.pack("!HH", TCP, HEADER_BYTES) + tcp) + bytes(2)
+    return ip + _checksum(ip + addresses) + addresses + tcp
+
+
+def reset(packet: bytes) -> bytes | None:
+    """Return what a machine without any open port answers to a packet, if anything."""
+    at = (packet[0] & 0xF) * 4
+    if packet[9] != TCP or len(packet) < at + HEADER_BYTES or packet[at + 13] & RST:
+        return None
+    near_port, far_port, sequence, acknowledged = struct.unpack_from("!HHII", packet, at)
+    far, near = (packet[16:20], far_port), (packet[12:16], near_port)
+    return _segment(far, near, RST, acknowledged) if packet[at + 13] & ACK else _segment(far, near, RST | ACK, 0, sequence + 1)
+
+
+def knocks(table: str, gone: int) -> Iterator[bytes]:
+    """Make a packet for each open connection to a part, by the text of /proc/net/tcp and tcp6. The kernel answers it, and `reset` ends that connection."""
+    for row in map(str.split, table.splitlines()):
+        if row[3:4] == [ESTABLISHED]:
+            near, far = ((struct.pack("=I", int(word[-13:-5], 16)), int(word[-4:], 16)) for word in row[1:3])
+            if far[0] == NETWORK + bytes((gone + 1,)):
+                yield _segment(far, near, SYN)
