@@ -53,7 +53,7 @@ soak: setup  ## long runs with faults
 	@$(FSGRID) --mounts 3 --ahead -- $(PYTHON) -m instruments.fsx --clients {1} {2} {3} --ops 200000
 	@$(FSGRID) --mounts 3 --ahead -- $(PYTHON) -m instruments.fscrowd {1} {2} {3} --rounds 60
 	@truth=$$(mktemp -d) && for ahead in "" --ahead; do MAX_EXAMPLES=300 $(FSGRID) --mounts 3 $$ahead -- $(PYTHON) -m instruments.fsdiff $$truth {1} {2} {3} || exit 1; done && rmdir $$truth
-	@XOS_EXPLORE=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t3_scenarios/test_groups.py
+	@XOS_EXPLORE=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t3_scenarios/test_groups.py tests/t3_scenarios/test_durable.py
 	@XOS_SOAK_S=600 XOS_SIM_FIRST=$$(date +%y%j) $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_services_soak.py
 	@XOS_CRASH_SEEDS=100 XOS_SIM_FIRST=$$(date +%y%j)000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t3_scenarios/test_fs_ahead_crash.py
 	@XOS_MOMENT_SEEDS=100 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t3_scenarios/test_moments.py

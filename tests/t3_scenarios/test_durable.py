@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 import time
 
 import pytest
@@ -100,6 +101,28 @@ async def test_values_that_are_stored_together_are_there_once_also_if_the_receip
         assert read("sim.>", "all", 701) == [("sim.t", number) for number in range(701)]
 
     await asyncio.to_thread(run)
+
+
+@pytest.mark.skipif(not os.environ.get("XOS_EXPLORE"), reason="waits for a new leader: part of make soak")
+@on_groups(servers=3)
+async def test_many_values_a_call_are_stored_once_while_the_stream_s_leader_dies(grid, folder):
+    calls = []
+
+    def publish():
+        for first in range(0, 10_000, 100):
+            durable.publish_now("sim.t", *range(first, first + 100))
+            calls.append(first)
+        durable.publish_now("sim.t", "end")
+
+    await asyncio.to_thread(read, "sim.>", "all", 0)
+    leader = (await stream_info(await grid.connect(), subjects.kept_stream("sim")))["cluster"]["leader"]
+    publishing = asyncio.create_task(asyncio.to_thread(publish))
+    while len(calls) < 10 and not publishing.done():
+        await asyncio.sleep(0.001)
+    grid.kill(next(at for at, one in enumerate(grid.servers) if one.config.name == leader))
+    await publishing
+    *values, last = (value for _topic, value in await asyncio.to_thread(read, "sim.>", "all", 10_001))
+    assert (last, sorted(values)) == ("end", list(range(10_000)))
 
 
 async def closed(grid, _uid, _refused):

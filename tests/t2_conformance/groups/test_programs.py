@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from kits.fakedoor import FakeDoor
 from xtreemos import oss, replicated, topics
-from xtreemos.groups import calls, copies
+from xtreemos.groups import calls, copies, rounds
 from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import machine, names, wire
 from xtreemos.oss import loose, replica
@@ -113,6 +114,24 @@ def test_transactions_of_many_threads_keep_the_sum(door):
     for one in threads:
         one.join()
     assert (bank["a"].value, bank["b"].value, len(bank["c"].items)) == (1050, 50, 51)
+
+
+def test_a_crowd_of_threads_in_several_spaces_loses_no_transaction_to_a_break(door):
+    spaces = [oss.space(f"sim.bank{number}") for number in range(3)]
+
+    @oss.atomic
+    def count(row):
+        row.value = getattr(row, "value", 0) + 1
+
+    def work(name):
+        for turn in range(30):
+            count(spaces[turn % 3][name])
+            if (name, turn) == ("0", 10):
+                door.cut()
+
+    with ThreadPoolExecutor(3 * rounds.CROWD) as threads:
+        list(threads.map(work, map(str, range(3 * rounds.CROWD))))
+    assert [space[name].value for space in spaces for name in space] == [10] * 9 * rounds.CROWD
 
 
 def test_blocks_that_fail_write_nothing_and_errors_say_what_to_do(door):
