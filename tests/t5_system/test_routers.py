@@ -157,7 +157,7 @@ def test_parts_speak_by_vxlan_where_both_owners_call_their_network_private(four)
 
 def test_a_machine_behind_a_router_keeps_files_if_its_owner_says_so(four):
     def write(name: str) -> str:
-        return four.out(f"head -c 20M /dev/urandom >{name}; sync {name}; xos fs where {name}", node="n3")
+        return four.out(f"head -c 20M /dev/urandom >{name}; sync {name}; xos fs stat {name}", node="n3")
 
     assert "n3" not in write("far")
     configure(four, "n3", stores_by_relay=True)
@@ -168,10 +168,11 @@ def test_a_machine_behind_a_router_keeps_files_if_its_owner_says_so(four):
 
 
 def test_ray_computes_on_its_parts(four):
-    start = "ray start --head --node-ip-address p0 --num-cpus 0 --include-dashboard false; for part in p1 p2; do $XOS_RSH -n $part ray start --address p0:6379 --num-cpus 1; done"
+    start = "ray get-auth-token --generate && ray start --head --disable-usage-stats --node-ip-address p0 --num-cpus 0 --include-dashboard false"
+    start += " && for part in p1 p2; do $XOS_RSH -n $part ray start --address p0:6379 --num-cpus 1 || exit; done"
     program = "import ray, socket\nray.init(logging_level=40)\nname = ray.remote(lambda: socket.gethostname())\n"
     program += "print(*sorted(ray.get([name.options(resources={f'node:10.245.0.{n}': 0.1}).remote() for n in (2, 3)])))"
-    script = f"cat >rays.py; {client(four, 'ray')} sh -c '({start}) >ray.log 2>&1; python rays.py'"
+    script = f"cat >rays.py; {client(four, 'ray')} sh -c '({start}) >ray.log 2>&1 && python rays.py'"
     assert four.out(script, stdin=program.encode(), timeout_s=600).splitlines()[-1] == "p1 p2"
 
 

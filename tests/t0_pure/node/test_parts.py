@@ -13,7 +13,7 @@ from xtreemos.aem.jobspec import merged
 from xtreemos.errors import UsageError
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.parts.direct import is_private
-from xtreemos.node.parts.packets import packets, receiver
+from xtreemos.node.parts.packets import knocks, packets, receiver, reset
 
 
 def packet(to: bytes, body: bytes) -> bytes:

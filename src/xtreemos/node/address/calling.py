@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 
 AGAIN_S: Final = 1.0
 LOOK_S: Final = 5.0
-Doors = Mapping[str, Callable[[socket.socket, str], None]]
+Doors = Mapping[str, Callable[[socket.socket, str], object]]
 """By name, what serves a connection that comes from an address."""
 
 
