@@ -106,6 +106,23 @@ def test_who_had_the_names_follows_and_is_a_standby_of_the_new_primary(tmp_path)
     run(tmp_path, work)
 
 
+def test_a_node_with_a_new_disk_follows_again_after_a_restart(tmp_path):
+    """Before its names have gone back to it: it has never been a primary with standbys."""
+
+    async def work(group):
+        await with_standbys(group)
+        await lose(group)
+        await group.until(lambda: group.record.node != GROUP and group.running[group.record.node].server)
+        shutil.rmtree(group.folder / GROUP)
+        for _start in range(2):
+            group.begin(GROUP)
+            await group.until(lambda: GROUP in {one.node for one in group.record.standbys})
+            await group.running.pop(GROUP).stop()
+            await group.until(lambda: not group.record.standbys)
+
+    run(tmp_path, work)
+
+
 def test_a_node_that_is_back_gets_its_names_back(tmp_path, monkeypatch):
     async def work(group):
         monkeypatch.setattr(shipping, "HOME_S", 1.0)

@@ -39,7 +39,7 @@ def tell(grid: Grid, shell: Shell, folder: str) -> list[str]:
     shown = [shell.do(line) for line in STORY.strip().splitlines()]
     shell.do("set -m")
     shell.sendline("vi hello.txt")
-    shell.expect_exact("hello.txt\" ")
+    shell.expect_exact('hello.txt" ')
     shell.send("ihello\x1b:wq\r")
     shell.answer()
     shell.sendline("sh -c 'echo what do you say?; read word; echo you said $word'")

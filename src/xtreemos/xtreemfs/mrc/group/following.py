@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.doors import deepest
 from xtreemos.xtreemfs.model import MrcRecord, Standby
 from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.group.machine import Follower
-from xtreemos.xtreemfs.mrc.group.post import take
+from xtreemos.xtreemfs.mrc.group.post import note_following, take
 from xtreemos.xtreemfs.mrc.group.trail import Trail, open_trail, replace_store
 from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.store.journal import COMMIT_S
@@ -217,6 +217,7 @@ class Following:
 
     def _begin(self, after: int, *, is_copied: bool) -> int:
         """Go on after a command: what we have later is void, unless it came in a copy that was made a moment later. Return the last one that we have."""
+        note_following(self._folder)
         if is_copied or self._trail is None:
             if self._trail is not None:
                 trail, self._trail = self._trail, None

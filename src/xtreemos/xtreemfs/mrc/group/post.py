@@ -24,7 +24,7 @@ NOTE: Final = "group.json"
 
 
 class Note(msgspec.Struct, frozen=True):
-    """The file beside the store of a server that has had standbys."""
+    """The file beside the store of a server that has had standbys, or has followed another one."""
 
     term: int
     standbys: tuple[str, ...] = ()
@@ -37,6 +37,12 @@ def read_note(folder: Path) -> Note | None:
     with contextlib.suppress(FileNotFoundError, msgspec.MsgspecError):
         return formats.from_json(path, path.read_bytes(), Note)
     return None
+
+
+def note_following(folder: Path) -> None:
+    """Note that the store is a copy from now on. Started again, its node must not take it for names that only it ever had, and write to its log."""
+    if read_note(folder) is None:
+        write_atomically(folder / NOTE, formats.to_json(Note(0)))
 
 
 class Post:
