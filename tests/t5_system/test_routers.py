@@ -181,8 +181,9 @@ def test_a_notebook_starts_once_opens_in_the_browser_and_tells_what_it_lacks(fou
     client(four, "jupyter")
     browser = '#!/bin/sh\ncurl -sS "$1"api/status >~/seen 2>&1'
     script = """
-        cat >browser; chmod +x browser; export BROWSER=$PWD/browser PATH=/opt/bin:$PATH
-        for time in 1 2; do rm -f ~/seen; xos notebook --on 'node!=n1' </dev/null & until [ -s ~/seen ]; do sleep 0.1; done; kill $!; wait; grep -o kernels ~/seen; done
+        cat >browser; chmod +x browser; export BROWSER=$PWD/browser
+        for time in 1 2; do rm -f ~/seen; xos notebook --on 'node!=n1' --env PATH=/opt/bin:/usr/bin </dev/null &
+            until [ -s ~/seen ] || ! kill -0 $!; do sleep 0.1; done; kill $!; wait; grep -o kernels ~/seen; done
     """
     said = four.out(script, stdin=browser.encode(), timeout_s=400)
     four.kill_all()
