@@ -24,6 +24,7 @@ class GroupCommit:
         self._store = store
         self._executor = executor
         self._waiting: list[tuple[Callable[[], Any], asyncio.Future[Any]]] = []
+        self._is_durable = False  # one of them wants the disk
         self._running: asyncio.Task[None] | None = None
 
     async def do(self, call: Callable[..., T], *args: Any) -> T:
@@ -31,6 +32,11 @@ class GroupCommit:
 
         Cancelling leaves it open whether the call was made.
         """
+        self._is_durable = True
+        return await self.do_lightly(call, *args)
+
+    async def do_lightly(self, call: Callable[..., T], *args: Any) -> T:
+        """As `do`, but the disk need not be waited for: it outlives this process, perhaps not a power cut."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self._waiting.append((lambda: call(*args), future))
         if self._running is None:
@@ -42,12 +48,13 @@ class GroupCommit:
         try:
             while self._waiting:
                 group, self._waiting = self._waiting, []
+                durable, self._is_durable = self._is_durable, False
                 calls = [call for call, _ in group]
                 try:
                     results = (
-                        self._commit(calls)
+                        self._commit(calls, durable)
                         if self._executor is None
-                        else await loop.run_in_executor(self._executor, self._commit, calls)
+                        else await loop.run_in_executor(self._executor, self._commit, calls, durable)
                     )
                 except sqlite3.Error as error:
                     broken = StoreBroken("the node's job store failed", "look at the disk")
@@ -58,9 +65,9 @@ class GroupCommit:
         finally:
             self._running = None
 
-    def _commit(self, calls: list[Callable[[], Any]]) -> list[Any]:
+    def _commit(self, calls: list[Callable[[], Any]], durable: bool) -> list[Any]:
         results: list[Any] = []
-        with self._store.batch():
+        with self._store.batch() if durable else self._store.light_batch():
             for call in calls:
                 try:
                     with self._store.batch():

@@ -5,7 +5,7 @@ Why: an accepted attempt must end exactly once in the VO's books although xosd, 
 the same answer), results stay in the outbox until the manager has them in its log, and every change is on disk before anybody
 hears of it (WAL, synchronous=FULL; changes that come together share one fsync, see `GroupCommit`).
 
-Foreground jobs (`xos run`) use the same table with origin `run`; they have no outbox: their agent holds the line.
+Foreground jobs (`xos run`) use the same table with origin `run`; they have no outbox: their agent holds the line. Their starts and ends do not wait for the disk.
 All VOs of the node share the table, and every look-up names its VO: a VO's manager and users never meet rows of another one.
 It knows no network, no clock and no processes; times come in. Calls block for one fsync: use `GroupCommit` on an event loop.
 """
@@ -226,6 +226,17 @@ class NodeStore:
                 raise
             self._depth -= 1
             self._db.execute(end)
+
+    @contextmanager
+    def light_batch(self) -> Iterator[None]:
+        """As `batch`, not within one, and without the fsync: the next one that has it takes this along."""
+        with self._lock:
+            self._db.execute("PRAGMA synchronous=NORMAL")
+            try:
+                with self.batch():
+                    yield
+            finally:
+                self._db.execute("PRAGMA synchronous=FULL")
 
     def fence(self, vo: str) -> int:
         """Return the highest token of a manager of `vo` ever obeyed, 0 at first; orders with a lower one are void."""

@@ -6,11 +6,16 @@ A row ends with a line feed and with nothing else. Any user may mount something 
 
 from __future__ import annotations
 
+import ctypes
+import os
 import re
 from pathlib import Path
 from typing import NamedTuple
 
 HERE = Path("/proc/thread-self")
+_AT_FDCWD, _AT_STATX_DONT_SYNC, _STATX_INO, _STATX_BYTES = -100, 0x4000, 0x100, 256
+
+_libc = ctypes.CDLL(None)
 
 
 class MountRow(NamedTuple):
@@ -54,3 +59,11 @@ def _plain(name: str) -> str:
 def uppermost(place: str, process: Path = HERE) -> MountRow | None:
     """Return the mount that is seen at a place, if there is one."""
     return next((row for row in reversed(mount_rows(mount_list(process))) if row.place == place), None)
+
+
+def identity(path: str) -> bytes:
+    """Return what tells a file from another one at the same path, b"" if there is none. No file server is asked about the root of a mount."""
+    found = ctypes.create_string_buffer(_STATX_BYTES)
+    if _libc.statx(_AT_FDCWD, os.fsencode(path), _AT_STATX_DONT_SYNC, _STATX_INO, found):
+        return b""
+    return found.raw[32:40] + found.raw[136:144]  # inode; device

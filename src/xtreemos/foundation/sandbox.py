@@ -24,7 +24,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.gpus import Device, gpu_devices
-from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME
+from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME
 from xtreemos.foundation.resolver import ResolverFile, find_resolver
 from xtreemos.foundation.seccomp import seccomp_profile
 from xtreemos.foundation.words import bytes_of
@@ -125,6 +125,8 @@ class SandboxSpec:
     tmp_bytes: int = TMP_BYTES
     beside: tuple[tuple[str, str], ...] = ()
     """Namespaces of another job that it joins, rows of (kind, path); one of them is that of the processes."""
+    is_spare: bool = False
+    """Its init waits for jobs (see `spare_of`)."""
 
     def __post_init__(self) -> None:
         if not self.argv or any(b"\0" in bytes_of(word) for word in (*self.argv, self.cwd)):
@@ -179,7 +181,23 @@ def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, 
     return mounts
 
 
+def spare_of(spec: SandboxSpec) -> SandboxSpec:
+    """Return the sandbox of a job without the job: all with the same one can run in it, one after the other. It has no name, folder or network yet."""
+    return SandboxSpec(
+        uid=spec.uid, gid=spec.gid, groups=spec.groups, hostname=spec.hostname, home=spec.home, init_path=spec.init_path, system=spec.system, root=spec.root,
+        work=spec.work, userdb_dir=spec.userdb_dir, hidden=spec.hidden, tmp_bytes=spec.tmp_bytes, argv=("",), env=(), cwd="/", fifo_dir="/", cgroup_path="", is_spare=True,
+    )  # fmt: skip
+
+
+def order_of(spec: SandboxSpec) -> bytes:
+    """Return what makes the init of a spare sandbox that of this job."""
+    argv = _init_argv(spec)
+    return b"".join(bytes_of(word) + b"\0" for word in (str(len(argv)), *argv, *(f"{name}={value}" for name, value in spec.env)))
+
+
 def _init_argv(spec: SandboxSpec) -> list[str]:
+    if spec.is_spare:
+        return [INNER_INIT, "--park", f"{INNER_FIFO_DIR}/{PARK_NAME}", f"{INNER_FIFO_DIR}/{FIFO_NAME}"]
     argv = [INNER_INIT, "--fifo", f"{INNER_FIFO_DIR}/{FIFO_NAME}", "--umask", f"{spec.umask & 0o777:o}"]
     argv += ["--own-folder"] if spec.own_folder else []
     argv += ["--cwd", spec.cwd]

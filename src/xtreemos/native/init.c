@@ -37,15 +37,21 @@
  * and the keeper is to the task what init is to a job. Answers are the lines above behind "NUMBER ", and last "NUMBER gone". The
  * socket is closed to tasks, as keepers and init are not dumpable. When it ends, so do init and with it all tasks.
  *
+ *   init --park SOCKET FIFO
+ *
+ * is the first process of a spare sandbox. It connects to SOCKET (SOCK_SEQPACKET, jobd's) and waits for one packet: the words of a job's init,
+ * behind their number, and then its environment, each with a NUL; with it come the descriptors 0, 1, 2 and so on. It closes the connection
+ * and is that job's init, like any other. If the job has left the sandbox as it was, init connects again instead of ending.
+ *
  *   init --launch [--subreaper] [--own-mounts] [--gid N] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
  *
- * is a second, outer use: join cgroup v1 groups, take a fresh session keyring, close every descriptor above 2 (--keep N: above
+ * is an outer use: join cgroup v1 groups, take a fresh session keyring, close every descriptor above 2 (--keep N: above
  * N), then exec; with --program the file open as FD, where PROG is but its name. It runs before crun, where all of that costs microseconds.
  * --own-mounts and --gid are for CRIU: see foundation/jobd/container.py.
  *
  *   init --scatter
  *
- * is a third: crun's hook before a container's first process goes on. It lets process ids in the container go on from a random one. Else the first
+ * is another: crun's hook before a container's first process goes on. It lets process ids in the container go on from a random one. Else the first
  * program of each had the same, and jobs of one user, who share /tmp, would write over each other's files: scripts name them by $$.
  */
 #define _GNU_SOURCE
@@ -53,6 +59,7 @@
 #include <errno.h>
 #include <fcntl.h>
 #include <limits.h>
+#include <linux/magic.h>
 #include <poll.h>
 #include <sched.h>
 #include <signal.h>
@@ -69,7 +76,9 @@
 #include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
+#include <sys/statfs.h>
 #include <sys/syscall.h>
+#include <sys/un.h>
 #include <sys/wait.h>
 #include <sysexits.h>
 #include <time.h>
@@ -91,6 +100,8 @@
 #define SAY_LEFT_MS 2000
 #define NAME_BYTES 16 /* the kernel keeps 15 letters of a process's name */
 #define MAX_NAMES 100
+#define PARKED_ORDER_BYTES 131072 /* as foundation/jobd/model.py has it */
+#define PARKED_FDS 6
 #define CHECKS_FAILED 3
 #define UNWELL_GRACE_MS 5000
 
@@ -812,6 +823,117 @@ static int serve_tasks(struct options *o)
     }
 }
 
+/* ---- a spare sandbox ---- */
+
+/* What a job can change of us, since it has our uid, and the next one would inherit. */
+struct self { int nice, policy, io; cpu_set_t cpus; struct rlimit limits[RLIM_NLIMITS]; };
+
+static void look_at_self(struct self *self)
+{
+    memset(self, 0, sizeof *self);
+    self->nice = getpriority(PRIO_PROCESS, 0);
+    self->policy = sched_getscheduler(0);
+    self->io = (int)syscall(SYS_ioprio_get, 1, 0);
+    sched_getaffinity(0, sizeof self->cpus, &self->cpus);
+    for (int i = 0; i < RLIM_NLIMITS; i++) getrlimit(i, &self->limits[i]);
+}
+
+static int is_empty(const char *path)
+{
+    int names = 0;
+    DIR *folder = opendir(path);
+    if (!folder) return 0;
+    while (names < 3 && readdir(folder)) names++;
+    closedir(folder);
+    return names < 3;
+}
+
+static int has_no_rows(const char *path)
+{
+    char text[512];
+    int fd = open(path, O_RDONLY | O_CLOEXEC);
+    if (fd < 0) return errno == ENOENT; /* a kernel without them */
+    ssize_t size = read(fd, text, sizeof text);
+    close(fd);
+    return size > 0 && memchr(text, '\n', (size_t)size) == text + size - 1;
+}
+
+/* A /tmp that is no memory is its user's disk, which all his jobs share. */
+static int is_shared_or_empty(const char *path)
+{
+    struct statfs found;
+    return !statfs(path, &found) && (found.f_type != TMPFS_MAGIC || is_empty(path));
+}
+
+static int is_as_new(const struct self *before, const char *fifo)
+{
+    struct self now;
+    look_at_self(&now);
+    return !memcmp(before, &now, sizeof now) && kill(-1, 0) && errno == ESRCH && !access(fifo, W_OK) && is_empty("/dev/shm") &&
+           is_empty("/dev/mqueue") && is_shared_or_empty("/tmp") && is_shared_or_empty("/var/tmp") && has_no_rows("/proc/sysvipc/shm") &&
+           has_no_rows("/proc/sysvipc/sem") && has_no_rows("/proc/sysvipc/msg");
+}
+
+/* Wait for a job, and take its descriptors; return the size of its order, 0 if there will be none. */
+static size_t wait_for_order(const char *path, char *order)
+{
+    struct sockaddr_un at = {.sun_family = AF_UNIX};
+    union { struct cmsghdr head; char room[CMSG_SPACE(PARKED_FDS * sizeof(int))]; } control;
+    struct iovec io = {order, PARKED_ORDER_BYTES};
+    struct msghdr m = {.msg_iov = &io, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control};
+    int line = socket(AF_UNIX, SOCK_SEQPACKET, 0), fds[PARKED_FDS];
+    snprintf(at.sun_path, sizeof at.sun_path, "%s", path);
+    ssize_t size = connect(line, (struct sockaddr *)&at, sizeof at) ? -1 : recvmsg(line, &m, 0);
+    struct cmsghdr *c = size > 0 ? CMSG_FIRSTHDR(&m) : NULL;
+    close(line);
+    if (!c) return 0;
+    int count = (int)((c->cmsg_len - CMSG_LEN(0)) / sizeof(int));
+    memcpy(fds, CMSG_DATA(c), (size_t)count * sizeof(int));
+    for (int fd = 0; fd < count; fd++)
+        if (dup2(fds[fd], fd) < 0) die("the job's streams");
+    close_range((unsigned)count, ~0U, 0);
+    return (size_t)size;
+}
+
+static int keep_ordered_job(char *order, size_t size)
+{
+    struct options o;
+    size_t count = 0, argc = (size_t)number(order, 10);
+    for (size_t at = 0; at < size; at++) count += !order[at];
+    char **words = calloc(count + 1, sizeof *words), *word = order, **ours = environ;
+    if (!words) die("calloc");
+    for (size_t i = 0; (word += strlen(word) + 1) < order + size; i++) words[i + (i >= argc)] = word; /* a null pointer between the two lists */
+    environ = words + argc + 1;
+    parse(&o, (int)argc, words);
+    if (o.tty && ioctl(0, TIOCSCTTY, 0)) die("TIOCSCTTY");
+    int status = keep_job(&o);
+    if (o.tty) ioctl(0, TIOCNOTTY);
+    environ = ours;
+    free(words);
+    return status;
+}
+
+static int park(const char *path, const char *fifo)
+{
+    static char order[PARKED_ORDER_BYTES + 1];
+    const struct options none = {.stdio_from = -1, .stderr_from = -1};
+    struct self before;
+    int status = 0;
+    prctl(PR_SET_DUMPABLE, 0);
+    setsid();
+    look_at_self(&before);
+    do {
+        let_go_of_streams(&none);
+        size_t size = wait_for_order(path, order); /* after a move there is no such socket */
+        if (!size) break;
+        status = keep_ordered_job(order, size);
+        memset(order, 0, size); /* it has secrets */
+    } while (is_as_new(&before, fifo));
+    return status;
+}
+
+/* ---- outer uses ---- */
+
 static void join_group(const char *folder)
 {
     char path[4096];
@@ -913,6 +1035,7 @@ int main(int argc, char **argv)
     }
     if (argc > 1 && !strcmp(argv[1], "--launch")) return launch(argc, argv);
     if (argc > 1 && !strcmp(argv[1], "--scatter")) return scatter();
+    if (argc == 4 && !strcmp(argv[1], "--park")) return park(argv[2], argv[3]);
     parse(&options, argc, argv);
     if (options.serve >= 0) return serve_tasks(&options);
     return keep_job(&options);

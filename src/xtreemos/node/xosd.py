@@ -101,6 +101,7 @@ from xtreemos.vo.tls import Gate
 log = logging.getLogger("xtreemos.node.xosd")
 
 FACTS_S = 2.0  # live facts are read at most this often
+SHOWN_TO_JOBS = ("rules", "user.", "volume.", "accepted.")  # records of a VO: when one changes, its spare sandboxes go
 LAST_WORDS_S = 1.5  # a revoked session's programs tell how they ended before its connections go
 
 
@@ -318,6 +319,7 @@ class Xosd:
         self.spawn(orphans.reap(self.jobs), "orphans")
         self._start_networks()
         self.spawn(self.jobs.sweep(), "sweep")
+        self.spawn(self.jobs.spares.tidy(lambda: (self.policy.version(), wishes.is_paused(self.paths), sorted(self.leaving))), "spare sandboxes")
         self.spawn(self.samples.run(), "what jobs use")
         self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
         self.spawn(self.trees.run(), "jobs that start jobs")
@@ -439,6 +441,7 @@ class Xosd:
         )
         self._present(runtime)
         self.reaching.follow(runtime)
+        runtime.watchers.add(lambda key, _value: self.jobs.spares.withdraw(entry.vo) if key.startswith(SHOWN_TO_JOBS) else None)
         self.guests.add_vo(entry.vo)
         if self.config.files == "grid":
             self.spawn(self.files.follow(entry.vo, runtime.watchers), f"homes {entry.vo}")
@@ -633,6 +636,8 @@ class Xosd:
         _word, kind, name = key.split(".", 2)
         if (kind, name) == ("node", self.config.name):
             self.spawn(self._taken_out(runtime), "taken out")
+        if kind in ("user", "sid"):
+            self.jobs.spares.withdraw(runtime.vo, **{kind: name})
         for running in list(self.jobs.live.values()):
             hit = running.sid == name if kind == "sid" else kind == "user" and running.user == name
             hit = hit and (kind == "sid" or record.standing or running.started_at <= record.at + 1)

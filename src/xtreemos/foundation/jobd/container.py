@@ -63,7 +63,7 @@ class Runtime:
     def _words(self, request: StartRequest, launch: list[str], command: list[str]) -> list[str]:
         log = str(job_folder(request) / "crun.log")
         crun = [*self.crun.words, "--root", str(self.state_dir), "--log", log, "--cgroup-manager", "cgroupfs"]
-        return [str(self.init), "--launch", "--program", str(PROGRAM_FD), *launch, "--", *crun, *command, request.job]
+        return [str(self.init), "--launch", "--program", str(PROGRAM_FD), *launch, "--", *crun, *command, request.container]
 
     def criu_env(self, request: StartRequest, options: Sequence[str]) -> dict[str, str]:
         """Return the environment in which crun saves or restores the container of `request`. `options`: for CRIU, beside those that crun knows."""
@@ -98,7 +98,7 @@ class Runtime:
 
     def bury(self, job: str) -> None:
         """Remove what crun keeps of a dead container."""
-        _remove_tree(self.state_dir / job)
+        remove_tree(self.state_dir / job)
 
     def bury_all(self) -> None:
         """Remove everything crun keeps; only when no container lives, at the start of a jobd."""
@@ -151,6 +151,23 @@ def plumbing(request: StartRequest, given: list[int]) -> tuple[list[int], list[i
     return [*inner, *given], [outer[2]]
 
 
+def plumbing_of_spare(request: StartRequest, given: list[int], terminal: tuple[int, int] | None, uid: int) -> tuple[list[int], list[int]]:
+    """As `plumbing`, for an init that waits already; `terminal`: master and slave. The streams become the user's, as crun makes them: else /dev/stdout could not be opened."""
+    if terminal is not None:
+        master, slave = terminal
+        inner, outer = [slave, os.dup(slave), os.dup(slave)], [master]
+        if request.with_stderr_pipe:
+            read_end, write_end = os.pipe2(os.O_CLOEXEC)
+            inner, outer = [*inner, write_end], [master, read_end]
+    elif request.stdio is Stdio.FDS:
+        return [*(os.open(os.devnull, os.O_RDWR | os.O_CLOEXEC) for _ in range(FDS_FROM)), *given], []
+    else:
+        inner, outer = plumbing(request, given)
+    for fd in inner:
+        os.fchown(fd, uid, uid)
+    return inner, outer
+
+
 def read_pid(folder: Path) -> int:
     """Process id of the container's first process, as crun wrote it."""
     return int((folder / "pid").read_text())
@@ -168,14 +185,14 @@ def complaint(stderr: int, status: int) -> str:
     return f"{lines[-1][:300]} ({end})" if lines else f"the container runtime gave no reason ({end})"
 
 
-def _remove_tree(folder: Path) -> None:
+def remove_tree(folder: Path) -> None:
     """Remove a folder that only root writes to; absent is fine; shutil would bring in every compressor."""
     if not folder.is_dir():
         return
     with os.scandir(folder) as entries:
         for entry in list(entries):
             if entry.is_dir(follow_symlinks=False):
-                _remove_tree(Path(entry.path))
+                remove_tree(Path(entry.path))
             else:
                 os.unlink(entry.path)
     folder.rmdir()

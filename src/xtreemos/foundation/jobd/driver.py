@@ -1,4 +1,4 @@
-"""jobd's socket and methods: `hello, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
+"""jobd's socket and methods: `hello, spare, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
 
 from __future__ import annotations
 
@@ -22,9 +22,11 @@ from xtreemos.foundation.jobd.hold import Hold, Wanted
 from xtreemos.foundation.jobd.job import Job
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import (
+    SPARES,
     BadRequest,
     JobExists,
     JobRuns,
+    NoSpare,
     NoSuchJob,
     NotSaved,
     StartRequest,
@@ -36,7 +38,8 @@ from xtreemos.foundation.jobd.model import (
 )
 from xtreemos.foundation.jobd.pump import Attachment
 from xtreemos.foundation.jobd.reach import Reach
-from xtreemos.foundation.jobd.store import FormerJob, recover
+from xtreemos.foundation.jobd.spare import Spare
+from xtreemos.foundation.jobd.store import FormerJob, end_spares, recover
 from xtreemos.foundation.jobd.task import Task, Tasks
 from xtreemos.foundation.peers import peer_ids
 
@@ -82,11 +85,14 @@ class Jobd:
         self._connections: set[Connection] = set()
         self.watches: set[Watch] = set()
         self._jobs: dict[str, Job | Task | FormerJob] = {}
+        self._spares: dict[str, Spare] = {}
+        end_spares(socket_path.with_name(SPARES), cgroups)
         self._jobs.update(recover(jobs_dir, runtime, cgroups))
         self._listener = _listen(socket_path)
         self._loop.register(self._listener.fileno(), READ, self._on_connect)
         self._methods: dict[str, Callable[[Connection, Frame, Any], None]] = {
             "hello": self._hello,
+            "spare": self._spare,
             "start": self._start,
             "tasks": self._tasks,
             "close": self._close,
@@ -132,8 +138,15 @@ class Jobd:
         return job
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
-        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True}
+        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "spares": True}
         connection.send(Kind.RESULT, frame.channel, answer)
+
+    def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
+        request = StartRequest.from_params(params)
+        if request.job in self._spares or request.job in self._jobs:
+            raise JobExists(f"{request.job} is there already")
+        spare = self._spares[request.job] = Spare(self._loop, self._runtime, self._cgroups, request, (connection, frame.channel), self._spares.pop)
+        spare.begin()
 
     def _start(self, connection: Connection, frame: Frame, params: Any) -> None:
         fds = connection.take_fds(3) if isinstance(params, dict) and params.get("stdio") == Stdio.FDS else []
@@ -145,6 +158,8 @@ class Jobd:
                 raise JobExists(f"job {request.job} was started before")
             if len(self._jobs) >= JOBS_MAX:
                 raise TryLater(f"{JOBS_MAX} jobs are known here", "forget ended ones")
+            if request.spare and request.spare not in self._spares:
+                raise NoSpare(f"{request.spare} has ended")
         except XosError:
             for fd in fds:
                 os.close(fd)
@@ -163,7 +178,10 @@ class Jobd:
                 attachment.event(type="started", pid=job.pid)
                 job.attach(attachment, {}, steal=False)
 
-        job.start(fds, done)
+        if request.spare:
+            job.start_in(self._spares[request.spare], fds, done)
+        else:
+            job.start(fds, done)
 
     def _tasks(self, connection: Connection, frame: Frame, params: Any) -> None:
         """Start tasks in the container of an array; answered when each of them runs or certainly does not."""

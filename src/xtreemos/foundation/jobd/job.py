@@ -21,7 +21,16 @@ from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups, Group
 from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame, Frame, Kind
 from xtreemos.foundation.jobd import unread
-from xtreemos.foundation.jobd.container import Console, Runtime, complaint, criu_complaint, job_folder, plumbing, read_pid
+from xtreemos.foundation.jobd.container import (
+    Console,
+    Runtime,
+    complaint,
+    criu_complaint,
+    job_folder,
+    plumbing,
+    plumbing_of_spare,
+    read_pid,
+)
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.machine import (
     Announce,
@@ -52,6 +61,7 @@ from xtreemos.foundation.jobd.model import (
     STDOUT,
     BadRequest,
     Busy,
+    NoSpare,
     SaidStarted,
     Saved,
     StartFailed,
@@ -64,6 +74,7 @@ from xtreemos.foundation.jobd.model import (
 )
 from xtreemos.foundation.jobd.pump import Attachment, Reader, Writer
 from xtreemos.foundation.jobd.reach import Reach, each, signal_program
+from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES, SpoolStream
 from xtreemos.foundation.jobd.streams import OutStream
 from xtreemos.foundation.jobd.task import Tasks
@@ -134,6 +145,7 @@ class Job:
         self._saved = Saved()  # what it was restored from
         self._pipes: dict[int, int] = {}  # see `Saved`
         self._call_off: Callable[[], None] = lambda: None
+        self._used_before_s = (0.0, 0.0)  # in its group, by the jobs of a spare sandbox
 
     # --- start -------------------------------------------------------------------------------------------------------------
 
@@ -143,8 +155,7 @@ class Job:
         inner, outer = list(given_fds), list[int]()
         try:
             self._group = self._cgroups.create(self.request.job, self.request.limits)
-            (self.folder / "jobd.json").write_text(json.dumps({"job": self.request.job, "meta": self.request.meta}))
-            self._fifo = os.open(self.folder / "fifo" / FIFO_NAME, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+            self._note_start(self.folder / "fifo" / FIFO_NAME)
             if self.request.stdio is Stdio.PTY:
                 console = Console(self._runtime.state_dir.parent / f"console-{os.getpid()}-{id(self):x}")
             if self.request.stdio is Stdio.TASKS:
@@ -163,6 +174,29 @@ class Job:
                 os.close(fd)
         self._loop.call_later(RESTORE_TIMEOUT_S if self.request.restore else START_TIMEOUT_S, lambda: self._give_up_start(child))
         self._loop.on_child(child, lambda status: self._on_runtime_ended(status, outer, console, done))
+
+    def start_in(self, spare: Spare, given_fds: list[int], done: Callable[[XosError | None], None]) -> None:
+        """As `start`, in a sandbox that waits."""
+        inner, outer = list(given_fds), list[int]()
+        try:
+            terminal = spare.open_terminal() if self.request.stdio is Stdio.PTY else None
+            inner, outer = plumbing_of_spare(self.request, inner, terminal, spare.uid)
+            self._note_start(spare.fifo)
+            spare.run(self.request.order, inner, self._on_container_ended)
+        except (OSError, NoSpare) as cause:
+            self._abort(outer, None)
+            done(NoSpare(f"job {self.request.job}: {cause}"))
+            return
+        finally:
+            for fd in inner:
+                os.close(fd)
+        self.pid, self._group, self._used_before_s, self._when_started = spare.pid, spare.group, spare.used_s, done
+        self._loop.call_later(START_TIMEOUT_S, lambda: self._give_up_start(spare.pid))
+        self._connect(outer)
+
+    def _note_start(self, fifo: Path) -> None:
+        (self.folder / "jobd.json").write_text(json.dumps({"job": self.request.job, "meta": self.request.meta}))
+        self._fifo = os.open(fifo, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
 
     def _prepare_restore(self, inner: list[int], outer: list[int]) -> dict[str, str] | None:
         """Make the new pipes what the old ones were; return the runtime's environment. None: it is no restore."""
@@ -215,10 +249,11 @@ class Job:
             self._abort(outer, console)
             done(cause if isinstance(cause, XosError) else StartFailed(f"job {self.request.job}: {cause}"))
             return
+        if self.request.stdio not in (Stdio.PIPES, Stdio.SPOOL) and not self.request.with_stderr_pipe:
+            os.close(outer.pop())  # the runtime had nothing to complain about
         self._connect(outer)
         if self.tasks:
             self.tasks.listen()
-        self._loop.register(self._fifo, READ, self._on_fifo)
         if self.request.restore:  # a restored init does not say `started`
             self._apply(Restored(self._saved.past))
             done(None)
@@ -234,8 +269,7 @@ class Job:
             done(None)
 
     def _connect(self, outer: list[int]) -> None:
-        if self.request.stdio not in (Stdio.PIPES, Stdio.SPOOL) and not self.request.with_stderr_pipe:
-            os.close(outer.pop())  # the runtime had nothing to complain about
+        self._loop.register(self._fifo, READ, self._on_fifo)
         self._signals = self._saved.signals if self.request.seen is None else 0
         if self.request.stdio is Stdio.PTY:
             self._connect_terminal(*outer)
@@ -287,7 +321,7 @@ class Job:
             reader.take_all()
         used = self._cgroups.stats(self.group)
         return Saved(
-            past=self.machine.past(time.time(), used.user_s, used.system_s),
+            past=self.machine.past(time.time(), used.user_s - self._used_before_s[0], used.system_s - self._used_before_s[1]),
             pipes=self._pipes,
             written=self._writer.stream.written if self._writer else 0,
             unread=waiting,
@@ -389,8 +423,9 @@ class Job:
             self._loop.unregister(self._fifo)
             os.close(self._fifo)
             self._fifo = -1
-        self._runtime.bury(self.request.job)
-        self._remove_group()
+        if not self.request.spare:
+            self._runtime.bury(self.request.job)
+            self._remove_group()
 
     def _remove_group(self) -> None:
         if self._group and not self._cgroups.remove(self._group):
@@ -419,7 +454,7 @@ class Job:
         each(self._pids, lambda pid: os.kill(pid, number), spared=self.pid)
 
     def _pids(self) -> list[int]:
-        return self._cgroups.pids(self.group)
+        return [] if self.ended else self._cgroups.pids(self.group)  # a spare sandbox may have its next job
 
     def renice(self, nice: int) -> None:
         """Give the whole tree a niceness of 0 to 19; what belongs to a user alone is not raised above others."""

@@ -18,6 +18,9 @@ STDIN, STDOUT, STDERR = 0, 1, 2
 # What jobd and a bundle must agree on (sandbox.write_bundle makes these):
 FIFO_NAME = "events"  # in the folder `fifo` of the job's folder
 FDS_FROM = 3  # stdio=fds: the caller's descriptors come as 3, 4, 5; crun would change the owner of what it gets as 0, 1, 2
+PARK_NAME = "park"  # beside it: the socket at which the init of a spare sandbox waits
+SPARES = "spares"  # in RUN: their folders
+ORDER_BYTES_MAX = 128 * 1024
 SAVED_NAME = "jobd.saved"  # among CRIU's images: `Saved` as MessagePack
 ENOENT = 2
 T = TypeVar("T")
@@ -53,6 +56,12 @@ class StartFailed(TryLater):
     """The container could not be made; certainly nothing of the job ran. The text has the runtime's own words."""
 
     code = "start-failed"
+
+
+class NoSpare(TryLater):
+    """The spare sandbox that was named does not wait any more; certainly nothing of the job ran."""
+
+    code = "no-spare"
 
 
 class OffsetGone(XosError):
@@ -164,6 +173,7 @@ class StartRequest:
 
     `merged`: with pipes, standard error goes into the pipe of standard output, so that their order is kept; there is no stream 2.
     `stderr_apart`: beside a terminal there is a stream 2 all the same: the caller's standard error is not the terminal.
+    `spare`: it runs in that sandbox, whose init is sent `order`; there is no bundle then.
     """
 
     job: str
@@ -180,6 +190,13 @@ class StartRequest:
     meta: Any = None
     restore: Restore | None = None
     seen: Seen | None = None
+    spare: str = ""
+    order: bytes = field(default=b"", repr=False)
+
+    @property
+    def container(self) -> str:
+        """The name of its container and its control group."""
+        return self.spare or self.job
 
     @property
     def with_stderr_pipe(self) -> bool:
@@ -220,6 +237,8 @@ class StartRequest:
             meta=params.get("meta"),
             restore=checked(params["restore"], Restore) if params.get("restore") is not None else None,
             seen=checked(params["seen"], Seen) if params.get("seen") is not None else None,
+            spare=_take(params, "spare", str, ""),
+            order=_take(params, "order", bytes, b""),
         )
 
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.foundation.cgroups import Cgroups, Group
-from xtreemos.foundation.jobd.container import Runtime
+from xtreemos.foundation.jobd.container import Runtime, remove_tree
 from xtreemos.foundation.jobd.job import persist, read_record
 from xtreemos.foundation.jobd.model import ExitRecord
 from xtreemos.foundation.jobd.reach import Reach
@@ -104,6 +104,13 @@ def recover(jobs_dir: Path, runtime: Runtime, cgroups: Cgroups) -> dict[str, For
             found[task.job] = FormerTask(marker.parent, task.job, task.meta, ended)
     runtime.bury_all()
     return found
+
+
+def end_spares(folder: Path, cgroups: Cgroups) -> None:
+    """Kill the spare sandboxes of an earlier jobd, and the jobs in them."""
+    for spare in folder.glob("*"):
+        _end(cgroups, cgroups.adopt(spare.name))
+        remove_tree(spare)
 
 
 def _end(cgroups: Cgroups, group: Group) -> None:

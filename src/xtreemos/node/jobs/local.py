@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import signal
 import time
@@ -30,8 +31,8 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.foundation.cgroups import Cgroups, Stats, cgroup_path
-from xtreemos.foundation.jobd.model import Restore
+from xtreemos.foundation.cgroups import Cgroups, Group, Stats, cgroup_path
+from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, NoSpare, Restore
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
@@ -43,10 +44,10 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, NotMatching, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
+from xtreemos.node.jobs.spares import PIDS_MAX, Spares, kind_of
 
 log = logging.getLogger(__name__)
 
-PIDS_MAX = 4096
 SPOOL_BYTES_MAX = 1 << 30
 START_S = 30.0
 JOBD_AGAIN_S = 0.2
@@ -92,6 +93,8 @@ class LocalJobs:
         self.host = Host()
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
+        self._jobd_has_spares = False
+        self.spares = Spares(paths, cgroups.tag, take_net, give_net)
         self._jobd: rpc.Peer | None = None
         self.sandboxes = Sandboxes(paths, node, lambda user, vo: self.host.shown(user, vo))  # noqa: PLW0108  # the host comes later
         self._changed = asyncio.Condition()
@@ -142,7 +145,7 @@ class LocalJobs:
         life = f"{hello['pid']}@{hello['started_at']}"
         rows = await peer.call("list", timeout_s=10)
         known = {split_key(row["job"]): row for row in rows}
-        self.life, self.jobd_saves = life, bool(hello.get("saves"))
+        self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:
@@ -188,9 +191,10 @@ class LocalJobs:
         self.live.pop(running.key, None)
         running.drop_line()
         self._free_net(running)
+        self.spares.discard(lambda spare: spare.name == running.spare)
 
     def _free_net(self, running: Running) -> None:
-        if netns := running.swap_net(None):
+        if (netns := running.swap_net(None)) and not running.borrows_net:
             self.give_net(netns, "" if running.part else running.vo)  # a part's was changed, and serves nobody again
 
     async def _on_jobd_event(self, body: dict[str, Any]) -> None:
@@ -221,7 +225,7 @@ class LocalJobs:
             await self.host.detached_ended(running.job, running.attempt, record, cause)
         else:
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record)
-            await self.commit.do(self.store.ended, [end], time.time())
+            await self.commit.do_lightly(self.store.ended, [end], time.time())
         self._free_net(running)
         self.host.ended(running)
         await self._tell()
@@ -352,8 +356,8 @@ class LocalJobs:
 
         @cache
         def recording() -> asyncio.Future[Any]:
-            """Begin it by the first call: it goes to disk while the container is made; the caller hears of a start only when both are done."""
-            return asyncio.ensure_future(self.commit.do(self._accept_and_hand_over, offer))
+            """Begin it by the first call: it is written while the container is made; the caller hears of a start only when both are done."""
+            return asyncio.ensure_future(self.commit.do_lightly(self._accept_and_hand_over, offer))
 
         try:
             running = await self.start(spec, attempt=attempt, sid=sid, fds=fds, netns=netns, follow=follow, meanwhile=recording)
@@ -427,17 +431,16 @@ class LocalJobs:
             if spec.files:
                 await self.host.keep_ticket(spec.user, spec.vo, spec.files)
             home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid))
-            running.swap_net(None if netns else await self.take_net(spec.vo))
-            if spec.display and running.netns:
-                self.host.open_display(running.netns)
-            if spec.part is not None:
-                await self.host.prepare_part(spec.part, running.netns)
             work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid), *self.host.hosts(spec.vo))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
-            params = self._prepare(spec, running, uid, work, netns or running.netns, stdio=stdio, fds=bool(fds))
+            described = self._describe(spec, running, uid, work, stdio=stdio, fds=bool(fds))
             await home
+            order = self._take_spare(spec, running, described) if origin is None and netns is None else b""
+            if not order:
+                await self._lay_out(spec, running, described, netns)
+            params = self._params(spec, running, stdio="fds" if fds else stdio, order=order)
             meanwhile()
             if origin is None:
                 await self._hand_over(running, params, fds, follow=follow)
@@ -447,6 +450,8 @@ class LocalJobs:
             if error.code == "job-exists" and spec.detached:
                 return await self.adopt(running)
             self.let_go(running)
+            if error.code == NoSpare.code:
+                raise JobdRestarted(f"a sandbox on node {self.node} has just ended; nothing was started", "try again") from error
             raise
         except StartUnknown:
             raise  # the next look at jobd tells; until then it counts as running
@@ -551,41 +556,45 @@ class LocalJobs:
             await self._ended(running, row["exit"])
         return running
 
-    def _prepare(
-        self,
-        spec: JobSpec,
-        running: Running,
-        uid: int,
-        work: tuple[sandbox.Bind, ...],
-        netns: str | None,
-        *,
-        stdio: str | None,
-        fds: bool,
-    ) -> dict[str, Any]:
-        """Write the job's folder and bundle; return what jobd is asked."""
+    def _describe(self, spec: JobSpec, running: Running, uid: int, work: tuple[sandbox.Bind, ...], *, stdio: str | None, fds: bool) -> sandbox.SandboxSpec:
+        """Make the job's folder; return its sandbox, without a network."""
         folder = self.paths.jobs / running.key
         folder.mkdir(exist_ok=True, mode=0o700)
-        group = cgroup_path(self.cgroups.tag, running.key)
+        groups, cgroup = self.host.gids(spec.user, spec.vo), cgroup_path(self.cgroups.tag, running.key)
+        return self.sandboxes.describe(spec, folder, uid=uid, groups=groups, cgroup=cgroup, netns=None, work=work, stdio_fds=fds, serves_tasks=stdio == "tasks")
+
+    def _take_spare(self, spec: JobSpec, running: Running, described: sandbox.SandboxSpec) -> bytes:
+        """Give a job a sandbox that waits, if one fits; return what its init is to be sent, else nothing."""
+        is_special = spec.detached or spec.part or spec.into or spec.display or spec.input or spec.cpus or spec.memory_bytes
+        if is_special or not self._jobd_has_spares or len(order := sandbox.order_of(described)) > ORDER_BYTES_MAX:
+            return b""
+        if (spare := self.spares.take(kind_of(spec.vo, spec.user, described), running.sid)) is None:
+            return b""
+        running.moves_into(spare.name, spare.netns, spare.cpu_s)
+        return order
+
+    async def _lay_out(self, spec: JobSpec, running: Running, described: sandbox.SandboxSpec, netns: str | None) -> None:
+        """Give a job a network, unless its caller keeps one for it, and write its bundle."""
+        running.swap_net(None if netns else await self.take_net(spec.vo))
+        if spec.display and running.netns:
+            self.host.open_display(running.netns)
+        if spec.part is not None:
+            await self.host.prepare_part(spec.part, running.netns)
+        described = dataclasses.replace(described, netns=netns or running.netns)
+        sandbox.write_bundle(self.paths.jobs / running.key, self.host.beside(spec, described) if spec.into else described)
+
+    def _params(self, spec: JobSpec, running: Running, *, stdio: str | None, order: bytes) -> dict[str, Any]:
+        """Return what jobd is asked."""
+        folder = self.paths.jobs / running.key
         spool = {"spool_dir": str(folder / "spool"), "spool_bytes_max": SPOOL_BYTES_MAX} if spec.detached and stdio is None else {}
         if spool:
             (folder / "spool").mkdir(exist_ok=True, mode=0o700)
-        described = self.sandboxes.describe(
-            spec,
-            folder,
-            uid=uid,
-            groups=self.host.gids(spec.user, spec.vo),
-            cgroup=group,
-            netns=netns,
-            work=work,
-            stdio_fds=fds,
-            serves_tasks=stdio == "tasks",
-        )
-        described = self.host.beside(spec, described) if spec.into else described
-        bundle = sandbox.write_bundle(folder, described)
         return {
             "job": running.key,
-            "bundle": str(bundle),
-            "stdio": "fds" if fds else stdio or ("spool" if spec.detached else "pty" if spec.tty else "pipes"),
+            "bundle": str(folder / "bundle"),
+            "spare": running.spare,
+            "order": order,
+            "stdio": stdio or ("spool" if spec.detached else "pty" if spec.tty else "pipes"),
             "merged": spec.merged,
             "stderr_apart": spec.stderr_apart,
             "rows": spec.tty.rows if spec.tty else 24,
@@ -694,6 +703,14 @@ class LocalJobs:
         async with self._changed:
             await self._changed.wait()
 
+    def group_of(self, running: Running) -> Group:
+        """Return the control group of an attempt; of one that has ended, none that exists: its sandbox may have the next."""
+        return self.cgroups.adopt(running.container if running.exit is None else running.key)
+
+    def bundle_of(self, running: Running) -> Path:
+        """Return what an attempt's container was made of."""
+        return (self.spares.folder if running.spare else self.paths.jobs) / running.container / "bundle"
+
     def usage(self, running: Running) -> dict[str, Any]:
         """Return a listing row of an attempt, with what it uses now."""
         row: dict[str, Any] = {
@@ -707,8 +724,8 @@ class LocalJobs:
             return row | history.used(running.exit)
         with contextlib.suppress(OSError, XosError):
             keeper = running.keeper if running.array else None  # a task shares the control group of its array
-            stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.cgroups.adopt(running.key))
-            row |= {"cpu_s": stats.cpu_s, "memory_bytes": stats.memory_bytes, "pids": stats.pids}
+            stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.group_of(running))
+            row |= {"cpu_s": max(0.0, stats.cpu_s - running.cpu_before_s), "memory_bytes": stats.memory_bytes, "pids": stats.pids}
         return row | ({"reason": f"left: {running.left}"} if running.left else {})
 
 

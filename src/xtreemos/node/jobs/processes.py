@@ -34,7 +34,7 @@ class Processes:
         """Return the processes of an attempt without init, or without its keeper."""
         if running.array:
             return pids_below(running.keeper) if running.keeper else []
-        pids = self._jobs.cgroups.pids(self._jobs.cgroups.adopt(running.key))
+        pids = self._jobs.cgroups.pids(self._jobs.group_of(running))
         return [pid for pid in pids if pid != running.keeper]
 
     async def _list(self, call: ServerCall) -> Any:

@@ -73,6 +73,20 @@ class Running:
     again: bool = False
     """An attempt before it may have run, and it starts from the beginning."""
     into: str = ""
+    spare: str = ""
+    """The spare sandbox that it runs in, whose jobs before have used `cpu_before_s`."""
+    cpu_before_s: float = 0.0
+    borrows_net: bool = False
+    """Its network is that sandbox's, and not for it to give back."""
+
+    @property
+    def container(self) -> str:
+        """The name of its container and its control group."""
+        return self.spare or self.key
+
+    def moves_into(self, spare: str, netns: str | None, cpu_s: float) -> None:
+        """It is to run in a spare sandbox."""
+        self.spare, self.netns, self.cpu_before_s, self.borrows_net = spare, netns, cpu_s, True
 
     @property
     def has_moved(self) -> bool:
@@ -190,7 +204,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
-        "ancestors": running.ancestors, "again": running.again, "into": running.into,
+        "ancestors": running.ancestors, "again": running.again, "into": running.into, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
     }  # fmt: skip
 
 
@@ -223,6 +237,8 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         ancestors=ancestors_in(meta.get("ancestors")),
         again=bool(meta.get("again")),
         into=str(meta.get("into", "")),
+        spare=str(meta.get("spare", "")),
+        cpu_before_s=float(meta.get("cpu_before_s", 0)),
     )
     found.started.set()
     return found

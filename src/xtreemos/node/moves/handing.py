@@ -84,7 +84,7 @@ class Handing:
         return [one for one in self._jobs.live.values() if one.state in ("running", "stopped") and one.exit is None]
 
     async def _measure(self) -> None:
-        groups = {one.key: self._jobs.cgroups.adopt(one.key).v2 for one in self._here() if not one.array}
+        groups = {one.key: self._jobs.group_of(one).v2 for one in self._here() if not one.array}
         counts = await asyncio.to_thread(lambda: {key: runnable(group) for key, group in groups.items()}) if groups else {}
         self._busy = {key: NEW_PART * count + (1 - NEW_PART) * self._busy.get(key, count) for key, count in counts.items()}
         self._since_s = {key: self._since_s.get(key, time.monotonic()) for key in counts}

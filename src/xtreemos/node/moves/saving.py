@@ -81,7 +81,7 @@ class Saver:
 
     def pids(self, running: Running) -> list[int]:
         """Return a job's processes."""
-        return self.jobs.cgroups.pids(self.jobs.cgroups.adopt(running.key))
+        return self.jobs.cgroups.pids(self.jobs.group_of(running))
 
     # -- what stands in the way ------------------------------------------------------------------------------------------
 
@@ -135,7 +135,7 @@ class Saver:
         return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running))
 
     def _places(self, running: Running) -> frozenset[str]:
-        config = json.loads((self.jobs.paths.jobs / running.key / "bundle" / "config.json").read_bytes())
+        config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
         return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"])
 
     @contextlib.asynccontextmanager

@@ -60,12 +60,16 @@ class NodePolicy:
         self._seen: tuple[int, int] | None = None
         self._site: Any = None
 
-    def _changed(self) -> bool:
+    def version(self) -> tuple[int, int] | None:
+        """Return what is another thing when the owner has changed his rules."""
         try:
             status = (self._folder / FILE).stat()
-            seen = (status.st_mtime_ns, status.st_size)
         except FileNotFoundError:
-            seen = None
+            return None
+        return status.st_mtime_ns, status.st_size
+
+    def _changed(self) -> bool:
+        seen = self.version()
         changed, self._seen = seen != self._seen, seen
         return changed
 

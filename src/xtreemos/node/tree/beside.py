@@ -53,7 +53,8 @@ class Beside:
 
     @contextlib.contextmanager
     def _spaces(self, other: Running) -> Iterator[dict[str, str]]:
-        group = self._jobs.cgroups.adopt(f"{other.array}.{SANDBOX}" if other.array else other.key)
+        group = self._jobs.cgroups.adopt(f"{other.array}.{SANDBOX}") if other.array else self._jobs.group_of(other)
+        self._jobs.spares.discard(lambda spare: spare.name == other.spare)  # it must end with its job, and all in it
         with contextlib.ExitStack() as held:
 
             def hold(path: str, within: int | None = None) -> int:

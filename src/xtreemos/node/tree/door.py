@@ -68,7 +68,7 @@ def job_of(jobs: LocalJobs, vo: str, pid: int, uid: int) -> Running | None:
     try:
         groups = Path(f"/proc/{pid}/cgroup").read_text()
         found = re.search(rf"^0::.*?{re.escape(cgroup_path(jobs.cgroups.tag, ''))}([^/\n]+)", groups, re.MULTILINE)
-        running = jobs.live.get(found[1]) if found else None
+        running = next((one for one in jobs.live.values() if one.container == found[1] and one.exit is None), None) if found else None
         if running is not None and running.attempt == SANDBOX:
             tasks = {one.keeper: one for one in jobs.live.values() if one.array == running.job}
             running = next((tasks[above] for above in _above(pid) if above in tasks), None)

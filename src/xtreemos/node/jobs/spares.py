@@ -1,0 +1,180 @@
+"""Sandboxes that wait for a user's next program, which then starts in a millisecond. jobd's side: `foundation/jobd/spare.py`.
+
+A spare holds its user's uid, a network and mounts, and nothing of a session. It decides nothing: a program is admitted first, described as ever, and takes
+a spare only if that is the very sandbox which it would get, down to the inodes of what is mounted. Else it gets a new one, and a spare is made for the next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+from xtreemos.errors import RemoteError, XosError
+from xtreemos.fabric import rpc
+from xtreemos.foundation import sandbox
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cgroups import cgroup_path
+from xtreemos.foundation.jobd.container import remove_tree
+from xtreemos.foundation.jobd.model import SPARES
+from xtreemos.foundation.mountinfo import identity
+from xtreemos.foundation.paths import GRID_FILES, NodePaths
+from xtreemos.foundation.resolver import find_resolver
+from xtreemos.foundation.sandbox import SandboxSpec
+
+log = logging.getLogger(__name__)
+
+WAITING_MAX = 32
+EACH_MAX = 8  # of one user
+MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a long one has started undisturbed
+IDLE_S = 60.0
+AGE_S = 600.0  # what is mounted below /usr and /opt is not compared
+LOOK_S = 1.0
+PIDS_MAX = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """What must be the same for a program to fit. `mounted`: identities of what is bound."""
+
+    vo: str
+    user: str
+    sandbox: SandboxSpec
+    mounted: tuple[bytes, ...]
+
+
+def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:
+    """Return which spares fit a job whose home is mounted."""
+    resolver = find_resolver()
+    sources = [described.home, described.init_path, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
+    roots = ("/".join(path.split("/")[:3]) if path.startswith(f"{GRID_FILES}/") else path for path in sources)  # to find a volume would ask its server
+    return Kind(vo, user, sandbox.spare_of(described), tuple(map(identity, roots)))
+
+
+@dataclass(slots=True, eq=False)
+class Spare:
+    """One sandbox. `cpu_s`: what its jobs before have used. `sid`: of the last one."""
+
+    name: str
+    kind: Kind
+    sid: str
+    made_s: float
+    used_s: float
+    netns: str | None = None
+    cpu_s: float = 0.0
+    call: rpc.ClientCall | None = None
+    is_ready: bool = False
+    has_job: bool = False
+
+
+class Spares:
+    """Of one node. `tag`: of its control groups."""
+
+    def __init__(self, paths: NodePaths, tag: str, take_net: Callable[[str], Awaitable[str | None]], give_net: Callable[[str, str], None]) -> None:
+        self.folder = paths.run / SPARES
+        self._paths = paths
+        self._tag = tag
+        self._take_net = take_net
+        self._give_net = give_net
+        self._all: list[Spare] = []
+        self._due: dict[Kind, str] = {}
+        self._some = asyncio.Event()
+        self._jobd: rpc.Peer | None = None
+        self._connecting = asyncio.Lock()
+        self._beside = Tasks()
+
+    def take(self, kind: Kind, sid: str) -> Spare | None:
+        """Return a sandbox for a program, if one waits; see to it that one waits for the next."""
+        if not self._due:
+            asyncio.get_running_loop().call_later(MAKE_AFTER_S, self._make_due)
+        self._due[kind] = sid
+        spare = next((one for one in self._all if one.is_ready and one.kind == kind), None)
+        if spare is not None:
+            spare.is_ready, spare.has_job, spare.sid, spare.used_s = False, True, sid, time.monotonic()
+        return spare
+
+    def _make_due(self) -> None:
+        due, self._due = self._due, {}
+        for kind, sid in due.items():
+            if not any(one.kind == kind and not one.has_job for one in self._all):
+                spare = Spare(f"spare-{secrets.token_hex(6)}", kind, sid, time.monotonic(), time.monotonic())
+                self._all.append(spare)
+                self._some.set()
+                self._beside.start(self._keep(spare), spare.name)
+
+    async def _keep(self, spare: Spare) -> None:
+        """Have it made, and follow it to its end. Its network is its own until then."""
+        owner = ""  # nobody gets a network in which something may still run
+        try:
+            spare.netns = await self._take_net(spare.kind.vo)
+            peer = await self._peer()
+            if spare in self._all:
+                spare.call = peer.open("spare", {"job": spare.name, "bundle": str(self._write(spare)), "cgroup": {"pids_max": PIDS_MAX}})
+                async for event in spare.call.events():
+                    self._on_ready(spare, float(event["cpu_s"]))
+            owner = spare.kind.vo
+        except (XosError, OSError) as error:
+            log.info("%s of %s: %s", spare.name, spare.kind.user, error)
+            if isinstance(error, OSError | RemoteError):  # jobd does not have it
+                remove_tree(self.folder / spare.name)
+        self.discard(lambda one: one is spare)
+        if spare.netns:
+            self._give_net(spare.netns, owner)
+
+    async def _peer(self) -> rpc.Peer:
+        async with self._connecting:
+            if self._jobd is None or self._jobd.is_lost:
+                self._jobd = await rpc.connect_unix(self._paths.jobd_socket)
+            return self._jobd
+
+    def _write(self, spare: Spare) -> Path:
+        folder = self.folder / spare.name
+        self.folder.mkdir(mode=0o700, exist_ok=True)
+        own = dataclasses.replace(spare.kind.sandbox, fifo_dir=f"{folder}/fifo", cgroup_path=cgroup_path(self._tag, spare.name), netns=spare.netns)
+        return sandbox.write_bundle(folder, own)
+
+    def _on_ready(self, spare: Spare, cpu_s: float) -> None:
+        spare.is_ready, spare.has_job, spare.cpu_s, spare.used_s = True, False, cpu_s, time.monotonic()
+        waiting = [one for one in self._all if one.is_ready]
+        if sum((one.kind.vo, one.kind.user) == (spare.kind.vo, spare.kind.user) for one in waiting) > EACH_MAX:
+            self.discard(lambda one: one is spare)
+        elif len(waiting) > WAITING_MAX:
+            oldest = min(waiting, key=lambda one: one.used_s)
+            self.discard(lambda one: one is oldest)
+
+    def discard(self, is_meant: Callable[[Spare], bool]) -> None:
+        """End some: at once, or when their jobs have ended."""
+        for spare in [one for one in self._all if is_meant(one)]:
+            self._all.remove(spare)
+            if spare.call is not None:
+                spare.call.send_event({"type": "end"})
+
+    def withdraw(self, vo: str, user: str | None = None, sid: str | None = None) -> None:
+        """End those of a VO, or only of a user or session of it, and make none that was due."""
+
+        def is_meant(kind: Kind, its_sid: str) -> bool:
+            return kind.vo == vo and user in (None, kind.user) and sid in (None, its_sid)
+
+        self._due = {kind: its_sid for kind, its_sid in self._due.items() if not is_meant(kind, its_sid)}
+        self.discard(lambda one: is_meant(one.kind, one.sid))
+
+    async def tidy(self, rules: Callable[[], object]) -> None:
+        """End those that are idle or old, and all when what `rules` returns has changed; for ever."""
+        while True:
+            await self._some.wait()
+            known = rules()
+            while self._all:
+                await asyncio.sleep(LOOK_S)
+                now = rules()
+                self.look(time.monotonic(), is_changed=now != known)
+                known = now
+            self._some.clear()
+
+    def look(self, now_s: float, *, is_changed: bool = False) -> None:
+        """End those whose time is over."""
+        self.discard(lambda one: is_changed or now_s - one.made_s > AGE_S or (not one.has_job and now_s - one.used_s > IDLE_S))
