@@ -78,7 +78,7 @@ PY
 
 # --- native programs -------------------------------------------------------------------------------------------------------
 compile() { # compile SOURCE TARGET: static, since it starts faster and runs in any container and mount namespace
-	[ "$2" -nt "$1" ] && return
+	[ "$2" -nt "$1" ] && [ -z "$(find src/xtreemos/native -name '*.h' -newer "$2")" ] && return
 	gcc -O2 -s -Wall -Wextra -Werror -static "$1" -o "$2.new" || gcc -O2 -s -Wall -Wextra -Werror "$1" -o "$2.new" || die "cannot compile $1"
 	mv -f "$2.new" "$2" # by rename: the old program may be running
 }
@@ -89,6 +89,12 @@ build_native() {
 		name=$(basename "$source" .c)
 		[ "$name" = ghost ] && name=xos # the ghost is the fast front of the command as well
 		compile "$source" "build/bin/$name"
+	done
+	for source in src/xtreemos/native/carrier/*.c; do # not static: they load OpenSSL
+		name=build/bin/$(basename "$source" .c)-carrier
+		[ -e "$name" ] && [ -z "$(find "$source" src/xtreemos/native/{carrier/links,streams}.h -newer "$name")" ] && continue
+		gcc -O2 -s -Wall -Wextra -Werror "$source" -o "$name.new" || die "cannot compile $source"
+		mv -f "$name.new" "$name"
 	done
 	source=src/xtreemos/native/drmaa/drmaa.c
 	[ build/bin/libdrmaa.so -nt $source ] || gcc -O2 -s -Wall -Wextra -Werror -shared -fPIC -fvisibility=hidden -Wl,-soname,libdrmaa.so.1.0 \

@@ -13,6 +13,7 @@ import fcntl
 import os
 import resource
 import signal
+import socket
 import struct
 import sys
 import termios
@@ -21,14 +22,38 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from xtreemos.aem.agent.ghosts import GhostServer
-from xtreemos.aem.agent.ports import Continued, Done, Ended, GoTo, Hello, NotMine, Output, OutputEnded, Run, RunEvent, Stopped
-from xtreemos.aem.agent.pumps import wait_ready
+from xtreemos.aem.agent.ports import (
+    Continued,
+    Done,
+    Ended,
+    Ending,
+    GoTo,
+    Hello,
+    How,
+    InputEmptied,
+    InputRefused,
+    Line,
+    NotMine,
+    Owned,
+    Run,
+    RunEvent,
+    Stopped,
+)
 from xtreemos.errors import NotFound, TryLater
-from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES
+from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Decoder, Frame, Kind, encode
 from xtreemos.foundation.words import bytes_of
 
 EXIT_NOT_FOUND = 127
 JOB_CONTROL = frozenset({signal.SIGSTOP, signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU, signal.SIGCONT, signal.SIGKILL})
+
+
+async def wait_ready(fd: int, *, writing: bool) -> None:
+    loop, ready = asyncio.get_running_loop(), asyncio.Event()
+    (loop.add_writer if writing else loop.add_reader)(fd, ready.set)
+    try:
+        await ready.wait()
+    finally:
+        (loop.remove_writer if writing else loop.remove_reader)(fd)
 
 
 class LocalRun:
@@ -39,8 +64,11 @@ class LocalRun:
         self.wants_tty = use_pty
         self.program_words = len(argv)
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue()
-        self._stdin_closed = asyncio.Event()
-        self._unread = {1: 0, 2: 0}
+        self.reads_input = not no_stdin
+        self.replay_bytes_max = 0
+        self._acked = {1: 0, 2: 0}
+        self._input: asyncio.Queue[Frame] = asyncio.Queue()
+        self._is_refused = False
         self._room = asyncio.Event()
         self._known = asyncio.Event()  # the program's process group is known, or it is over
         self._written = 0
@@ -49,11 +77,13 @@ class LocalRun:
         self.group = 0
         self._stdin = self._rest = -1
         self._outputs: dict[int, int] = {}
-        if no_stdin:
-            self._stdin_closed.set()
         self._start(use_pty)
-        if no_stdin and not use_pty:
-            self._close_stdin()
+        self._line, theirs = socket.socketpair()
+        self._line.setblocking(False)
+        self._sending = asyncio.Lock()
+        self._beside = [asyncio.create_task(self._hear()), asyncio.create_task(self._give_input())]
+        self._events.put_nowait(Line(Owned(theirs.detach()), How.OUTPUT_ENDS, 0))
+        self._events.put_nowait(InputEmptied())
 
     # -- start -----------------------------------------------------------------------------------------------------------
 
@@ -87,7 +117,8 @@ class LocalRun:
 
     def _reader_gone(self) -> None:
         """The pipe reports an error as soon as its last reader closed it."""
-        self._stdin_closed.set()
+        self._is_refused = True
+        self._events.put_nowait(InputRefused())
         asyncio.get_running_loop().remove_reader(self._stdin)
 
     # -- follow ----------------------------------------------------------------------------------------------------------
@@ -116,6 +147,7 @@ class LocalRun:
         os.waitpid(self._supervisor, 0)  # noqa: ASYNC222  # it closed its end as the last thing it did
         self.group = 0
         self._known.set()
+        self._events.put_nowait(Ending())
         await asyncio.gather(*self._readers.values(), return_exceptions=True)
         record: dict[str, Any] = {"code": os.WEXITSTATUS(code), "signal": None, "core": False}
         if os.WIFSIGNALED(code):
@@ -123,18 +155,18 @@ class LocalRun:
         pipe = self._stdin if self._rest < 0 else self._rest
         if not self.wants_tty and pipe >= 0:
             record["stdin_consumed"] = self._written - struct.unpack("i", fcntl.ioctl(pipe, termios.FIONREAD, b"\0\0\0\0"))[0]
+        self._beside[1].cancel()
+        await asyncio.wait(self._beside[1:])
         self._close_stdin()
         if self._rest >= 0:
             os.close(self._rest)
         self._events.put_nowait(Ended(record))
 
     async def _read_output(self, stream: int) -> None:
-        fd = self._outputs[stream]
+        fd, sent = self._outputs[stream], 0
         try:
             while True:
-                while self._unread[stream] >= WINDOW_BYTES:
-                    self._room.clear()
-                    await self._room.wait()
+                await self._wait_acked(stream, sent - WINDOW_BYTES + CHUNK_BYTES)
                 await wait_ready(fd, writing=False)
                 try:
                     data = os.read(fd, CHUNK_BYTES)
@@ -144,23 +176,45 @@ class LocalRun:
                     if error.errno != errno.EIO:  # a pty whose last user is gone
                         raise
                     data = b""
+                await asyncio.shield(self._send(Frame(Kind.DATA if data else Kind.EOF, 0, data, stream, sent)))
+                sent += len(data)
                 if not data:
-                    self._events.put_nowait(OutputEnded(stream))
+                    await self._wait_acked(stream, sent)
                     return
-                self._unread[stream] += len(data)
-                self._events.put_nowait(Output(stream, data))
         finally:
             os.close(fd)
 
-    # -- ports.Run -------------------------------------------------------------------------------------------------------
+    async def _wait_acked(self, stream: int, offset: int) -> None:
+        while self._acked[stream] < offset:
+            self._room.clear()
+            await self._room.wait()
 
-    async def read(self) -> RunEvent:
-        return await self._events.get()
+    async def _send(self, frame: Frame) -> None:
+        async with self._sending:
+            with contextlib.suppress(OSError):  # the ghost is gone
+                await asyncio.get_running_loop().sock_sendall(self._line, encode(frame))
 
-    def consumed(self, stream: int, count: int) -> None:
-        if stream in self._unread:
-            self._unread[stream] -= count
-            self._room.set()
+    async def _hear(self) -> None:
+        decoder = Decoder()
+        with contextlib.suppress(ConnectionError):
+            while data := await asyncio.get_running_loop().sock_recv(self._line, CHUNK_BYTES):
+                for frame in decoder.feed(data):
+                    if frame.kind is Kind.ACK:
+                        self._acked[frame.stream] = frame.offset
+                        self._room.set()
+                    else:
+                        self._input.put_nowait(frame)
+        self._acked = {1: 1 << 62, 2: 1 << 62}
+        self._room.set()
+        async with self._sending:
+            self._line.close()
+
+    async def _give_input(self) -> None:
+        while (frame := await self._input.get()).kind is Kind.DATA:
+            await self.write_stdin(frame.body)
+            await asyncio.shield(self._send(Frame(Kind.ACK, 0, None, 0, frame.offset + len(frame.body))))
+        if not self._is_refused:
+            await self.close_stdin()
 
     async def write_stdin(self, data: bytes) -> None:
         view = memoryview(data)
@@ -171,7 +225,6 @@ class LocalRun:
                 await wait_ready(self._stdin, writing=True)
                 continue
             except OSError:
-                self._stdin_closed.set()
                 return
             self._written += count
             view = view[count:]
@@ -190,13 +243,12 @@ class LocalRun:
             os.close(self._stdin)
             self._stdin = -1
 
-    stdin_read = 0
+    # -- ports.Run -------------------------------------------------------------------------------------------------------
 
-    async def stdin_emptied(self) -> None:
-        """It cannot be told."""
+    async def read(self) -> RunEvent:
+        return await self._events.get()
 
-    async def stdin_closed(self) -> None:
-        await self._stdin_closed.wait()
+    def input_kept(self, is_kept: bool) -> None: ...
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         await self._known.wait()

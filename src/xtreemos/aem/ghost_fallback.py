@@ -1,7 +1,7 @@
 """native/ghost.c in Python: the local shadow of a job where no C front was built, or has found the session's agent gone.
 
 Same messages and rules as ghost.c, which explains them; what differs: signals come through a wakeup descriptor instead of a signalfd,
-and a TTIN or TTOU sent by `kill` is not passed on.
+a TTIN or TTOU sent by `kill` is not passed on, and an agent that has died is started again only by the next command.
 """
 
 from __future__ import annotations
@@ -14,17 +14,19 @@ import select
 import signal
 import socket
 import stat
+import struct
 import termios
 import time
 from typing import NoReturn
 
 import msgspec
 
+from xtreemos.aem.ghost_streams import Streams
 from xtreemos.foundation.paths import agent_dir
 
 PART_BYTES = 60000
 MESSAGE_BYTES_MAX = 65536 + 16
-INPUT_BYTES = 16384
+LAST_OUTPUT_S = 1.0
 BACKGROUND_POLL_MS = 200
 RECONNECT_S = 30.0
 RECONNECT_EVERY_MS = 100
@@ -75,17 +77,18 @@ class Ghost:
         self.path = f"{folder}/ghost.sock"
         self.agent = self.connect(self.path)
         self.isatty = [False] * 3
-        self.terminal = self.in_fd = -1
-        self.out_fd = {1: 1, 2: 2}
-        self.may_be_raw = self.accepted = self.gate_open = self.input_ended = False
+        self.terminal = -1
+        self.streams = Streams(self.on_failed)
+        self.may_be_raw = self.accepted = False
         self.raw_wanted = self.raw_on = False
-        self.was_foreground = self.resumable = True
+        self.was_foreground = self.told_replay = True
         self.saved = self.raw = b""
         self.size = b"\0\0\0\0"
         self.typed = self.dying = self.typed_ahead = 0
         self.dying_at = 0.0
-        self.token = self.pending = b""
-        self.pending_stream = 1
+        self.token = self.held = b""
+        self.held_fds: list[int] = []
+        self.held_until = 0.0
         self.ignored: list[int] = []
         self.wake_read = -1
         self.hello = b""
@@ -135,12 +138,9 @@ class Ghost:
 
     def look_at_descriptors(self) -> None:
         for number in range(3):
-            mode = os.fstat(number).st_mode
             self.isatty[number] = os.isatty(number)
             if self.isatty[number] and self.terminal < 0:
                 self.terminal = number
-            if mode & 0o170000 != 0o020000:
-                self.resumable = False
         if self.terminal >= 0:
             self.size = self.window()
             self.may_be_raw = self.isatty[0] and self.isatty[1] and self.is_alone()
@@ -217,19 +217,6 @@ class Ghost:
             at += PART_BYTES
         return self.tell(b"H" + self.hello[at:], self.fds())
 
-    def open_terminals(self) -> None:
-        def anew(fd: int, flags: int) -> int:
-            try:
-                return os.open(f"/proc/self/fd/{fd}", flags | os.O_NONBLOCK | os.O_NOCTTY)
-            except OSError:
-                return fd
-
-        if self.isatty[0]:
-            self.in_fd = anew(0, os.O_RDONLY)
-        for number in (1, 2):
-            if self.isatty[number]:
-                self.out_fd[number] = anew(number, os.O_WRONLY)
-
     # -- terminal --------------------------------------------------------------------------------------------------------
 
     def enter_raw(self) -> None:
@@ -273,35 +260,26 @@ class Ghost:
         by_key = {keys[termios.VINTR]: signal.SIGINT, keys[termios.VQUIT]: signal.SIGQUIT, keys[termios.VSUSP]: signal.SIGTSTP}
         self.typed = by_key.get(last, 0) if last else 0
 
-    def read_terminal(self) -> None:
+    def read_input(self) -> None:
         try:
-            data = os.read(self.in_fd, INPUT_BYTES)
+            data = os.read(self.streams.ports[0].fd, self.streams.room)
         except OSError as error:
-            if error.errno in {errno.EAGAIN, errno.EINTR} or not self.in_foreground():
+            if error.errno in {errno.EAGAIN, errno.EINTR} or (self.isatty[0] and not self.in_foreground()):
                 return
+            if error.errno != errno.EBADF and not self.isatty[0]:
+                self.say(f"reading standard input failed: {error.strerror}")
             data = b""
-        if data:
-            if self.raw_on:
-                early, self.typed_ahead = data[: self.typed_ahead], max(0, self.typed_ahead - len(data))
-                data = (
-                    early.replace(b"\0", self.saved[CC_AT + termios.VEOF :][:1]) + data[len(early) :]
-                )  # ghost.c: mend_typed_ahead
-                self.note_typed(data)
-            self.tell(b"I" + data)
-        else:
-            self.tell(b"E")
-            self.input_ended = True
+        if data and self.raw_on:
+            early, self.typed_ahead = data[: self.typed_ahead], max(0, self.typed_ahead - len(data))
+            data = early.replace(b"\0", self.saved[CC_AT + termios.VEOF :][:1]) + data[len(early) :]  # ghost.c: mend_typed_ahead
+            self.note_typed(data)
+        self.streams.put(data)
 
-    def write_pending(self) -> None:
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTTOU})
-        try:
-            self.pending = self.pending[os.write(self.out_fd[self.pending_stream], self.pending) :]
-        except BlockingIOError:
-            pass
-        except OSError:
-            self.pending = b""  # the terminal is gone; the job hears of it by SIGHUP
-        finally:
-            signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
+    def on_failed(self, stream: int, error: OSError) -> None:
+        if not self.isatty[stream]:  # of a terminal that is gone the job hears by SIGHUP
+            if error.errno != errno.EPIPE:
+                self.say(f"writing to standard {'output' if stream == 1 else 'error'} failed: {error.strerror}")
+            self.tell(b"B" + bytes([stream]))
 
     # -- ends ------------------------------------------------------------------------------------------------------------
 
@@ -349,6 +327,8 @@ class Ghost:
                 self.raw_on = False
                 self.tell_size()
                 self.tell(b"C\0")
+            elif number in ENDING and self.held and self.held[:1] in (b"XK" if self.token else b"XKOP"):
+                self.die_by(number)
             elif number != signal.SIGCHLD:
                 if number in {signal.SIGINT, signal.SIGQUIT}:  # who sent it is not told here: mostly a key
                     self.tell(b"Y")
@@ -363,11 +343,6 @@ class Ghost:
         if self.accepted:
             return
         self.accepted, self.dying, self.hello = True, 0, b""
-        for number in (0, 1):
-            if not self.isatty[number] and os.fstat(number).st_mode & 0o170000 != 0o020000:
-                hole = os.open("/dev/null", os.O_WRONLY if number else os.O_RDONLY)
-                os.dup2(hole, number)
-                os.close(hole)
 
     def go_to(self, vo: bytes) -> None:
         assert self.agent is not None
@@ -379,15 +354,35 @@ class Ghost:
             self.say(f"you are not logged in to VO {name}; log in first: xos login USER@{name}")
             os._exit(NOT_LOGGED_IN)  # nothing of ours to flush
 
+    def is_due(self) -> bool:
+        tag, streams = self.held[:1], self.streams
+        if tag in b"OP" and streams.is_written(terminals_only=True):
+            self.held = tag + self.held[1 + streams.write(1 if tag == b"O" else 2, self.held[1:]) :]
+        if tag == b"T" and not streams.has_come(struct.unpack_from("<QQ", self.held, 2)) and time.monotonic() < self.held_until:
+            return False
+        return self.held == tag if tag in b"OP" else tag not in b"TLKX" or streams.is_written(terminals_only=tag in b"TL")
+
+    def on_streams(self, tag: bytes, body: bytes) -> None:
+        number = int.from_bytes(body[-8:], "little")
+        if tag == b"G":
+            self.streams.read_from_now(number)
+        elif tag == b"S":
+            self.streams.saved(number)
+        elif tag == b"Z":
+            self.streams.stop_input(number, is_last=bool(body[0]))
+        elif tag == b"H":
+            for port in self.streams.ports[:2]:
+                port.close()
+        elif tag == b"D" and not self.streams.begin_line(body[0], body[1], number, self.held_fds[0]):
+            self.give_up("the program cannot go on: its standard input is used up")
+
     def on_message(self, message: bytes) -> None:
         tag, body = message[:1], message[1:]
         first = body[0] if body else 0
         if tag == b"A":
             self.on_accepted(body)
-        elif tag in b"OP":
-            cooked = self.raw_wanted and not self.raw_on  # ghost.c: without_double_returns
-            self.pending, self.pending_stream = body.replace(b"\r\n", b"\n") if cooked else body, 1 if tag == b"O" else 2
-            self.write_pending()
+        elif tag in b"GSZHD":
+            self.on_streams(tag, body)
         elif tag == b"M":
             self.raw_wanted = bool(first) and self.may_be_raw
             if not self.raw_wanted:
@@ -397,8 +392,6 @@ class Ghost:
             comm = os.open("/proc/self/comm", os.O_WRONLY)  # the words in `ps` stay Python's
             os.write(comm, name.encode(errors="surrogateescape"))
             os.close(comm)
-        elif tag == b"G":
-            self.gate_open = bool(first)
         elif tag == b"L":
             os.write(2, body + (b"\r\n" if self.raw_on else b"\n"))
         elif tag == b"T":
@@ -416,15 +409,15 @@ class Ghost:
     def read_agent(self) -> None:
         assert self.agent is not None
         try:
-            message = self.agent.recv(MESSAGE_BYTES_MAX)
+            self.held, self.held_fds, _flags, _address = socket.recv_fds(self.agent, MESSAGE_BYTES_MAX, 1)
         except OSError:
-            message = b""
-        if message:
-            self.on_message(message)
-        else:
+            self.held = b""
+        self.held_until = time.monotonic() + LAST_OUTPUT_S
+        if not self.held:
             self.reconnect()
 
     def give_up(self, text: str) -> NoReturn:
+        self.leave_raw()
         self.say(text)
         os._exit(EXIT_TRY_LATER)
 
@@ -435,8 +428,9 @@ class Ghost:
         self.leave_raw()
         if not self.accepted:
             self.give_up("the session's agent ended before the program was started; try again")
-        if not self.resumable or not self.token:
-            self.give_up("the session's agent ended and took this program's pipes with it; look at `xos ps`")
+        if not self.token:
+            self.give_up("the session's agent ended before it had done this; see `xos ps`")
+        self.streams.end_lines()
         self.say("the session's agent is gone; waiting 30 s for it to come back (Ctrl-C gives up)")
         give_up_at = time.monotonic() + RECONNECT_S
         poller = select.poll()
@@ -452,7 +446,6 @@ class Ghost:
             if self.agent is not None:
                 flags = sum(1 << bit for bit, on in enumerate([*self.isatty, self.may_be_raw]) if on)
                 self.tell(b"R" + bytes([flags]) + self.token, self.fds())
-                self.gate_open = False
                 self.tell_size(always=True)
                 return
         self.give_up("the session's agent did not come back within 30 s; the program may still run: see `xos ps`")
@@ -474,34 +467,40 @@ class Ghost:
             if left <= 0:
                 self.die_by(self.dying)
             return int(left * 1000) + 1
-        return BACKGROUND_POLL_MS if (self.raw_wanted and not foreground) or back_off else None
+        return BACKGROUND_POLL_MS if (self.raw_wanted and not foreground) or back_off or self.held[:1] == b"T" else None
 
     def mirror(self) -> NoReturn:
         back_off = False
         while True:
             foreground = self.terminal >= 0 and self.follow_foreground()
-            poller = select.poll()
-            poller.register(self.wake_read, select.POLLIN)
-            if self.pending:
-                poller.register(self.out_fd[self.pending_stream], select.POLLOUT)
-            elif self.agent is not None:
-                poller.register(self.agent.fileno(), select.POLLIN)
-            if self.gate_open and self.in_fd >= 0 and not self.input_ended and not back_off:
-                poller.register(self.in_fd, select.POLLIN)
-            ready = {fd for fd, _ in poller.poll(self.timeout_ms(foreground, back_off))}
-            back_off = False
+            self.streams.serve(is_cooked=self.raw_wanted and not self.raw_on)
+            if self.held and self.is_due():
+                message, self.held = self.held, b""
+                self.on_message(message)
+                continue
+            if self.told_replay != self.streams.can_replay:
+                self.told_replay = not self.told_replay
+                self.tell(b"U" + bytes([self.told_replay]))
+            ready = {fd for fd, _ in self.poller(reads=not back_off).poll(self.timeout_ms(foreground, back_off))}
             if self.wake_read in ready:
                 self.on_signals(self.woken())
-            if self.pending:
-                if self.out_fd[self.pending_stream] in ready:
-                    self.write_pending()
-            elif self.agent is not None and self.agent.fileno() in ready:
+            back_off = self.streams.ports[0].fd in ready and self.isatty[0] and not self.in_foreground()
+            if self.streams.ports[0].fd in ready and not back_off:
+                self.read_input()
+            if self.agent is not None and self.agent.fileno() in ready:
                 self.read_agent()
-            if self.in_fd in ready:
-                if self.in_foreground():
-                    self.read_terminal()
-                else:
-                    back_off = True
+
+    def poller(self, *, reads: bool) -> select.poll:
+        poller = select.poll()
+        poller.register(self.wake_read, select.POLLIN)
+        self.streams.watch(poller)
+        if not self.held and self.agent is not None:
+            poller.register(self.agent, select.POLLIN)
+        elif self.held[:1] in (b"O", b"P"):
+            poller.register(self.streams.ports[1 if self.held[:1] == b"O" else 2].fd, select.POLLOUT)
+        if reads and self.streams.room:
+            poller.register(self.streams.ports[0].fd, select.POLLIN)
+        return poller
 
 
 def _is_ours(folder: str) -> bool:
@@ -535,5 +534,4 @@ def main(words: list[str]) -> NoReturn:
     ghost.make_hello()
     if ghost.agent is None or not ghost.send_hello():
         ghost.give_up("the session's agent has just ended; try again")
-    ghost.open_terminals()
     ghost.mirror()

@@ -7,6 +7,7 @@ the ghost.
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ import typer
 
 from xtreemos.cli import context
 from xtreemos.errors import Unreachable, XosError
+from xtreemos.foundation.tools import native
 
 COMMANDS = {
     "run": "Run a program on a node of the VO as if it were local.",
@@ -62,17 +64,20 @@ def run(argv: list[str]) -> NoReturn:
         except options.HelpWanted as text:
             print(text, end="")
             sys.exit(0)
-    ensure_agent(argv)
+    if ensure_agent(argv) and (program := native("xos")) is not None:  # it has come here for that
+        for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and the program would
+            signal.signal(number, signal.SIG_DFL)
+        os.execv(program, ["xos", *argv[1:]])  # noqa: S606  # our own program
     from xtreemos.aem import ghost_fallback
 
     ghost_fallback.main(argv)
 
 
-def ensure_agent(argv: list[str]) -> None:
-    """If the session's agent died, start it again from the keyring; say so if there is no session at all."""
+def ensure_agent(argv: list[str]) -> bool:
+    """If the session's agent died, start it again from the keyring, and tell whether it had; say so if there is no session at all."""
     link = context.agent_socket().with_name("ghost.sock")
     if _is_served(link):
-        return
+        return False
     if not link.is_symlink():
         context.fail(Unreachable("you are not logged in here", "log in first: xos login USER@VO"))
     vo = os.path.basename(os.readlink(link)).removeprefix("ghost-").removesuffix(".sock")
@@ -84,6 +89,7 @@ def ensure_agent(argv: list[str]) -> None:
     except XosError:
         if not _is_served(link):  # else another command has started it meanwhile
             context.fail(Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}"))
+    return True
 
 
 def _is_served(ghosts: Path) -> bool:

@@ -31,3 +31,11 @@ async def meet(host: str, port: int, ticket: bytes) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+async def read_ticket(sock: socket.socket) -> bytes:
+    """Read the mark with which a connection begins, and return the ticket behind it, short if it ends before. Not a byte more is read. Raises OSError."""
+    said = b""
+    while len(said) <= TICKET_BYTES and (more := await asyncio.get_running_loop().sock_recv(sock, 1 + TICKET_BYTES - len(said))):
+        said += more
+    return said[1:]

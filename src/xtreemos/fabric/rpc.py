@@ -384,6 +384,11 @@ class Peer:
 
     # -- calling ---------------------------------------------------------------------------------------------------------
 
+    @property
+    def next_channel(self) -> int:
+        """That of the call which is opened next."""
+        return self._next_channel
+
     def open(self, method: str, params: Any = None, fds: Iterable[int] = (), tail: Buffer = b"", shown: Sequence[Buffer] = ()) -> ClientCall:
         """Start a call and return it open; raises NoConnection if the connection has ended.
 

@@ -5,8 +5,8 @@
  *         (leave out -static where there is no libc.a: it works the same, start-up is 0.3 ms slower)
  *
  * What it does: for the few subcommands that the session's agent answers, it hands the whole command line, environment and
- * the non-terminal standard descriptors to the agent, and from then on behaves as the job does: same stop, same exit code,
- * death by the same signal. Anything else is executed as `python -m xtreemos.cli`.
+ * copies of the standard descriptors that are no terminals to the agent, and from then on behaves as the job does: same bytes (ghost_streams.h),
+ * same stop, same exit code, death by the same signal. Anything else is executed as `python -m xtreemos.cli`.
  * What it must not know: options of the subcommands, nodes, VOs, jobs. The agent parses; see README.md,
  * "Ghost and agent", and aem/agent/ghostwire.py for every message. aem/ghost_fallback.py is the same thing in Python.
  *
@@ -15,10 +15,8 @@
  *   started is left out of the mask: a blocked signal is queued even if ignored, and `nohup` would be undone.
  * - Only descriptors that are no terminal are given away. A terminal is read here, in the shell's process group, because the
  *   kernel's job control looks at the process that reads. A background ghost never reads it.
- * - Our own copies of passed pipes are closed, else the neighbours in a pipeline never see end of file or SIGPIPE.
  * - SIGTTOU and SIGTTIN are blocked here, which makes terminal ioctls work from the background; therefore each of them
  *   first asks whether we are in the foreground. The shell's settings are not ours to change.
- * - O_NONBLOCK belongs to the open file description that the shell shares with us, so it is set on terminals opened anew.
  */
 #define _GNU_SOURCE /* unshare */
 #include <asm/termbits.h>
@@ -33,6 +31,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/file.h>
 #include <sys/ioctl.h>
 #include <sys/mount.h>
 #include <sys/prctl.h>
@@ -44,6 +43,8 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "ghost_streams.h"
+
 enum {
     PART_BYTES = 60000,      /* one message of a long hello */
     MESSAGE_BYTES_MAX = 65536 + 16,
@@ -52,7 +53,9 @@ enum {
     BACKGROUND_POLL_MS = 200,
     RECONNECT_MS = 30000,
     RECONNECT_EVERY_MS = 100,
+    CALL_BACK_EVERY = 20,    /* tries */
     UNANSWERED_SIGNAL_MS = 1000, /* an agent that does not answer must not keep Ctrl-C from working */
+    LAST_OUTPUT_MS = 1000,       /* a stop waits so long for what the program wrote before it */
     EXIT_USAGE_ = 2,
     EXIT_TRY_LATER = 75,
     NOT_LOGGED_IN = 69
@@ -64,10 +67,8 @@ static int agent = -1;               /* SOCK_SEQPACKET to the session's agent */
 static int signals = -1;             /* signalfd */
 static sigset_t watched, inherited_mask;
 static int terminal = -1;            /* descriptor for window size and settings, or -1 */
-static int in_fd = -1;               /* terminal that is our standard input, or -1 */
-static int out_fd[3] = {-1, -1, -1}; /* terminals that are fd 1 and 2 */
-static char is_terminal[3], may_be_raw, resumable, accepted;
-static char gate_open, input_ended, raw_wanted, raw_on, had_raw, was_foreground = 1;
+static char is_terminal[3], may_be_raw, accepted;
+static char gate_open, told_replay = 1, raw_wanted, raw_on, had_raw, was_foreground = 1;
 static struct termios saved, raw_settings;
 static struct winsize last_size;
 static int typed_ahead;              /* bytes that were typed before the terminal became raw and are not read yet */
@@ -77,9 +78,10 @@ static int64_t dying_at_ms;
 static char token[TOKEN_BYTES_MAX];
 static size_t token_bytes;
 static char message[MESSAGE_BYTES_MAX];
-static char *pending;                /* rest of an O or P message that the terminal did not take yet */
-static size_t pending_bytes;
-static int pending_stream;
+static size_t held_bytes;            /* of the message, while it waits for output before it */
+static size_t held_done;             /* how much of an O or P is written */
+static int held_fd = -1;             /* what came with it */
+static int64_t held_until_ms;
 static char socket_path[PATH_MAX];
 static char **given_argv;            /* not to be read any more after be_called_as_program */
 static char called_as_program;       /* by a link with its name: our words are the program's already */
@@ -93,13 +95,6 @@ static int64_t knock_until_ms;
 #define JOB_FOLDER "/run/xos/app"
 
 /* ---- small things ---- */
-
-static int64_t now_ms(void)
-{
-    struct timespec t;
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return t.tv_sec * 1000 + t.tv_nsec / 1000000;
-}
 
 static void say(const char *text)
 {
@@ -151,6 +146,11 @@ static int send_with_fds(char tag, const void *data, size_t n, const int *fds, i
 static void tell(char tag, const void *data, size_t n)
 {
     send_with_fds(tag, data, n, NULL, 0);
+}
+
+static void output_broke(int stream)
+{
+    tell('B', &(char){(char)stream}, 1);
 }
 
 static int connect_agent(const char *path)
@@ -336,14 +336,6 @@ static int send_hello(void)
 
 /* ---- terminal ---- */
 
-static int reopen(int fd, int flags)
-{
-    char path[32];
-    snprintf(path, sizeof path, "/proc/self/fd/%d", fd);
-    int own = open(path, flags | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
-    return own >= 0 ? own : fd; /* after su the device is not ours: then plain blocking calls must do */
-}
-
 /* Is `pid` one of our ancestors? Up to 64 steps of /proc/PID/stat. */
 static int is_ancestor(pid_t pid)
 {
@@ -388,8 +380,6 @@ static int is_alone(void)
 static void look_at_descriptors(void)
 {
     struct termios t;
-    struct stat st;
-    resumable = 1;
     for (int i = 0; i < 3; i++) {
         /* A closed descriptor stays closed in spirit: the wrong direction of /dev/null gives EBADF to whoever uses it. */
         if (fcntl(i, F_GETFD) < 0 && open("/dev/null", i ? O_RDONLY : O_WRONLY) != i)
@@ -397,22 +387,11 @@ static void look_at_descriptors(void)
         is_terminal[i] = ioctl(i, TCGETS, &t) == 0;
         if (is_terminal[i] && terminal < 0)
             terminal = i;
-        if (!is_terminal[i] && (fstat(i, &st) < 0 || !S_ISCHR(st.st_mode)))
-            resumable = 0; /* pipes and offsets die with an agent; only terminals and /dev/null can be taken up again */
     }
     if (terminal < 0)
         return;
     ioctl(terminal, TIOCGWINSZ, &last_size);
     may_be_raw = is_terminal[0] && is_terminal[1] && is_alone();
-}
-
-static void open_terminals(void)
-{
-    if (is_terminal[0])
-        in_fd = reopen(0, O_RDONLY);
-    for (int i = 1; i < 3; i++)
-        if (is_terminal[i])
-            out_fd[i] = reopen(i, O_WRONLY);
 }
 
 static void enter_raw(void)
@@ -488,46 +467,16 @@ static void note_typed(const char *data, size_t n)
 static void read_terminal(void)
 {
     char data[INPUT_BYTES];
-    ssize_t n = read(in_fd, data, sizeof data);
+    ssize_t n = read(ports[0].fd, data, least(sizeof data, input_room()));
     if (n > 0) {
         if (raw_on) {
             mend_typed_ahead(data, (size_t)n);
             note_typed(data, (size_t)n);
         }
-        tell('I', data, (size_t)n);
+        keep_input(data, (size_t)n);
     } else if (n == 0 || (errno != EAGAIN && errno != EINTR && in_foreground())) {
-        tell('E', NULL, 0);
-        input_ended = 1; /* what is typed after Ctrl-D is the shell's */
+        input.is_closed = 1; /* what is typed after Ctrl-D is the shell's */
     }
-}
-
-/* Try to write what is pending. SIGTTOU is let through meanwhile, so `stty tostop` stops us as it would stop the program. */
-static void write_pending(void)
-{
-    sigset_t ttou;
-    int fd = out_fd[pending_stream] >= 0 ? out_fd[pending_stream] : pending_stream;
-    sigemptyset(&ttou);
-    sigaddset(&ttou, SIGTTOU);
-    sigprocmask(SIG_UNBLOCK, &ttou, NULL);
-    ssize_t n = write(fd, pending, pending_bytes);
-    int why = errno;
-    sigprocmask(SIG_BLOCK, &ttou, NULL);
-    if (n >= 0) {
-        pending += n;
-        pending_bytes -= (size_t)n;
-    } else if (why != EAGAIN && why != EINTR) {
-        pending_bytes = 0; /* the terminal is gone; the job hears of it by SIGHUP */
-    }
-}
-
-/* The far terminal ends its lines with CR LF for a raw terminal. While ours is not raw (in the background) it adds a CR itself. */
-static size_t without_double_returns(char *data, size_t n)
-{
-    size_t kept = 0;
-    for (size_t i = 0; i < n; i++)
-        if (data[i] != '\r' || i + 1 == n || data[i + 1] != '\n')
-            data[kept++] = data[i];
-    return kept;
 }
 
 /* ---- ends ---- */
@@ -583,11 +532,28 @@ static void die_by(int sig, int core)
     _exit(128 + sig); /* not reached, unless the default action is not death */
 }
 
+static void __attribute__((noreturn)) give_up(const char *why)
+{
+    leave_raw();
+    say(why);
+    _exit(EXIT_TRY_LATER);
+}
+
+static void serve_lines(int at_once)
+{
+    is_cooked = raw_wanted && !raw_on;
+    answer_at_ms = at_once ? 0 : answer_at_ms;
+    for (struct line *line = lines; line < lines + line_count; line++)
+        if (!serve_line(line, at_once))
+            give_up("the program's node has sent bytes that do not fit; see `xos ps`");
+}
+
 static void stop_by(int sig)
 {
     sigset_t one, cont;
     int whole_group = raw_on && sig == SIGTSTP && typed_signal == SIGTSTP && in_foreground();
     struct timespec no_time = {0, 0};
+    serve_lines(1);
     leave_raw();
     kill(whole_group ? 0 : getpid(), sig);
     if (sig != SIGSTOP) {
@@ -632,6 +598,8 @@ static void read_signals(void)
             raw_on = 0; /* whoever stopped us may have changed the settings: look again */
             tell_size_if_changed(0);
             tell('C', "\0", 1);
+        } else if (held_bytes && (strchr("XK", message[0]) || (strchr("OP", message[0]) && !token_bytes)) && (ends_by_default(sig) || sig == SIGTSTP)) {
+            sig == SIGTSTP ? (void)raise(SIGSTOP) : die_by(sig, 0); /* there is no program, only its last words, which nobody takes */
         } else if (sig != SIGCHLD) {
             tell_signal(&info[i]);
             if (!accepted && ends_by_default(sig) && !dying_signal) {
@@ -689,7 +657,6 @@ static void exec_python(char **argv)
 
 static void on_accepted(const char *data, size_t n)
 {
-    struct stat st;
     if (n && n <= sizeof token) {
         memcpy(token, data, n);
         token_bytes = n;
@@ -703,12 +670,6 @@ static void on_accepted(const char *data, size_t n)
         return;
     free(hello);
     hello = NULL;
-    for (int i = 0; i < 2; i++)
-        if (!is_terminal[i] && fstat(i, &st) == 0 && !S_ISCHR(st.st_mode)) {
-            int hole = open("/dev/null", i ? O_WRONLY : O_RDONLY); /* keeps the number taken */
-            dup2(hole, i);
-            close(hole);
-        }
 }
 
 /* `ps`, `pgrep` and `killall` find the program: it gives us its name, and its words go to the front of ours. */
@@ -749,6 +710,32 @@ static void print_line(const char *data, size_t n)
         return; /* nobody to tell */
 }
 
+/* The number at this place of the message. */
+static uint64_t number_at(size_t place)
+{
+    uint64_t number;
+    memcpy(&number, message + place, sizeof number);
+    return number;
+}
+
+/* Tell whether the message may take effect: what the program wrote before it is where it belongs. */
+static int is_due(void)
+{
+    switch (message[0]) {
+    case 'O':
+    case 'P':
+        if (!held_done && !is_written(1))
+            return 0;
+        held_done += write_port(message[0] == 'O' ? 1 : 2, message + 1 + held_done, held_bytes - 1 - held_done);
+        return held_done == held_bytes - 1;
+    case 'T': return is_written(1) && (has_come((uint64_t[]){number_at(2), number_at(10)}) || now_ms() >= held_until_ms);
+    case 'L': return is_written(1);
+    case 'K':
+    case 'X': return is_written(0);
+    default: return 1;
+    }
+}
+
 static void on_message(size_t n)
 {
     char *data = message + 1;
@@ -756,13 +743,14 @@ static void on_message(size_t n)
     n -= 1;
     switch (message[0]) {
     case 'A': on_accepted(data, n); break;
-    case 'O':
-    case 'P':
-        pending = data;
-        pending_bytes = raw_wanted && !raw_on ? without_double_returns(data, n) : n;
-        pending_stream = message[0] == 'O' ? 1 : 2;
-        write_pending();
+    case 'D':
+        if (held_fd >= 0 && (unsigned char)data[0] < LINES_MAX && !begin_line((unsigned char)data[0], data[1], number_at(3), held_fd))
+            give_up("the program cannot go on: its standard input is used up");
         break;
+    case 'J': end_loan(LOAN_BYTES); break;
+    case 'S': needed = number_at(1) - input.shift > needed ? number_at(1) - input.shift : needed; break;
+    case 'Z': stop_input(number_at(2), data[0]); break;
+    case 'H': close_port(0), close_port(1); break;
     case 'M':
         raw_wanted = n && data[0] && may_be_raw;
         if (!raw_wanted)
@@ -774,7 +762,10 @@ static void on_message(size_t n)
             be_called_as_program(words);
         }
         break;
-    case 'G': gate_open = n && data[0]; break;
+    case 'G':
+        gate_open = 1;
+        replay_bytes_max = input_ring.bytes ? replay_bytes_max : number_at(1);
+        break;
     case 'L': print_line(data, n); break;
     case 'T':
         if (n)
@@ -820,7 +811,25 @@ static void knock(void)
     } while (agent < 0 || send_hello() < 0);
 }
 
-/* The agent is gone without a word. With only terminals in hand its successor can take us up again. */
+/* Any command starts an agent again that has died. Of many ghosts one at a time does so. */
+static void call_agent_back(void)
+{
+    if (in_job || access(socket_path, F_OK) || fork()) /* after a log-out there is no socket */
+        return;
+    char *slash = strrchr(socket_path, '/');
+    *slash = 0;
+    int folder = open(socket_path, O_RDONLY | O_DIRECTORY), null = open("/dev/null", O_RDWR);
+    if (fork() || flock(folder, LOCK_EX | LOCK_NB))
+        _exit(0);
+    setsid();
+    setenv("XOS_AGENT_DIR", socket_path, 1);
+    dup2(null, 0), dup2(null, 1), dup2(null, 2), dup2(folder, 3);
+    close_range(4, ~0U, 0);
+    is_caught = 0;
+    exec_python((char *[]){"xos", "whoami", NULL});
+}
+
+/* The agent is gone without a word. Its successor can take us up again. */
 static void reconnect(void)
 {
     int64_t give_up_at = now_ms() + RECONNECT_MS;
@@ -833,18 +842,19 @@ static void reconnect(void)
         knock();
         return;
     }
-    if (!accepted) {
-        say("the session's agent ended before the program was started; try again");
-        _exit(EXIT_TRY_LATER);
-    }
-    if (!resumable || !token_bytes) {
-        say("the session's agent ended and took this program's pipes with it; look at `xos ps`");
-        _exit(EXIT_TRY_LATER);
-    }
-    say("the session's agent is gone; waiting 30 s for it to come back (Ctrl-C gives up)");
-    while (now_ms() < give_up_at) {
+    if (!accepted)
+        give_up("the session's agent ended before the program was started; try again");
+    if (!token_bytes)
+        give_up("the session's agent ended before it had done this; see `xos ps`");
+    for (struct line *line = lines; line < lines + line_count; line++)
+        end_line(line);
+    if (is_terminal[2])
+        say("the session's agent is gone; waiting 30 s for it to come back (Ctrl-C gives up)");
+    for (int tries = 0; now_ms() < give_up_at; tries++) {
         struct pollfd p = {signals, POLLIN, 0};
         struct signalfd_siginfo info;
+        if (tries % CALL_BACK_EVERY == 1)
+            call_agent_back();
         if (poll(&p, 1, RECONNECT_EVERY_MS) > 0 && read(signals, &info, sizeof info) == (ssize_t)sizeof info) {
             if (ends_by_default((int)info.ssi_signo))
                 die_by((int)info.ssi_signo, 0);
@@ -862,19 +872,26 @@ static void reconnect(void)
         send_with_fds('R', body, token_bytes + 1, fds, count);
         gate_open = 0; /* the new agent opens it */
         tell_size_if_changed(1);
+        for (int stream = 1; stream < 3; stream++)
+            if (ports[stream].is_broken && !ports[stream].is_terminal)
+                output_broke(stream);
         return;
     }
-    say("the session's agent did not come back within 30 s; the program may still run: see `xos ps`");
-    _exit(EXIT_TRY_LATER);
+    give_up("the session's agent did not come back within 30 s; the program may still run: see `xos ps`");
 }
 
 static void read_agent(void)
 {
-    ssize_t n = recv(agent, message, sizeof message, 0);
-    if (n > 0)
-        on_message((size_t)n);
-    else if (n == 0 || (errno != EINTR && errno != EAGAIN))
+    union { struct cmsghdr head; char room[CMSG_SPACE(sizeof(int))]; } control;
+    struct msghdr m = {.msg_iov = &(struct iovec){message, sizeof message}, .msg_iovlen = 1, .msg_control = &control, .msg_controllen = sizeof control};
+    ssize_t n = recvmsg(agent, &m, MSG_CMSG_CLOEXEC);
+    if (n == 0 || (n < 0 && errno != EINTR && errno != EAGAIN))
         reconnect();
+    if (n <= 0)
+        return;
+    held_bytes = (size_t)n, held_done = 0, held_fd = -1, held_until_ms = now_ms() + LAST_OUTPUT_MS;
+    if (CMSG_FIRSTHDR(&m))
+        memcpy(&held_fd, CMSG_DATA(&control.head), sizeof held_fd);
 }
 
 /* ---- the loop ---- */
@@ -891,39 +908,53 @@ static int follow_foreground(void)
     return foreground;
 }
 
+/* How long nothing is to be done, in ms; -1: for ever. */
+static int pause_ms(int polls)
+{
+    int64_t now = now_ms(), end = polls ? now + BACKGROUND_POLL_MS : INT64_MAX;
+    if (dying_signal && dying_at_ms <= now)
+        die_by(dying_signal, 0);
+    end = dying_signal && dying_at_ms < end ? dying_at_ms : end;
+    end = answer_at_ms && answer_at_ms < end ? answer_at_ms : end;
+    end = held_bytes && held_until_ms > now && held_until_ms < end ? held_until_ms : end;
+    return end == INT64_MAX ? -1 : end > now ? (int)(end - now) : 0;
+}
+
 static void mirror(void)
 {
+    static struct pollfd p[5 + LINES_MAX];
     int back_off = 0; /* somebody typed at another process on our terminal: do not spin on it */
     for (;;) {
         int foreground = terminal >= 0 && follow_foreground();
-        int wants_input = gate_open && in_fd >= 0 && !input_ended;
-        int timeout = (raw_wanted && !foreground) || back_off ? BACKGROUND_POLL_MS : -1;
-        if (dying_signal) {
-            int64_t left = dying_at_ms - now_ms();
-            if (left <= 0)
-                die_by(dying_signal, 0);
-            timeout = (int)left;
-        }
-        struct pollfd p[4] = {
-            {signals, POLLIN, 0},
-            {pending_bytes ? -1 : agent, POLLIN, 0},
-            {wants_input && !back_off ? in_fd : -1, POLLIN, 0},
-            {pending_bytes ? (out_fd[pending_stream] >= 0 ? out_fd[pending_stream] : pending_stream) : -1, POLLOUT, 0},
-        };
-        back_off = 0;
-        if (poll(p, 4, timeout) < 0)
+        serve_lines(answer_at_ms && answer_at_ms <= now_ms());
+        if (held_bytes && is_due()) {
+            size_t count = held_bytes;
+            held_bytes = 0;
+            on_message(count);
             continue;
-        if (p[0].revents)
-            read_signals();
-        if (p[3].revents)
-            write_pending();
-        if (p[2].revents) {
-            if (in_foreground())
-                read_terminal();
-            else
-                back_off = 1;
         }
-        if (p[1].revents)
+        if (replay_bytes_max && told_replay != can_replay())
+            told_replay = !told_replay, tell('U', &told_replay, 1);
+        p[0] = (struct pollfd){gate_open && input_room() && !back_off ? port_of(0)->fd : -1, POLLIN, 0};
+        for (int i = 1; i < 3; i++)
+            p[i] = (struct pollfd){ports[i].is_full ? ports[i].fd : -1, POLLOUT, 0};
+        p[3] = (struct pollfd){signals, POLLIN, 0};
+        p[4] = (struct pollfd){held_bytes ? -1 : agent, POLLIN, 0};
+        for (int i = 0; i < line_count; i++)
+            p[5 + i] = (struct pollfd){lines[i].is_stuck ? -1 : lines[i].fd, has_more_to_send(&lines[i]) ? POLLIN | POLLOUT : POLLIN, 0};
+        if (poll(p, (nfds_t)(5 + line_count), pause_ms((raw_wanted && !foreground) || back_off)) < 0)
+            continue;
+        if (p[3].revents)
+            read_signals();
+        for (int i = 1; i < 3; i++)
+            ports[i].is_full &= !p[i].revents;
+        back_off = p[0].revents && is_terminal[0] && !in_foreground();
+        if (p[0].revents && !back_off)
+            is_terminal[0] ? read_terminal() : read_input();
+        for (int i = 0; i < line_count; i++)
+            if (p[5 + i].revents & ~POLLOUT && lines[i].fd >= 0)
+                read_line(&lines[i]);
+        if (p[4].revents)
             read_agent();
     }
 }
@@ -1073,6 +1104,5 @@ int main(int argc, char **argv)
     make_hello(given_argv, here, ignored, ignored_count);
     if (signals < 0 || send_hello() < 0)
         in_job ? knock() : exec_python(given_argv);
-    open_terminals();
     mirror();
 }

@@ -40,7 +40,7 @@ from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import ServerConfig
 from xtreemos.fabric.rpc import Handler, Peer, Server, ServerCall
 from xtreemos.fabric.sysaccount import SystemAccount
-from xtreemos.foundation import clocks
+from xtreemos.foundation import carrying, clocks
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups
@@ -309,7 +309,7 @@ class Xosd:
             except XosError as error:  # the others are served
                 self.unserved[vo] = error
                 log.error("VO %s is not served: %s", vo, error.line())  # noqa: TRY400  # the line says it; a traceback says no more
-        others = {meeting.MARK: self.relay.take}
+        others = {meeting.MARK: self.relay.take, carrying.MARK: self.service.links.take}
         self._tls = await rpc.serve_tls("0.0.0.0", RPC_PORT, self.gate.context, self._methods(), self.gate.identify, self.gate.failed, others)
         self._servers.append(self._tls)
         self.spawn(certificate.renew_for_ever(self.paths, self.config), "server's certificate")

@@ -44,6 +44,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
 from xtreemos.foundation.paths import RPC_PORT, agent_dir
+from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import Revoked
@@ -73,7 +74,10 @@ class Agent:
         self.tickets = Tickets(session)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, self.tickets.give)
         self.local = local
-        self.core = AgentCore(vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool))
+        self.core = AgentCore(
+            vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
+            carrier=native("session-carrier"),
+        )  # fmt: skip
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
         self._named = True
@@ -115,9 +119,13 @@ class Agent:
             self.pool.know(self.local.name, "127.0.0.1", RPC_PORT)
             self.home_problem = await self._mount_home(self.local.name)
             self._beside.start(self._keep_home(self.local.name), "home")
-        self._beside.start(self.pool.warm(), "warm")
+        self._beside.start(self._warm(), "warm")
         self._beside.start(self.shells.take_over(), "open shells")
         self._beside.start(whereabouts.follow(self.session, self.fabric, self.core.grid), "where core nodes are")
+
+    async def _warm(self) -> None:
+        await self.pool.warm()
+        await self.pool.tell_all(self.core.lines.warm)
 
     def _desk(self) -> Desk:
         async def survey(fact: str) -> list[Candidate]:

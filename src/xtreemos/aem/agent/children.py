@@ -23,9 +23,8 @@ from xtreemos.aem.agent import submitting, trees, whereabouts
 from xtreemos.aem.agent.commands import Commands, Out
 from xtreemos.aem.agent.core import AgentCore, split_command, wanted_grid
 from xtreemos.aem.agent.detached import Detached
-from xtreemos.aem.agent.input import Given
 from xtreemos.aem.agent.nodes import NodePool, gather
-from xtreemos.aem.agent.ports import Done, Hello, Run
+from xtreemos.aem.agent.ports import Done, Hello, Owned, Run
 from xtreemos.aem.agent.remote import Placement, RemoteRun
 from xtreemos.aem.agent.session import Session
 from xtreemos.aem.agent.tables import has_ended
@@ -36,6 +35,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.tools import native
 from xtreemos.names import array_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.grid import VoEntry
@@ -99,7 +99,7 @@ class Kin:
 class _Core(AgentCore):
     def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session) -> None:
         spec = kin.parent.spec
-        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool))
+        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool), carrier=native("session-carrier"))
         self._kin = kin
 
     def own(self, wish: JobSpec) -> JobSpec:
@@ -111,9 +111,9 @@ class _Core(AgentCore):
         return await super().run(dataclasses.replace(chosen, display=False), hello)
 
     def follow(
-        self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False
+        self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, resumed: bool = False, no_stdin: bool = False, times: bool = False
     ) -> RemoteRun:
-        run = super().follow(spec if joined or placement else self.own(spec), placement, joined=joined, no_stdin=no_stdin, times=times)
+        run = super().follow(spec if joined or placement else self.own(spec), placement, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times)
         if line := family.cut_line(spec.cpus, spec.memory_bytes, self._kin.parent.spec):
             run.say(f"xos: {line}")
         return run
@@ -144,7 +144,7 @@ class _Commands(Commands):
             self._kin.among(await super().rows(False, jobs, since_at, moves=moves)), [self._kin.parent.spec.job]
         )
 
-    async def _sub(self, words: list[str], hello: Hello, out: Out, given: Given | None) -> int:
+    async def _sub(self, words: list[str], hello: Hello, out: Out, given: Owned | None) -> int:
         chosen = options.parse("sub", words)
         if submitting.names_document(chosen):
             raise NotInJobs("a job cannot submit a JSDL document", "write: xos sub [OPTIONS] -- PROGRAM ARGUMENTS")

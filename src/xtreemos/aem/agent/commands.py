@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import json
 import logging
+import os
 import signal
 import time
 from collections.abc import Awaitable, Callable
@@ -21,12 +22,12 @@ import msgspec
 from xtreemos.aem import options
 from xtreemos.aem.agent import again, killing, moving, notebook, stat, submitting, trees
 from xtreemos.aem.agent.core import AgentCore
-from xtreemos.aem.agent.input import Given, input_for
+from xtreemos.aem.agent.input import input_for
 from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
 from xtreemos.aem.agent.named import Named, ids_of, mark_arrays, resolve
 from xtreemos.aem.agent.nodes import Candidate
-from xtreemos.aem.agent.ports import Done, Ended, Hello, Output, Run, RunEvent
-from xtreemos.aem.agent.remote import Placement
+from xtreemos.aem.agent.ports import Done, Ended, Hello, Output, Owned, Run, RunEvent
+from xtreemos.aem.agent.remote import LOST_S, Placement
 from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.since import since_at
 from xtreemos.aem.agent.tables import (
@@ -45,7 +46,7 @@ from xtreemos.aem.agent.tables import (
 )
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
-from xtreemos.errors import EXIT_FAILURE, NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
+from xtreemos.errors import EXIT_FAILURE, NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import array_of, check_job, task_index
@@ -56,6 +57,7 @@ ALL_NODES = 10_000
 ASK_S = 1.0
 LOOK_S = 0.2
 RESUME_S = 2.0  # a node has noticed by then that the agent which had a program attached is dead
+ENDED_S = 300.0  # a job whose ghost still waits has not ended longer ago
 EVENTS_MAX = 64
 DAY_S = 24 * 3600.0
 ERRORS_TOLD = 3
@@ -86,14 +88,16 @@ class CommandRun:
 
     wants_tty = False
     program_words = 0
-    stdin_read = 0
+    token = ""
+    reads_input = False
+    replay_bytes_max = 0
 
-    def __init__(self, token: str, work: Callable[[Out], Awaitable[int]], hello: Hello) -> None:
-        self.token = token
+    def __init__(self, name: str, work: Callable[[Out], Awaitable[int]], hello: Hello) -> None:
+        self._name = name
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
         self._out = Out(self._events, hello)
         self._killed_by: int | None = None
-        self._task = asyncio.create_task(self._run(work), name=f"command {token}")
+        self._task = asyncio.create_task(self._run(work), name=f"command {name}")
 
     async def _run(self, work: Callable[[Out], Awaitable[int]]) -> None:
         record: dict[str, Any] = {"code": EXIT_FAILURE, "signal": None, "core": False}
@@ -106,7 +110,7 @@ class CommandRun:
             record["code"] = error.exit_code
             await self._out.error(error.line())
         except Exception:
-            log.exception("command %s failed", self.token)
+            log.exception("command %s failed", self._name)
             await self._out.error("the session's agent failed inside; see its log")
         except asyncio.CancelledError:
             record = {"code": None, "signal": self._killed_by or int(signal.SIGINT), "core": False}
@@ -115,26 +119,14 @@ class CommandRun:
     async def read(self) -> RunEvent:
         return await self._events.get()
 
-    async def write_stdin(self, data: bytes) -> None:
+    def input_kept(self, is_kept: bool) -> None:
         """Commands read nothing."""
-
-    async def close_stdin(self) -> None:
-        """Commands read nothing."""
-
-    async def stdin_emptied(self) -> None:
-        """Commands read nothing."""
-
-    async def stdin_closed(self) -> None:
-        """Say at once that nothing is read."""
 
     async def signal(self, number: int, *, group: bool = False) -> None:  # noqa: ARG002  # a command is no group
         """End on the signals that end a program."""
         if number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGKILL, signal.SIGPIPE):
             self._killed_by = number
             self._task.cancel()
-
-    def consumed(self, stream: int, count: int) -> None:
-        """Nothing is kept."""
 
     async def renice(self, nice: int) -> None:
         """A command is part of the agent."""
@@ -191,10 +183,10 @@ class Commands:
         if name == "restart":
             return await self._moving.restart(words, hello)
         if name == "sub":  # the ghost side closes the descriptor when we have returned
-            given = Given(hello.stdin) if hello.stdin is not None else None
-            return CommandRun(f"sub-{time.monotonic_ns()}", lambda out: self._sub(words, hello, out, given), hello)
+            given = Owned(os.dup(hello.stdin)) if hello.stdin is not None else None
+            return CommandRun(name, lambda out: self._sub(words, hello, out, given), hello)
         work: Callable[[list[str], Hello, Out], Awaitable[int]] = getattr(self, f"_{name.replace('-', '_')}")
-        return CommandRun(f"{name}-{time.monotonic_ns()}", lambda out: work(words, hello, out), hello)
+        return CommandRun(name, lambda out: work(words, hello, out), hello)
 
     # -- jobs ------------------------------------------------------------------------------------------------------------
 
@@ -462,31 +454,41 @@ class Commands:
         return await self.join(chosen.job, row["node"], hello)
 
     async def resume(self, token: str, hello: Hello) -> Run:
-        """Take up the run of a ghost that outlived an agent, unless somebody has attached to it since."""
-        node = (await self._find(token))["node"]
-        end = time.monotonic() + RESUME_S
+        """Take up the run of a ghost that outlived an agent, unless somebody has attached to it since. Its node may be starting anew, too."""
+        began_s, since_at = time.monotonic(), None
         while True:
             try:
-                return await self.join(token, node, hello, steal=False)
-            except RemoteError as error:
-                if error.code != "attached":
-                    raise
-                if time.monotonic() > end:
+                for row in await self.rows(jobs=[], since_at=since_at):
+                    if row["job"] == token:
+                        return await (self._join_ended(row) if has_ended(row) else self.join(token, row["node"], hello, resumed=True))
+            except XosError as error:
+                if error.code == "attached" and time.monotonic() > began_s + RESUME_S:
                     raise TryLater(f"job {token} was attached from elsewhere", f"to take it back: xos attach {token}") from error
-                await asyncio.sleep(LOOK_S)
+                if not error.retry and error.code != "job-not-here":
+                    raise
+            if time.monotonic() > began_s + LOST_S:
+                raise TryLater(f"the session's agent ended, and no node knows job {token}", "it was not started, or its node is away; see `xos ps -a`")
+            since_at = time.time() - ENDED_S
+            await asyncio.sleep(LOOK_S)
 
-    async def join(self, job: str, node: str, hello: Hello, *, steal: bool = True) -> Run:
-        """Attach to a job that runs on `node`; with `steal` whoever was attached is told that it was taken over, else it is refused."""
-        call = await self.core.pool.open(node, "job.attach", {"job": job, "offsets": {}, "steal": steal, "describe": True})
+    async def _join_ended(self, row: dict[str, Any]) -> Run:
+        """Fetch the last output of a job, and how it has ended."""
+        call = await self.core.reattach(row["node"], {"job": row["job"], "offsets": {}, "steal": True})
+        spec = JobSpec(job=row["job"], vo=self.core.vo, user=self.core.user, argv=[row["command"]], tty=Winsize(0, 0) if row.get("tty") else None)
+        return self.core.follow(spec, Placement(row["node"], call, row["attempt"], await call.receive()), joined=True, resumed=True)
+
+    async def join(self, job: str, node: str, hello: Hello, *, resumed: bool = False) -> Run:
+        """Attach to a job that runs on `node`. Whoever was attached is told that it was taken over; with `resumed` that is refused."""
+        call = await self.core.reattach(node, {"job": job, "offsets": {}, "steal": not resumed, "describe": True})
         first = await call.receive()
         spec: JobSpec = from_wire(first.body["spec"])
         placement = Placement(node, call, int(first.body["attempt"]), await call.receive())
-        run = self.core.follow(spec, placement, joined=True)
+        run = self.core.follow(spec, placement, joined=True, resumed=resumed)
         if spec.tty is not None and hello.tty is not None:
             await run.winsize(hello.tty.rows, hello.tty.cols)
         return run
 
-    async def _sub(self, words: list[str], hello: Hello, out: Out, given: Given | None) -> int:
+    async def _sub(self, words: list[str], hello: Hello, out: Out, given: Owned | None) -> int:
         chosen = options.parse("sub", words)
         if self.detached is None:
             raise UsageError("this VO takes no detached jobs")

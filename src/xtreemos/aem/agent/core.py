@@ -1,13 +1,14 @@
 """The agent's middle: a command line comes in, a running job or an answer comes out.
 
 It decides where a program goes (candidates in order, each node has its own last word) and keeps what `xos ps`, `kill`, `wait`
-need to know of the jobs it started. How bytes get to a terminal is `ghosts`, how they get to a node `remote`.
+need to know of the jobs it started. What a ghost is told is `ghosts`, what a node `remote`.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import logging
 import os
@@ -23,6 +24,7 @@ from xtreemos.aem import options
 from xtreemos.aem.agent import trees
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.display import Display, has_windows
+from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.agent.parallel import ParallelRun, add_part
@@ -72,12 +74,13 @@ Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None) -> None:
-        """`grid`: the folder of the grid that the session is of. `vouch(job, node)` tells a node that we follow that job there."""
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None) -> None:
+        """`grid`: the folder of the grid that the session is of. `vouch(job, node)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
+        self.lines = Lines(pool, carrier)
         self.local = local
         self._vouch = vouch
         self._command: Command | None = None
@@ -129,12 +132,10 @@ class AgentCore:
             spec, placement = await add_part(spec, self.pool, self.place, self.own, host)
         else:
             placement = await self._place_here(spec, chosen, hello)
-        has_descriptors = placement is not None and not chosen.part
+        has_descriptors = placement is not None and placement.has_descriptors
         run = self.follow(spec, placement, no_stdin=has_descriptors or chosen.no_stdin, times=chosen.times)
         if spec.display:
             run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
-        if chosen.no_stdin:
-            await run.close_stdin()
         return run
 
     def own(self, wish: JobSpec) -> JobSpec:
@@ -146,12 +147,12 @@ class AgentCore:
         if spec.where:
             await self.pool.check_query(spec.where)
 
-    def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
+    def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, resumed: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
-            retryable=retryable, joined=joined, no_stdin=no_stdin, times=times,
+            claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
@@ -263,7 +264,7 @@ class AgentCore:
             params["fds"] = ticket
         while True:
             trial = next(self._trials)
-            call = await self.pool.open(node, "run.start", {**params, "trial": trial})
+            call = await (self.pool if ticket else self.lines).open(node, "run.start", {**params, "trial": trial})
             self.pool.started(node)
             try:
                 frame = await self._first_frame(call, spec, node)
@@ -279,12 +280,12 @@ class AgentCore:
                 finally:
                     telling.cancel()
                 if placement is not None:
-                    return placement
+                    return dataclasses.replace(placement, has_descriptors=bool(ticket))
                 if ticket:  # the descriptors are gone with the daemon that held them
                     raise TryLater(f"node {node} has just started again; nothing was started", "try again") from error
                 continue
             assert frame.kind is Kind.EVENT, "a start is answered by the event `started` first"
-            return Placement(node, call, attempt)
+            return Placement(node, call, attempt, has_descriptors=bool(ticket))
 
     async def _first_frame(self, call: ClientCall, spec: JobSpec, node: str) -> Frame:
         """Return a node's first word on a program that is being started: it runs."""
@@ -303,11 +304,10 @@ class AgentCore:
 
         async def end() -> None:
             call.send_event({"type": "signal", "signal": int(signal.SIGKILL)})
+            for stream in (1, 2):
+                call.send_event({"type": "broken", "stream": stream})
             with contextlib.suppress(XosError, TimeoutError):  # if this fails the node ends it, as an orphan
-                async with asyncio.timeout(START_S):
-                    while (frame := await call.receive()).kind is not Kind.RESULT:
-                        if frame.kind is Kind.DATA:
-                            call.send_ack(frame.stream, frame.offset + len(frame.body))
+                await asyncio.wait_for(call.result(), START_S)
             call.close()
 
         self._beside.start(end(), f"end {spec.job}")
@@ -343,7 +343,7 @@ class AgentCore:
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
         """Open the streams of a running job on `node` again."""
-        return await self.pool.open(node, "job.attach", params)
+        return await self.lines.open(node, "job.attach", params)
 
 
 def split_command(argv: list[str]) -> tuple[str, list[str]]:

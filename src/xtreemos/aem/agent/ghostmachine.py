@@ -22,10 +22,19 @@ from enum import Enum
 from typing import Any
 
 from xtreemos.aem.agent import ghostwire as wire
-from xtreemos.aem.agent.ports import Continued, Ended, Message, Stopped
-
-INPUT_WAITING_BYTES_MAX = 64 * 1024  # typed bytes that the program has not taken; above this the terminal is left alone
-INPUT_WAITING_BYTES_LOW = 16 * 1024
+from xtreemos.aem.agent.ports import (
+    Continued,
+    Ended,
+    Ending,
+    Handed,
+    InputEmptied,
+    InputRefused,
+    InputSaved,
+    Line,
+    Message,
+    Owned,
+    Stopped,
+)
 
 _ENDING = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE})
 _STOPPING = frozenset({signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
@@ -36,20 +45,20 @@ class State(Enum):
 
     LAUNCHING = "launching"
     RUNNING = "running"
-    DRAINING = "draining"  # the program ended, its output is still on the way
     OVER = "over"
 
 
-# -- events besides messages of the ghost and Stopped, Continued, Ended, Message ---------------------------------------------------
+# -- events besides messages of the ghost and events of its run ---------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Launched:
-    """The program runs. `reads_terminal`: its standard input is the ghost's terminal."""
+    """The program runs, or a node is looked for; see `ports.Run`."""
 
     token: str
     wants_tty: bool
-    reads_terminal: bool
+    reads_input: bool
+    replay_bytes_max: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,23 +67,6 @@ class Failed:
 
     exit_code: int
     text: str
-
-
-@dataclass(frozen=True, slots=True)
-class InputTaken:
-    """The program took so many typed bytes."""
-
-    count: int
-
-
-@dataclass(frozen=True, slots=True)
-class InputRefused:
-    """The program takes no input any more."""
-
-
-@dataclass(frozen=True, slots=True)
-class Drained:
-    """All output is where it belongs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +89,8 @@ class GhostGone:
 
 
 Event = (
-    wire.FromGhost | Stopped | Continued | Ended | Message | Launched | Failed | InputTaken | InputRefused | Drained | Watched | Reniced | GhostGone
+    wire.FromGhost | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
+    | Launched | Failed | Watched | Reniced | GhostGone
 )  # fmt: skip
 
 
@@ -106,9 +99,10 @@ Event = (
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """Send this message to the ghost, behind what is queued for it."""
+    """Send this message to the ghost, behind what is queued for it; with a copy of `end`."""
 
     message: bytes
+    end: Owned | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,10 +137,17 @@ class ReniceProgram:
 
 
 @dataclass(frozen=True, slots=True)
-class GiveInput:
-    """Queue bytes for the program's standard input; None ends it."""
+class BreakOutput:
+    """Have the program get SIGPIPE when it writes there."""
 
-    data: bytes | None
+    stream: int
+
+
+@dataclass(frozen=True, slots=True)
+class NoteInput:
+    """Tell the run whether the ghost has the input for another attempt."""
+
+    is_kept: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,22 +166,12 @@ class CancelLaunch:
 
 
 @dataclass(frozen=True, slots=True)
-class DropOutput:
-    """Throw away what the ghost's descriptors did not take yet."""
-
-
-@dataclass(frozen=True, slots=True)
-class Drain:
-    """Write what is left, close the ghost's descriptors, then report Drained."""
-
-
-@dataclass(frozen=True, slots=True)
 class Close:
     """Nothing more will happen. `detach`: let go of the program."""
 
 
 Effect = (
-    Tell | Say | SignalProgram | ResizeProgram | ReniceProgram | GiveInput | WakeGhost | RestoreTerminal | CancelLaunch | DropOutput | Drain | Close
+    Tell | Say | SignalProgram | ResizeProgram | ReniceProgram | BreakOutput | NoteInput | WakeGhost | RestoreTerminal | CancelLaunch | Close
 )  # fmt: skip
 Effects = tuple[Effect, ...]
 
@@ -206,9 +197,8 @@ class GhostMachine:
         self._early: list[SignalProgram] = []  # what came before the program was there
         self._by_terminal = False  # the next signal is the terminal's
         self._size: tuple[int, int] | None = None
-        self._input_waiting = 0
-        self._gate: bool | None = None  # None: never opened, or shut for good
-        self._end: bytes = wire.leave(1)
+        self._broken: list[BreakOutput] = []  # as `_early`: a ghost that is taken up again tells them first
+        self.reads_input = False
 
     def on(self, event: Event) -> Effects:
         """Take one event, return what must be done now, in this order."""
@@ -227,10 +217,9 @@ class GhostMachine:
             out.append(ResizeProgram(*self._size))
         if event.wants_tty:
             out.append(Tell(wire.raw_mode(True)))
-        if event.reads_terminal:
-            self._gate = True
-            out.append(Tell(wire.gate(True)))
-        out += self._early
+        self.reads_input = event.reads_input
+        out.append(Tell(wire.read_input(event.replay_bytes_max) if event.reads_input else wire.stop_input(0)))
+        out += [*self._broken, *self._early]
         self._early.clear()
         if self._ghost_stopped or self._stops_told:
             self._stop_is_ours = True
@@ -238,9 +227,7 @@ class GhostMachine:
         return tuple(out)
 
     def _on_failed(self, event: Failed) -> Effects:
-        self._end = wire.leave(event.exit_code)
-        self.state = State.DRAINING
-        return ((Say(event.text),) if event.text else ()) + (Drain(),)
+        return ((Say(event.text),) if event.text else ()) + self._finish(wire.leave(event.exit_code))
 
     # -- the program speaks ----------------------------------------------------------------------------------------------
 
@@ -250,7 +237,7 @@ class GhostMachine:
         if ours or self._ghost_stopped or self.state is not State.RUNNING:
             return ()
         self._stops_told += 1
-        return (Tell(wire.stop(event.signal)),)
+        return (Tell(wire.stop(event.signal, event.written)),)
 
     def _on_continued(self, _: Continued) -> Effects:
         self._program_stopped = False
@@ -258,30 +245,34 @@ class GhostMachine:
             return ()  # older than the stop that we have sent since: the ghost is to stay stopped
         return (WakeGhost(),) if self._ghost_stopped or self._stops_told else ()
 
-    def _on_ended(self, event: Ended) -> Effects:
-        self._end = last_word(event.exit)
-        self.state = State.DRAINING
-        # A stopped ghost writes nothing to its terminal, so without waking it the output would never drain; if a T is still on its
-        # way, the watcher sees that stop and it is undone then.
-        self._stops_told = 0
-        return (*((WakeGhost(),) if self._ghost_stopped else ()), Drain())
+    def _on_ending(self, _: Ending) -> Effects:
+        # A stopped ghost takes no output, so the end would never come; if a T is still on its way, the watcher sees that stop and it is undone then.
+        self._program_stopped = self._stop_is_ours = False
+        return (WakeGhost(),) if self._ghost_stopped or self._stops_told else ()
 
-    def _on_drained(self, _: Drained) -> Effects:
-        return self._finish(self._end)
+    def _on_ended(self, event: Ended) -> Effects:
+        read_bytes = event.exit.get("stdin_consumed")
+        back = () if read_bytes is None else (Tell(wire.stop_input(int(read_bytes), is_last=True)),)
+        return (*back, *self._finish(last_word(event.exit)))
 
     def _on_message(self, event: Message) -> Effects:
         return (Say(event.text, event.for_person),)
 
-    def _on_input_taken(self, event: InputTaken) -> Effects:
-        self._input_waiting -= event.count
-        if self._gate is False and self._input_waiting <= INPUT_WAITING_BYTES_LOW:
-            self._gate = True
-            return (Tell(wire.gate(True)),)
-        return ()
+    def _on_line(self, event: Line) -> Effects:
+        return (Tell(wire.begin_line(event), event.end),)
 
-    def _on_input_refused(self, _: InputRefused) -> Effects:
-        was, self._gate = self._gate, None
-        return (Tell(wire.gate(False)),) if was else ()
+    def _on_handed(self, _: Handed) -> Effects:
+        return (Tell(wire.handed()),)
+
+    def _on_input_emptied(self, _: InputEmptied) -> Effects:
+        return (Tell(wire.end_loan()),)
+
+    def _on_input_saved(self, event: InputSaved) -> Effects:
+        return (Tell(wire.input_saved(event.offset)),)
+
+    def _on_input_refused(self, event: InputRefused) -> Effects:
+        was_reading, self.reads_input = self.reads_input, False
+        return (Tell(wire.stop_input(event.read_bytes)),) if was_reading else ()
 
     # -- the ghost speaks ------------------------------------------------------------------------------------------------
 
@@ -294,13 +285,12 @@ class GhostMachine:
         order, self._by_terminal = SignalProgram(number, self._by_terminal), False
         if self.state is State.RUNNING:
             return (order,)
-        if self.state is State.LAUNCHING and number not in _STOPPING and all(one.signal != number for one in self._early):
+        if number not in _STOPPING and all(one.signal != number for one in self._early):
             self._early.append(order)  # a program with the ghost's own descriptors may run before we hear of it: it decides
             return ()
         if number in _ENDING:
-            first: Effect = CancelLaunch() if self.state is State.LAUNCHING else DropOutput()
-            return (first, *self._finish(wire.die(number, core=False)))
-        if number in _STOPPING:  # there is no program (yet, or any more) that could stop first
+            return (CancelLaunch(), *self._finish(wire.die(number, core=False)))
+        if number in _STOPPING:  # there is no program yet that could stop first
             self._stops_told += 1
             return (Tell(wire.stop(number)),)
         return ()
@@ -320,20 +310,14 @@ class GhostMachine:
         self._size = (event.rows, event.cols)
         return (ResizeProgram(event.rows, event.cols),) if self.state is State.RUNNING else ()
 
-    def _on_input(self, event: wire.Input) -> Effects:
-        if self._gate is None or self.state is not State.RUNNING:
-            return ()
-        self._input_waiting += len(event.data)
-        if self._gate and self._input_waiting > INPUT_WAITING_BYTES_MAX:
-            self._gate = False
-            return (GiveInput(event.data), Tell(wire.gate(False)))
-        return (GiveInput(event.data),)
+    def _on_broken(self, event: wire.Broken) -> Effects:
+        if self.state is State.RUNNING:
+            return (BreakOutput(event.stream),)
+        self._broken = [*(one for one in self._broken if one.stream != event.stream), BreakOutput(event.stream)]
+        return ()
 
-    def _on_input_ended(self, _: wire.InputEnded) -> Effects:
-        if self._gate is None or self.state is not State.RUNNING:
-            return ()
-        self._gate = None
-        return (GiveInput(None),)
+    def _on_input_kept(self, event: wire.InputKept) -> Effects:
+        return (NoteInput(event.is_kept),)
 
     def _on_nothing(self, _: Event) -> Effects:
         return ()  # hello, resume and settings are the driver's; a second one changes nothing
@@ -344,8 +328,6 @@ class GhostMachine:
         if not event.stopped:
             return ()  # the ghost says so itself, by C, and in order with the rest
         known, self._ghost_stopped = self._ghost_stopped, True
-        if self.state is State.DRAINING:
-            return () if self._stops_told else (WakeGhost(),)
         if self._stops_told:
             # Our own T. If the program went on meanwhile, SIGCONT may have come before the stop: send another.
             return (WakeGhost(),) if self.state is State.RUNNING and not self._program_stopped and not self._stop_is_ours else ()
@@ -366,10 +348,10 @@ class GhostMachine:
             first = (CancelLaunch(),)
         elif was is State.RUNNING:
             first = (SignalProgram(signal.SIGKILL),)
-        return (*first, DropOutput(), RestoreTerminal(), Close())
+        return (*first, RestoreTerminal(), Close())
 
     def _finish(self, message: bytes) -> Effects:
-        self.state = State.OVER
+        self.state, self.reads_input = State.OVER, False
         return (Tell(message), *((WakeGhost(),) if self._ghost_stopped else ()), Close())
 
 
@@ -379,9 +361,12 @@ _HANDLERS: dict[type, Callable[..., Effects]] = {
     Stopped: GhostMachine._on_stopped,  # noqa: SLF001
     Continued: GhostMachine._on_continued,  # noqa: SLF001
     Ended: GhostMachine._on_ended,  # noqa: SLF001
-    Drained: GhostMachine._on_drained,  # noqa: SLF001
+    Ending: GhostMachine._on_ending,  # noqa: SLF001
     Message: GhostMachine._on_message,  # noqa: SLF001
-    InputTaken: GhostMachine._on_input_taken,  # noqa: SLF001
+    Line: GhostMachine._on_line,  # noqa: SLF001
+    Handed: GhostMachine._on_handed,  # noqa: SLF001
+    InputEmptied: GhostMachine._on_input_emptied,  # noqa: SLF001
+    InputSaved: GhostMachine._on_input_saved,  # noqa: SLF001
     InputRefused: GhostMachine._on_input_refused,  # noqa: SLF001
     Watched: GhostMachine._on_watched,  # noqa: SLF001
     Reniced: GhostMachine._on_reniced,  # noqa: SLF001
@@ -390,8 +375,8 @@ _HANDLERS: dict[type, Callable[..., Effects]] = {
     wire.Signalled: GhostMachine._on_signalled,  # noqa: SLF001
     wire.WokenUp: GhostMachine._on_woken,  # noqa: SLF001
     wire.Resized: GhostMachine._on_resized,  # noqa: SLF001
-    wire.Input: GhostMachine._on_input,  # noqa: SLF001
-    wire.InputEnded: GhostMachine._on_input_ended,  # noqa: SLF001
+    wire.Broken: GhostMachine._on_broken,  # noqa: SLF001
+    wire.InputKept: GhostMachine._on_input_kept,  # noqa: SLF001
     wire.HelloPart: GhostMachine._on_nothing,  # noqa: SLF001
     wire.Resume: GhostMachine._on_nothing,  # noqa: SLF001
     wire.TerminalSettings: GhostMachine._on_nothing,  # noqa: SLF001

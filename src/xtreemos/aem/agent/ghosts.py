@@ -1,22 +1,20 @@
-"""The agent's side of ghosts: takes their connections, moves bytes, carries out what GhostMachine decides.
+"""The agent's side of ghosts: takes their connections, and carries out what GhostMachine decides.
 
-One task per ghost, children of `GhostServer.serve`. Flow of output: events of the run are read at once and queued per descriptor;
-`Run.consumed` is called as bytes are really written, so that the far side's window holds the program back, never this loop.
-Messages to the ghost are one queue in order, so a stop or an exit reaches a terminal behind the output before it.
+One task per ghost, children of `GhostServer.serve`. Messages to the ghost are one queue in order. A program's bytes are not among them, only what commands print.
 
-Must not know: nodes, VOs, options of commands. Decisions are in ghostmachine.py, messages in ghostwire.py, descriptors in pumps.py.
+Must not know: nodes, VOs, options of commands. Decisions are in ghostmachine.py, messages in ghostwire.py.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import fcntl
 import logging
 import os
 import signal
 import socket
+import stat
 import termios
 from collections import deque
 from collections.abc import Callable, Coroutine
@@ -27,23 +25,22 @@ from typing import Any
 
 from xtreemos.aem.agent import ghostmachine as gm
 from xtreemos.aem.agent import ghostwire as wire
-from xtreemos.aem.agent.loan import Loan
 from xtreemos.aem.agent.ports import (
     Chooser,
     Done,
     Ended,
     GoTo,
     Hello,
+    InputEmptied,
     Launcher,
     NotMine,
     Output,
-    OutputEnded,
+    Owned,
     Resumer,
     Run,
     RunEvent,
     Terminal,
 )
-from xtreemos.aem.agent.pumps import Kind, OutPump, Port, put_back, same_file
 from xtreemos.errors import NotFound, XosError
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.files import unlink_own
@@ -53,7 +50,6 @@ log = logging.getLogger(__name__)
 
 GHOSTS_MAX = 4096
 WATCH_EVERY_S = 0.2
-OUTPUT_WAITING_BYTES_MAX = 2 * 1024 * 1024  # per ghost; above it no event of its run is read (a run's own window is smaller)
 LAST_CALLS_S = 5.0  # to hand the last signals to a run that is being left
 
 
@@ -172,13 +168,22 @@ def _remove_if_dead(path: Path) -> None:
     raise AlreadyServed(f"an agent already listens on {path}", "log out first")
 
 
+def _same_file(one: int, two: int) -> bool:
+    """Tell whether two descriptors are one pipe, socket or device, or one opening of a file (same offset and flags)."""
+    a, b = os.fstat(one), os.fstat(two)
+    if (a.st_dev, a.st_ino, a.st_rdev) != (b.st_dev, b.st_ino, b.st_rdev):
+        return False
+    return not stat.S_ISREG(a.st_mode) or len({tuple(Path(f"/proc/self/fdinfo/{fd}").read_bytes().splitlines()[:2]) for fd in (one, two)}) == 1
+
+
 class _Answered:
     """The whole answer of a command, in the shape of a run that already ended."""
 
     token = ""
     program_words = 0
     wants_tty = False
-    stdin_read = 0
+    reads_input = False
+    replay_bytes_max = 0
 
     def __init__(self, done: Done) -> None:
         parts: list[RunEvent] = [
@@ -191,15 +196,11 @@ class _Answered:
     async def read(self) -> RunEvent:
         return self._events.popleft()
 
-    async def stdin_closed(self) -> None: ...
-    async def stdin_emptied(self) -> None: ...
-    async def write_stdin(self, data: bytes) -> None: ...
-    async def close_stdin(self) -> None: ...
+    def input_kept(self, is_kept: bool) -> None: ...
     async def signal(self, number: int, *, group: bool = False) -> None: ...
     async def winsize(self, rows: int, cols: int) -> None: ...
     async def renice(self, nice: int) -> None: ...
     async def output_broken(self, stream: int) -> None: ...
-    def consumed(self, stream: int, count: int) -> None: ...
     def detach(self) -> None: ...
 
 
@@ -216,25 +217,20 @@ class _Ghost:
         self._nice: int | None = None
         self._hello = Hello(argv=(b"xos",))
         self._run: Run | None = None
-        self._stdin: Port | None = None
-        self.loan: Loan | None = None
-        self._pumps: dict[int, OutPump] = {}
-        self._own: tuple[int, int, int] | None = None
+        self._given: list[int] = []  # its descriptors, until it is launched
+        self.pipe: tuple[int, int] | None = None
+        """Device and inode of its standard input, if that is a pipe."""
         self._terminal_fd = -1
         self._settings = wire.TerminalSettings(b"", b"")
-        self._outbox: deque[tuple[bytes, int, int]] = deque()  # message, stream, bytes of the stream in it
-        self._writing = False
-        self._output_waiting = 0
-        self._output_room = asyncio.Event()
-        self._input: asyncio.Queue[bytes | None] = asyncio.Queue()  # bounded by the machine's gate
+        self._outbox: deque[tuple[bytes, Owned | None]] = deque()
+        self._all_told = asyncio.Event()
+        self._all_told.set()
         self._calls: deque[gm.Effect] = deque()
         self._calls_wanted = asyncio.Event()
         self._calls_done = asyncio.Event()
         self._calls_done.set()
         self._children: set[asyncio.Task[None]] = set()
         self._launching: asyncio.Task[None] | None = None
-        self._input_task: asyncio.Task[None] | None = None
-        self._exit: dict[str, Any] = {}
         self._closing = asyncio.Event()
         self._gone = asyncio.Event()
         self._greeted = asyncio.Event()
@@ -288,16 +284,16 @@ class _Ghost:
         try:
             return await self._server.launcher(self._hello)
         finally:
-            self._close_own()
+            self._close_given()
 
-    def _close_own(self) -> None:
-        own, self._own = self._own, None
-        for fd in own or ():
-            os.close(fd)
+    def _close_given(self) -> None:
+        while self._given:
+            os.close(self._given.pop())
 
     async def _resume(self, token: str) -> Run:
         if self._server.resumer is None:
             raise NotFound("this agent knows nothing of that program", "look at `xos ps`")
+        self._close_given()
         self._tell(wire.accepted(token))
         return await self._server.resumer(token, self._hello)
 
@@ -352,18 +348,12 @@ class _Ghost:
         named = dict(zip(given, fds, strict=False))
         if raw_allowed:
             self._terminal_fd = fds[-1]
-        merged = same_file(named[1], named[2]) if 1 in named and 2 in named else hello.isatty[1] and hello.isatty[2]
+        self._given = list(named.values())
+        if 0 in named and stat.S_ISFIFO((status := os.fstat(named[0])).st_mode):
+            self.pipe = status.st_dev, status.st_ino
         if isinstance(first, Hello):
-            if len(named) == 3:  # copies: a port may close the one it was given and open the same pipe anew
-                self._own = (os.dup(named[0]), os.dup(named[1]), os.dup(named[2]))
-            self._hello = replace(hello, merged=merged, descriptors=self._own)
-        if 0 in named:
-            self._stdin = Port(named[0], writing=False)
-            self._hello = replace(self._hello, stdin=self._stdin.fd)
-        for stream in (1, 2):
-            if stream in named:
-                port = Port(named[stream], writing=True)
-                self._pumps[stream] = OutPump(port, partial(self._written, stream), partial(self._on_broken, stream))
+            merged = _same_file(named[1], named[2]) if 1 in named and 2 in named else hello.isatty[1] and hello.isatty[2]
+            self._hello = replace(hello, merged=merged, stdin=named.get(0), descriptors=(named[0], named[1], named[2]) if len(named) == 3 else None)
 
     async def _leave_run(self) -> None:
         """Hand over the last signals, then let go of the run and of everything that served it."""
@@ -371,7 +361,7 @@ class _Ghost:
             async with asyncio.timeout(LAST_CALLS_S):
                 await self._calls_done.wait()
         await self._stop_children()
-        await self._close_descriptors()
+        self._close_given()
         if self._run is not None:
             self._run.detach()
             self._run = None
@@ -382,7 +372,7 @@ class _Ghost:
             loop.remove_reader(self._socket.fileno())
             loop.remove_writer(self._socket.fileno())
         await self._stop_children()
-        await self._close_descriptors()
+        self._close_given()
         if self._run is not None:
             self._run.detach()
         self._socket.close()
@@ -397,14 +387,6 @@ class _Ghost:
         for child in children:
             if not child.cancelled() and (error := child.exception()) is not None:
                 log.error("a task of ghost %d failed", self._pid, exc_info=error)
-
-    async def _close_descriptors(self) -> None:
-        self._close_own()
-        self.loan = None
-        for pump in self._pumps.values():
-            await pump.drop()
-        if self._stdin is not None:
-            self._stdin.close()
 
     def _child(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.create_task(self._guarded(work), name=f"{getattr(work, '__name__', 'part')} of ghost {self._pid}")
@@ -434,114 +416,36 @@ class _Ghost:
             return
         self._run = run
         self._child(self._make_calls(run))
-        closed = self._child(self._watch_stdin(run))
-        await asyncio.sleep(0)  # a run that wants no input says so at once: then nothing is read from anywhere
-        from_terminal = self._stdin is None and not closed.done()
-        self._on(gm.Launched(run.token, run.wants_tty, from_terminal))
+        if run.reads_input and self.pipe is not None:
+            self._end_shared_loans()
+        self._on(gm.Launched(run.token, run.wants_tty, run.reads_input, run.replay_bytes_max))
         if run.program_words:
             self._tell(wire.program(run.program_words))
-        if not closed.done():
-            self._input_task = self._child(
-                self._give_terminal_input(run) if self._stdin is None else self._pump_stdin(run, self._stdin)
-            )
-        self._child(self._follow(run))
+        await self._follow(run)
 
     async def _follow(self, run: Run) -> None:
-        while True:
+        while self._machine.state is gm.State.RUNNING:
             event = await run.read()
             if isinstance(event, Output):
-                self._output(event.stream, event.data)
-                while self._output_waiting > OUTPUT_WAITING_BYTES_MAX:
-                    self._output_room.clear()
-                    await self._output_room.wait()
-            elif isinstance(event, OutputEnded):
-                if event.stream == 1 and 1 in self._pumps:  # 2 stays open: how the program ended may be said there
-                    self._pumps[1].end()
-            elif isinstance(event, Ended):
-                self._exit = event.exit
-                self._on(event)
-                return
+                self._tell(wire.output(event.stream, event.data))
+                await self._all_told.wait()
             else:
                 self._on(event)
 
-    def _output(self, stream: int, data: bytes) -> None:
-        self._output_waiting += len(data)
-        if stream in self._pumps:
-            self._pumps[stream].feed(data)
-            return
-        for at in range(0, len(data), wire.OUTPUT_BYTES_MAX):
-            piece = data[at : at + wire.OUTPUT_BYTES_MAX]
-            self._tell(wire.output(stream, piece), stream, len(piece))
+    def _end_shared_loans(self) -> None:
+        """A byte that one ghost has only lent of a pipe would be read by the other one, too."""
+        others = [other for other in self._server.ghosts if other.pipe == self.pipe and other.reads_input]
+        for ghost in [*others, self] if others else ():
+            ghost.end_loan()
 
-    def _written(self, stream: int, count: int) -> None:
-        """Bytes of a stream are where they belong (or nobody wants them)."""
-        self._output_waiting -= count
-        if self._output_waiting <= OUTPUT_WAITING_BYTES_MAX:
-            self._output_room.set()
-        if self._run is not None:
-            self._run.consumed(stream, count)
+    @property
+    def reads_input(self) -> bool:
+        """Its program may still want some."""
+        return self._machine.reads_input
 
-    def _on_broken(self, stream: int, reason: str | None) -> None:
-        if reason is not None:
-            name = "standard output" if stream == 1 else "standard error"
-            self._say(f"xos: writing to {name} failed: {reason}")
-        if self._run is not None:
-            self._child(self._run.output_broken(stream))
-
-    async def _lend_stdin(self, run: Run, port: Port) -> bool:
-        """Give the program the first bytes of a pipe, and take them out only when it has read them (see `loan`). Tell whether they were all."""
-        loan = self.loan = Loan(port)
-        for other in self._server.ghosts:
-            if other is not self and other.loan is not None and other.loan.pipe == loan.pipe:
-                other.loan.share()
-                loan.share()
-        if not (first := await loan.lend()):
-            return False
-        await run.write_stdin(first)
-        if is_all := loan.is_all:
-            await run.close_stdin()
-        await run.stdin_emptied()
-        if (rest := loan.take()) and not is_all:
-            await run.write_stdin(rest)
-        return is_all
-
-    async def _pump_stdin(self, run: Run, port: Port) -> None:
-        if port.kind is Kind.PIPE and await self._lend_stdin(run, port):
-            return
-        while True:
-            try:
-                data = await port.read()
-            except OSError as error:  # a directory, a descriptor opened for writing only: the program finds it empty
-                if error.errno != errno.EBADF:
-                    self._say(f"xos: reading standard input failed: {error.strerror}")
-                data = b""
-            if not data:
-                await run.close_stdin()
-                return
-            await run.write_stdin(data)
-
-    async def _give_terminal_input(self, run: Run) -> None:
-        while (data := await self._input.get()) is not None:
-            await run.write_stdin(data)
-            self._on(gm.InputTaken(len(data)))
-        await run.close_stdin()
-
-    async def _watch_stdin(self, run: Run) -> None:
-        """Once the program reads no more, our end of the pipe goes, so that whoever writes to it gets SIGPIPE."""
-        await run.stdin_closed()
-        await self._stop_input()
-        if self._stdin is not None and not self._stdin.seekable:
-            self._stdin.close()
-        self._on(gm.InputRefused())
-
-    async def _stop_input(self) -> None:
-        """End the reading of standard input. The loop still watches the descriptor until the task is over: closed before, it aborts the agent."""
-        if self._input_task is not None:
-            self._input_task.cancel()
-            await asyncio.wait([self._input_task])
-        loan, self.loan = self.loan, None
-        if loan is not None and self._run is not None:
-            loan.take(self._run.stdin_read)
+    def end_loan(self) -> None:
+        """Have it take what it reads."""
+        self._on(InputEmptied())
 
     async def _make_calls(self, run: Run) -> None:
         """Carry out calls on the run one after the other: the order of signals is kept."""
@@ -555,22 +459,10 @@ class _Ghost:
                     await run.winsize(call.rows, call.cols)
                 elif isinstance(call, gm.ReniceProgram):
                     await run.renice(call.nice)
+                elif isinstance(call, gm.BreakOutput):
+                    await run.output_broken(call.stream)
             self._calls_wanted.clear()
             self._calls_done.set()
-
-    async def _drain(self) -> None:
-        """The program ended: nothing is read for it any more, and what it wrote is written."""
-        await self._stop_input()
-        if self._stdin is not None:
-            await self._stdin.settle()
-            consumed = self._exit.get("stdin_consumed")
-            if consumed is not None:
-                put_back(self._stdin, self._stdin.read_bytes - int(consumed))
-            self._stdin.close()
-        for pump in self._pumps.values():
-            await pump.idle.wait()
-            pump.end()
-        self._on(gm.Drained())
 
     # -- the machine -----------------------------------------------------------------------------------------------------
 
@@ -580,14 +472,16 @@ class _Ghost:
 
     def _do(self, effect: gm.Effect) -> None:
         match effect:
-            case gm.Tell(message):
-                self._tell(message)
+            case gm.Tell(message, end):
+                self._tell(message, end)
             case gm.Say(text, for_person):
-                self._say(text, for_person=for_person)
-            case gm.SignalProgram() | gm.ResizeProgram() | gm.ReniceProgram():
+                if self._hello.isatty[2] or not for_person:
+                    self._tell(wire.line(text) if self._hello.isatty[2] else wire.output(2, text.encode("utf-8", "replace")[: wire.OUTPUT_BYTES_MAX] + b"\n"))
+            case gm.SignalProgram() | gm.ResizeProgram() | gm.ReniceProgram() | gm.BreakOutput():
                 self._call(effect)
-            case gm.GiveInput(data):
-                self._input.put_nowait(data)
+            case gm.NoteInput(is_kept):
+                if self._run is not None:
+                    self._run.input_kept(is_kept)
             case gm.WakeGhost():
                 self._wake()
             case gm.RestoreTerminal():
@@ -595,12 +489,6 @@ class _Ghost:
             case gm.CancelLaunch():
                 if self._launching is not None:
                     self._launching.cancel()
-            case gm.DropOutput():
-                self._outbox = deque(entry for entry in self._outbox if not entry[2])
-                for pump in self._pumps.values():
-                    self._child(pump.drop())
-            case gm.Drain():
-                self._child(self._drain())
             case gm.Close():
                 self._closing.set()
 
@@ -618,12 +506,6 @@ class _Ghost:
         self._calls.append(call)
         self._calls_done.clear()
         self._calls_wanted.set()
-
-    def _say(self, text: str, *, for_person: bool = False) -> None:
-        if self._hello.isatty[2]:
-            self._tell(wire.line(text))
-        elif 2 in self._pumps and not for_person:
-            self._pumps[2].say(text.encode("utf-8", "replace") + b"\n")
 
     # -- the ghost's socket ----------------------------------------------------------------------------------------------
 
@@ -658,35 +540,36 @@ class _Ghost:
             self._settings = value
         self._on(value)
 
-    def _tell(self, message: bytes, stream: int = 0, count: int = 0) -> None:
-        self._outbox.append((message, stream, count))
-        if not self._writing:
+    def _tell(self, message: bytes, end: Owned | None = None) -> None:
+        self._outbox.append((message, end))
+        if self._all_told.is_set():
             self._flush()
 
     def _flush(self) -> None:
         while self._outbox:
-            message, stream, count = self._outbox[0]
+            message, end = self._outbox[0]
             try:
-                self._socket.send(message, socket.MSG_NOSIGNAL)
+                if end is None:
+                    self._socket.send(message, socket.MSG_NOSIGNAL)
+                else:
+                    socket.send_fds(self._socket, [message], [end.fd])
             except BlockingIOError:
-                if not self._writing:
-                    self._writing = True
+                if self._all_told.is_set():
+                    self._all_told.clear()
                     asyncio.get_running_loop().add_writer(self._socket.fileno(), self._flush)
                 return
             except OSError:
                 pass  # the ghost is gone; its end of file follows and decides
             self._outbox.popleft()
-            if count:
-                self._written(stream, count)
-        if self._writing:
-            self._writing = False
+        if not self._all_told.is_set():
+            self._all_told.set()
             asyncio.get_running_loop().remove_writer(self._socket.fileno())
 
     # -- the ghost's process and terminal --------------------------------------------------------------------------------
 
     def standing_for(self) -> tuple[str, int] | None:
         """Return the token of its run and its process, if it has both."""
-        return (self._run.token, self._pid) if self._run is not None and self._pid > 0 else None
+        return (self._run.token, self._pid) if self._run is not None and self._run.token and self._pid > 0 else None
 
     def look(self) -> None:
         """Read the ghost's state and niceness from the kernel and tell the machine."""

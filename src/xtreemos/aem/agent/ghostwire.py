@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
-from xtreemos.aem.agent.ports import Hello, Terminal
+from xtreemos.aem.agent.ports import Hello, Line, Terminal
 from xtreemos.errors import XosError
 
 MESSAGE_BYTES_MAX = 65536
@@ -25,6 +25,10 @@ _SIZE = struct.Struct("<HH")
 _EXIT = struct.Struct("<cB")
 _WORDS = struct.Struct("<cI")
 _KILL = struct.Struct("<cBB")
+_NUMBER = struct.Struct("<cQ")
+_LINE = struct.Struct("<cBBQ")
+_READ = struct.Struct("<c?Q")
+_STOP = struct.Struct("<cBQQ")
 
 
 class BadMessage(XosError):
@@ -43,15 +47,17 @@ class HelloPart:
 
 
 @dataclass(frozen=True, slots=True)
-class Input:
-    """Bytes typed at the terminal."""
+class Broken:
+    """Nobody reads this output of the ghost any more."""
 
-    data: bytes
+    stream: int
 
 
 @dataclass(frozen=True, slots=True)
-class InputEnded:
-    """End of file at the terminal (Ctrl-D, hang-up)."""
+class InputKept:
+    """Whether the ghost has all input that another attempt would read."""
+
+    is_kept: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,7 +104,7 @@ class Resume:
     raw_allowed: bool
 
 
-FromGhost = HelloPart | Input | InputEnded | ByTerminal | Signalled | Resized | WokenUp | TerminalSettings | Resume
+FromGhost = HelloPart | Broken | InputKept | ByTerminal | Signalled | Resized | WokenUp | TerminalSettings | Resume
 
 
 def decode(message: bytes) -> FromGhost:
@@ -110,10 +116,10 @@ def decode(message: bytes) -> FromGhost:
     tag, body = message[:1], message[1:]
     if tag in {b"h", b"H"}:
         return HelloPart(body, tag == b"H")
-    if tag == b"I" and body:
-        return Input(body)
-    if tag == b"E" and not body:
-        return InputEnded()
+    if tag == b"B" and body in {b"\1", b"\2"}:
+        return Broken(body[0])
+    if tag == b"U" and body in {b"\0", b"\1"}:
+        return InputKept(body == b"\1")
     if tag == b"Y" and not body:
         return ByTerminal()
     if tag == b"S" and len(body) == 1 and 1 <= body[0] <= SIGNAL_MAX:
@@ -191,7 +197,7 @@ def program(words: int) -> bytes:
 
 
 def output(stream: int, data: bytes) -> bytes:
-    """`O` or `P`: bytes for the terminal that is fd 1 or fd 2."""
+    """`O` or `P`: what a command prints on descriptor 1 or 2."""
     return (b"O" if stream == 1 else b"P") + data
 
 
@@ -200,9 +206,34 @@ def raw_mode(on: bool) -> bytes:
     return b"M\1" if on else b"M\0"
 
 
-def gate(is_open: bool) -> bytes:
-    """`G`: read the terminal's input, or leave it where it is. Closed at first."""
-    return b"G\1" if is_open else b"G\0"
+def read_input(replay_bytes_max: int) -> bytes:
+    """`G`: read standard input from now on, and keep so much of it for another attempt."""
+    return _NUMBER.pack(b"G", replay_bytes_max)
+
+
+def begin_line(line: Line) -> bytes:
+    """`D`, which goes with the line's socket."""
+    return _LINE.pack(b"D", line.part, line.how, line.input_offset)
+
+
+def handed() -> bytes:
+    """`H`: the program has the descriptors 0 and 1 itself: let go of them."""
+    return b"H"
+
+
+def end_loan() -> bytes:
+    """`J`: take what is lent of a pipe, and lend no more."""
+    return b"J"
+
+
+def input_saved(offset: int) -> bytes:
+    """`S`: another attempt would begin to read there."""
+    return _NUMBER.pack(b"S", offset)
+
+
+def stop_input(read_bytes: int, *, is_last: bool = False) -> bytes:
+    """`Z`: read no more; the program has read so much. With `is_last` a file's offset goes back to there."""
+    return _READ.pack(b"Z", is_last, read_bytes)
 
 
 def leave(code: int) -> bytes:
@@ -215,9 +246,9 @@ def die(signal: int, core: bool) -> bytes:
     return _KILL.pack(b"K", signal, int(core))
 
 
-def stop(signal: int) -> bytes:
-    """`T`: stop yourself by this signal, answer with `C` 1 once you run again."""
-    return _EXIT.pack(b"T", signal)
+def stop(signal: int, written: tuple[int, int] = (0, 0)) -> bytes:
+    """`T`: stop yourself by this signal when the outputs have come up to these offsets; answer with `C` 1 once you run again."""
+    return _STOP.pack(b"T", signal, *written)
 
 
 def line(text: str) -> bytes:

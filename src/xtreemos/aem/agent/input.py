@@ -12,11 +12,12 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import select
 import stat
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from xtreemos.aem.agent.pumps import Port
+from xtreemos.aem.agent.ports import Owned
 from xtreemos.aem.jobspec import Input, is_everywhere
 from xtreemos.errors import UsageError
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
@@ -26,19 +27,10 @@ INPUT_BYTES_MAX = 128 * 1024
 """What a submission carries. With the longest arguments and environment it stays below `RECORD_BYTES_MAX`."""
 SILENT_S = 1.0
 """A caller that holds the other end of our pipe, as programs in Java do, may never write to it: it is listened to for so long."""
+LOOK_S = 0.25
 FILES = "fuse.xtreemfs"
 _NULL = os.makedev(1, 3)
 _GONE = b" (deleted)"
-
-
-class Given:
-    """The caller's standard input by a descriptor of our own, which is closed with this."""
-
-    def __init__(self, fd: int) -> None:
-        self.fd = os.dup(fd)
-
-    def __del__(self) -> None:
-        os.close(self.fd)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +40,7 @@ class Stream:
     by_caller: bool
 
 
-async def input_for(given: Given, pid: int, user: str, vo: str, say: Callable[[str], Awaitable[None]]) -> Input | None:
+async def input_for(given: Owned, pid: int, user: str, vo: str, say: Callable[[str], Awaitable[None]]) -> Input | None:
     """Return what a job of `user` shall read, None: nothing. `pid`: the ghost; `say` tells the user a line.
 
     Raises:
@@ -56,7 +48,7 @@ async def input_for(given: Given, pid: int, user: str, vo: str, say: Callable[[s
     """
     try:
         found = await asyncio.to_thread(_look, given.fd, pid, user, vo)  # a file's server may be away
-        return await _read(given.fd, found, say) if isinstance(found, Stream) else found
+        return await _read(given, found, say) if isinstance(found, Stream) else found
     except OSError as error:
         if error.errno == errno.EBADF:  # opened for writing only: who reads finds it empty
             return None
@@ -89,21 +81,24 @@ def _is_name_of(name: bytes, status: os.stat_result) -> bool:
     return os.path.samestat(found, status) and any(row.device == device and row.kind == FILES for row in mount_rows(mount_list()))
 
 
-async def _read(fd: int, stream: Stream, say: Callable[[str], Awaitable[None]]) -> Input | None:
-    port = Port(os.dup(fd), writing=False)
-    try:
-        try:
-            async with asyncio.timeout(SILENT_S if stream.by_caller else None):
-                data = piece = await port.read()
-        except TimeoutError:
-            await say("nothing came on standard input, so the job gets none; `xos sub -n` does not wait for it")
-            return None
-        while piece and len(data) <= INPUT_BYTES_MAX:
-            piece = await port.read()
+async def _read(given: Owned, stream: Stream, say: Callable[[str], Awaitable[None]]) -> Input | None:
+    if stream.by_caller and not await asyncio.to_thread(_is_readable, given, SILENT_S):
+        await say("nothing came on standard input, so the job gets none; `xos sub -n` does not wait for it")
+        return None
+    data = b""
+    while len(data) <= INPUT_BYTES_MAX:
+        if await asyncio.to_thread(_is_readable, given, LOOK_S):
+            if not (piece := await asyncio.to_thread(lambda: os.read(given.fd, INPUT_BYTES_MAX))):
+                break
             data += piece
-    finally:
-        port.close()
     return _copied(data)
+
+
+def _is_readable(given: Owned, within_s: float) -> bool:
+    """Not by the event loop, which would make the shell's own descriptor non-blocking."""
+    poll = select.poll()
+    poll.register(given.fd, select.POLLIN)
+    return bool(poll.poll(within_s * 1000))
 
 
 def _copied(data: bytes) -> Input | None:

@@ -23,7 +23,7 @@ from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.rpc import ClientCall, Peer
-from xtreemos.fabric.rpcsockets import reached
+from xtreemos.fabric.rpcsockets import keep_alive, reached
 from xtreemos.foundation import attributes
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
@@ -92,7 +92,7 @@ class Candidate:
 
 Tune = Callable[[socket.socket], None]
 Gather = Callable[[str, int, float], Awaitable[list[dict[str, Any]]]]
-Connected = Callable[[str, Peer], Awaitable[None]]
+Connected = Callable[[str, Peer], Awaitable[object]]
 """Told of each new connection (node, its peer) before anything else goes over it; must not raise."""
 
 
@@ -158,6 +158,8 @@ class NodePool:
         self._peers: dict[str, Peer] = {}
         self._connecting: dict[str, asyncio.Task[Peer]] = {}
         self._addresses: dict[str, Candidate] = {}
+        self._ways: dict[str, Callable[[], Awaitable[socket.socket]]] = {}
+        """Node -> how the last connection to it came about."""
         self._ours: dict[str, int] = {}
         self._beside = Tasks()
         self._refreshing: dict[str, asyncio.Task[list[Candidate]]] = {}
@@ -333,13 +335,25 @@ class NodePool:
         )
         direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, CONNECT_S)
         ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
-        tries = [functools.partial(connect, way=functools.partial(self._tuned, way)) for way in ways]
+
+        async def connect_by(way: Callable[[], Awaitable[socket.socket]]) -> Peer:
+            peer = await connect(way=functools.partial(self._tuned, way))
+            self._ways[one.node] = way
+            return peer
+
+        tries = [functools.partial(connect_by, way) for way in ways]
         return await (relayed.first_of(tries) if one.relays else tries[0]())
 
     async def _tuned(self, way: Callable[[], Awaitable[socket.socket]]) -> socket.socket:
         sock = await way()
         if self._tune is not None:
             self._tune(sock)
+        return sock
+
+    async def connect_again(self, node: str) -> socket.socket:
+        """Return a new, bare connection to a node that we are connected to, by the same way. Raises OSError, NoConnection."""
+        sock = await self._ways[node]()
+        keep_alive(sock)
         return sock
 
     async def door(self, node: str, door: relayed.Door) -> socket.socket:

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import os
 import signal
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
 
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
-from xtreemos.aem.agent.ports import Ended, Message, Output, OutputEnded, RunEvent
+from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.jobspec import JobSpec, Part, both, without
 from xtreemos.aem.options import RunOptions
@@ -62,6 +63,8 @@ class ParallelRun:
         self.token = spec.job
         self.wants_tty = spec.tty is not None and not chosen.no_stdin
         self.program_words = len(spec.argv)
+        self.reads_input = not chosen.no_stdin
+        self.replay_bytes_max = 0
         self._specs = parts_of(spec, chosen)
         self._chosen = chosen
         self._pool = pool
@@ -71,7 +74,6 @@ class ParallelRun:
         self._living: set[int] = set()
         self._is_placed = asyncio.Event()
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
-        self._unwritten: dict[int, deque[tuple[RemoteRun, int]]] = {1: deque(), 2: deque()}
         self._outcome: dict[str, Any] | None = None
         self._beside = Tasks()
         self._starting = self._beside.start(self._start(), f"start {spec.job}")
@@ -111,8 +113,6 @@ class ParallelRun:
                 self._living = set(range(count))
                 for index, run in enumerate(self._runs):
                     self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
-                    if index or self._chosen.no_stdin:
-                        await run.close_stdin()
                 return
 
     async def _withdraw(self) -> None:
@@ -129,10 +129,9 @@ class ParallelRun:
 
     async def _hear(self, index: int, run: RemoteRun) -> None:
         while not isinstance(event := await run.read(), Ended):
-            if isinstance(event, Output):
-                await self._events.put(event)
-                self._unwritten[event.stream].append((run, len(event.data)))
-            elif isinstance(event, Message) or (not index and not isinstance(event, OutputEnded)):
+            if isinstance(event, Line):
+                await self._events.put(dataclasses.replace(event, part=index, how=event.how & ~How.OUTPUT_ENDS))
+            elif isinstance(event, Message | Ending) or not index:
                 await self._events.put(event)
         self._living.discard(index)
         await self._part_ended(index, run, event.exit)
@@ -176,39 +175,11 @@ class ParallelRun:
 
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
-    @property
-    def stdin_read(self) -> int:
-        return self._runs[0].stdin_read if self._runs else 0
-
-    async def _first(self) -> RemoteRun:
-        """Wait until the job runs; for ever if it never does."""
-        await self._is_placed.wait()
-        return self._runs[0] if self._runs else await asyncio.get_running_loop().create_future()
-
     async def read(self) -> RunEvent:
         return await self._events.get()
 
-    def consumed(self, stream: int, count: int) -> None:
-        waiting = self._unwritten[stream]
-        while count and waiting:
-            run, left = waiting.popleft()
-            run.consumed(stream, min(count, left))
-            if left > count:
-                waiting.appendleft((run, left - count))
-            count -= min(count, left)
-
-    async def write_stdin(self, data: bytes) -> None:
-        await (await self._first()).write_stdin(data)
-
-    async def close_stdin(self) -> None:
-        await (await self._first()).close_stdin()
-
-    async def stdin_emptied(self) -> None:
-        await (await self._first()).stdin_emptied()
-
-    async def stdin_closed(self) -> None:
-        if not self._chosen.no_stdin:
-            await (await self._first()).stdin_closed()
+    def input_kept(self, is_kept: bool) -> None:
+        """It has one attempt."""
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         """Signal the parts that run the program; before they do, a signal that ends programs calls the job off."""

@@ -1,13 +1,15 @@
 """What the ghost side and the core of the agent promise each other. Types only.
 
 The ghost side (ghosts.py) calls `Launcher` once per accepted ghost and then drives the `Run` it gets. It must not know nodes, VOs
-or specs; the core must not know descriptors, terminals or ghosts.
+or specs; the core must not know descriptors, terminals or ghosts. A program's bytes pass neither: the ghost gets a `Line` for them.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from enum import IntFlag
 from typing import Any, Protocol
 
 from xtreemos.foundation.words import text_of
@@ -68,24 +70,80 @@ class Hello:
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Bytes of stream 1 or 2 (a terminal uses 1)."""
+    """What a command of the agent prints, on stream 1 or 2."""
 
     stream: int
     data: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class OutputEnded:
-    """Nothing more comes on this stream though the program may go on. Optional; lets a reader in a pipeline see end of file."""
+class Owned:
+    """A descriptor that is closed with this."""
 
-    stream: int
+    def __init__(self, fd: int) -> None:
+        self.fd = fd
+
+    def __del__(self) -> None:
+        os.close(self.fd)
+
+
+class How(IntFlag):
+    """How streams go on over a new line, if not just where they were."""
+
+    ANEW = 1
+    """The outputs have other offsets: all that comes is new."""
+    INPUT_BEGINS = 2
+    """What was sent is gone; the rest has the line's offset."""
+    INPUT_GOES_BACK = 4
+    """It is read again from the line's offset."""
+    OUTPUT_ENDS = 8
+    """No other attempt will write on: at the end of standard output its reader may see that."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """The streams of a part of the program go by this socket from now on, as frames. `input_offset`: how much input its node has."""
+
+    end: Owned
+    how: How
+    input_offset: int
+    part: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Handed:
+    """The program has the ghost's very descriptors."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputEmptied:
+    """The program has read all that it was given for the first time, or its node cannot tell."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputSaved:
+    """No attempt will read again what lies below this offset."""
+
+    offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class InputRefused:
+    """The program takes no input any more, and has read so much."""
+
+    read_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True)
 class Stopped:
-    """The program is stopped by this signal."""
+    """The program is stopped by this signal, having written its outputs up to these offsets."""
 
     signal: int
+    written: tuple[int, int] = (0, 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Ending:
+    """The program has ended; `Ended` follows when the ghost has taken its output."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,43 +170,24 @@ class Message:
     for_person: bool = False
 
 
-RunEvent = Output | OutputEnded | Stopped | Continued | Ended | Message
+RunEvent = Output | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
 
 
 class Run(Protocol):
     """A program that runs somewhere, as its ghost sees it. Methods raise XosError only for what ends the program's connection for good."""
 
-    token: str  # names the run to a successor of this agent; not secret, the socket is the user's alone
+    token: str  # names the run to a successor of this agent, "" if none could go on with it; not secret, the socket is the user's alone
     wants_tty: bool  # a terminal is on the far side: the ghost goes raw
     program_words: int  # so many words at the end of the ghost's command line are the program's; 0: it stands for none of them
-
-    @property
-    def stdin_read(self) -> int:
-        """Bytes that it has read, once it reads no more."""
-        ...
+    reads_input: bool  # else the ghost reads nothing for it
+    replay_bytes_max: int  # so much input the ghost is to keep for another attempt
 
     async def read(self) -> RunEvent:
-        """Return the next event. Is called again at once: output that is not yet written is limited by `consumed`."""
+        """Return the next event."""
         ...
 
-    def consumed(self, stream: int, count: int) -> None:
-        """`count` bytes of `stream` are written and safe: only now acknowledge them. Called once per written piece, in order."""
-        ...
-
-    async def write_stdin(self, data: bytes) -> None:
-        """Give bytes to the program; waits while the window is full."""
-        ...
-
-    async def close_stdin(self) -> None:
-        """Standard input ends here."""
-        ...
-
-    async def stdin_emptied(self) -> None:
-        """Return when the program has read all that it was given for the first time, or at once if that cannot be told."""
-        ...
-
-    async def stdin_closed(self) -> None:
-        """Return as soon as the program takes no standard input any more (closed, ended, or never wanted any: `-n`)."""
+    def input_kept(self, is_kept: bool) -> None:
+        """The ghost has all input that another attempt would read, as it has at first; or no more."""
         ...
 
     async def signal(self, number: int, *, group: bool = False) -> None:

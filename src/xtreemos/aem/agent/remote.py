@@ -1,4 +1,4 @@
-"""One job on a node, as the agent holds it: streams that resume by offset, and what to do when the node is gone.
+"""One job on a node, as the agent holds it: its call, a line for its ghost, and what to do when the node is gone.
 
 The agent is the job's manager: it alone decides that a node is lost, and starts the program again (`--retry`) only after the node
 must have fenced the first attempt itself. A broken connection is not a lost node: the streams go on where they stopped.
@@ -21,8 +21,22 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.agent.feed import Feed
-from xtreemos.aem.agent.ports import Continued, Ended, Message, Output, OutputEnded, RunEvent, Stopped
+from xtreemos.aem.agent.lines import STREAM_KINDS, LongWay
+from xtreemos.aem.agent.ports import (
+    Continued,
+    Ended,
+    Ending,
+    Handed,
+    How,
+    InputEmptied,
+    InputRefused,
+    InputSaved,
+    Line,
+    Message,
+    Owned,
+    RunEvent,
+    Stopped,
+)
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
@@ -30,7 +44,6 @@ from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
-from xtreemos.foundation.window import ReceiveWindow
 from xtreemos.foundation.words import readable
 
 log = logging.getLogger(__name__)
@@ -43,11 +56,6 @@ KEPT_BYTES_MAX = 64 << 20  # the same since the last checkpoint
 EVENTS_MAX = 64
 SIGNALS_MAX = 64
 ANSWER_S = 5.0
-STDIN = 0
-ACK_BYTES = WINDOW_BYTES // 8
-ACK_DELAY_S = 0.01
-"""A terminal consumes so much, or so long passes, before the node is told: an answer to each echo costs as much as the echo. Short,
-for what is not acknowledged when an agent dies is written to its terminal twice."""
 SAID_ALREADY = frozenset({REASON_NO_FOLDER, REASON_NOT_FOUND, REASON_NOT_EXECUTABLE})  # by the far side on standard error, as a shell would
 ENDING_SIGNALS = frozenset({1, 2, 3, 6, 9, 13, 14, 15})
 
@@ -68,13 +76,17 @@ class _Moved(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where an attempt runs: the open call that started it. `first`: what was received on it already. `arrives`: see `manager.model.Row`."""
+    """Where an attempt runs: the open call that started it. `first`: what was received on it already. `arrives`: see `manager.model.Row`.
+
+    `has_descriptors`: it was given the ghost's own.
+    """
 
     node: str
     call: ClientCall
     attempt: int
     first: Frame | None = None
     arrives: str = ""
+    has_descriptors: bool = False
 
 
 Place = Callable[[JobSpec, int, frozenset[str], Any], Awaitable[Placement]]
@@ -100,15 +112,17 @@ class RemoteRun:
         retryable: bool,
         introduce: Introduce = lambda _job, _node, _other: None,
         vouch: Callable[[str, str], None] = lambda _job, _node: None,
+        claim: Callable[[ClientCall], Owned | None] = lambda _call: None,
         joined: bool = False,
+        resumed: bool = False,
         no_stdin: bool = False,
         times: bool = False,
     ) -> None:
-        """`joined`: attached to a job that ran before; its streams go on where they are, not at 0. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
+        """`claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
         self.spec = spec
         self.token = spec.job
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
-        self.stdin_read = 0
+        self.reads_input = not no_stdin
         self.exit: dict[str, Any] = {}
         self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
@@ -120,30 +134,25 @@ class RemoteRun:
         self._unwanted = unwanted
         self._introduce = introduce
         self._vouch = vouch
+        self._claim = claim
         self._losses = 0
         self._times = times
         self._began = time.monotonic()
         self._retryable = retryable and spec.retry > 0
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
         self._winsize = spec.tty
-        self._ack_timer: asyncio.TimerHandle | None = None
-        self._stale = {1: 0, 2: 0}  # bytes of a lost attempt that are not written yet: not to be acknowledged to the next
-        self._reset_outputs()
-        self._joining = {1, 2} if joined else set()
-        self._stdin = Feed(0 if not self._retryable else REPLAY_BYTES_MAX if spec.keep_s is None else KEPT_BYTES_MAX)
-        self._room = asyncio.Event()
-        self._meet: Callable[[dict[str, Any]], None] | None = self._begin_input if joined or spec.resume else None
-        """No input is sent until the node has said how much it has; this takes that word."""
-        self._stdin_emptied = asyncio.Event()
-        self._stdin_closed = asyncio.Event()
-        if no_stdin:
-            self._stdin_closed.set()
+        self.replay_bytes_max = 0 if not self._retryable else REPLAY_BYTES_MAX if spec.keep_s is None else KEPT_BYTES_MAX
+        self._can_replay = True
+        self._how = How.ANEW | How.INPUT_BEGINS if (joined and not resumed) or spec.resume else How(0)
+        """Of the next line."""
+        self._long_way: LongWay | None = None
         self._broken: set[int] = set()
         self._killed_by: int | None = None
         self._away = self._told_away = self._told_left = False
         self._signals: deque[dict[str, Any]] = deque(maxlen=SIGNALS_MAX)  # events, numbered, that jobd may not have yet
         self._signal_count = 0
         self._task = asyncio.create_task(self._follow(), name=f"follow {spec.job}")
+        self.on_done(self._leave_long_way)
 
     @property
     def placement(self) -> Placement:
@@ -164,90 +173,15 @@ class RemoteRun:
         """Call `hook` when the job has ended here or was detached."""
         self._task.add_done_callback(lambda _task: hook())
 
-    def _reset_outputs(self) -> None:
-        self._outputs = {1: ReceiveWindow(), 2: ReceiveWindow()}
-        self._consumed = {1: 0, 2: 0}
-        self._told = {1: 0, 2: 0}
-
     # -- what the ghost side calls ---------------------------------------------------------------------------------------
 
     async def read(self) -> RunEvent:
         """Return the next event."""
         return await self._events.get()
 
-    def consumed(self, stream: int, count: int) -> None:
-        """`count` bytes of `stream` are written where they belong: now the node may drop them."""
-        stale = min(count, self._stale[stream])
-        self._stale[stream] -= stale
-        self._consumed[stream] += count - stale
-        waiting = self._consumed[stream] - self._told[stream]
-        if self.spec.tty is None or waiting >= ACK_BYTES or self._outputs[stream].end is not None:
-            self._acknowledge(stream)
-        elif self._ack_timer is None:
-            self._ack_timer = asyncio.get_running_loop().call_later(ACK_DELAY_S, self._acknowledge_late)
-
-    def _acknowledge(self, stream: int) -> None:
-        """Tell the node what was consumed."""
-        if self._consumed[stream] > self._told[stream]:
-            self._told[stream] = self._consumed[stream]
-            self.placement.call.send_ack(stream, self._consumed[stream])
-
-    def _acknowledge_late(self) -> None:
-        if self._placement is not None and not self._task.done():
-            for stream, offset in self._take_acks():
-                self.placement.call.send_ack(stream, offset)
-
-    def _take_acks(self) -> list[tuple[int, int]]:
-        """Return what the timer would tell, as told: the next typed byte takes it along, and the far side wakes once for both."""
-        if self._ack_timer is None:
-            return []
-        self._ack_timer.cancel()
-        self._ack_timer = None
-        due = [(stream, offset) for stream, offset in self._consumed.items() if offset > self._told[stream]]
-        self._told.update(due)
-        return due
-
-    async def write_stdin(self, data: bytes) -> None:
-        """Give bytes to the program; waits while the window is full. Bytes for a closed stdin are dropped, as by a pipe's writer that ignores SIGPIPE."""
-        await self._placed.wait()
-        self._stdin.put(data)
-        self._send_input()
-        while self._stdin.waits and not self._stdin_closed.is_set():
-            self._room.clear()
-            await self._room.wait()
-        await self.placement.call.peer.drain()
-
-    async def close_stdin(self) -> None:
-        """Standard input ends here."""
-        self._stdin.close()
-        self._send_input()
-
-    def _send_input(self) -> None:
-        if self._placement is None or self._meet is not None:
-            return
-        for offset, piece in self._stdin.take():
-            self._placement.call.send_data(STDIN, offset, piece, self._take_acks())
-        if (end := self._stdin.take_end()) is not None:
-            self._placement.call.send_eof(STDIN, end)
-        self._room.set()
-
-    def _go_on_with_input(self, said: dict[str, Any]) -> None:
-        accepted = int(said.get("stdin", 0))
-        self._stdin.go_on(accepted, int(said.get("written", accepted)))
-
-    def _begin_input(self, said: dict[str, Any]) -> None:
-        self._stdin.begin_at(int(said.get("stdin", 0)))
-
-    def _replay_input(self, said: dict[str, Any]) -> None:
-        self._stdin.go_back(int(said.get("stdin", 0)))
-
-    async def stdin_emptied(self) -> None:
-        """Wait until the program has read its first input, if its node tells that."""
-        await self._stdin_emptied.wait()
-
-    async def stdin_closed(self) -> None:
-        """Wait until the program no longer reads its standard input."""
-        await self._stdin_closed.wait()
+    def input_kept(self, is_kept: bool) -> None:
+        """Whether the ghost could give another attempt its input."""
+        self._can_replay = is_kept
 
     async def signal(self, number: int, *, group: bool = False) -> None:
         """Send a signal to the program, or to its whole process group; before it runs, a signal that ends programs calls it off."""
@@ -342,7 +276,6 @@ class RemoteRun:
     def _on_placed(self) -> None:
         """Tell the node what was said while it was looked for."""
         self._placed.set()
-        self._send_input()
         self._tell_again(always_size=bool(self.spec.resume))
 
     def _tell_again(self, *, always_size: bool = True) -> None:
@@ -362,24 +295,8 @@ class RemoteRun:
                 frame = None
 
     async def _on_frame(self, frame: Frame) -> bool:
-        if frame.kind in (Kind.DATA, Kind.EOF) and frame.stream in self._joining:
-            self._joining.discard(frame.stream)
-            self._outputs[frame.stream] = ReceiveWindow(frame.offset)
-            self._consumed[frame.stream] = self._told[frame.stream] = frame.offset
-        if frame.kind is Kind.DATA:
-            window = self._outputs[frame.stream]
-            fresh = window.accept(frame.offset, frame.body)
-            if fresh:
-                await self._events.put(Output(frame.stream, fresh))
-        elif frame.kind is Kind.ACK:
-            self._stdin.on_ack(frame.offset)
-            self._send_input()
-        elif frame.kind is Kind.EOF:
-            is_news = self._outputs[frame.stream].end is None
-            self._outputs[frame.stream].on_eof(frame.offset)
-            self._acknowledge(frame.stream)
-            if is_news and not self._retryable:  # else another attempt may write on: it ends with the program
-                await self._events.put(OutputEnded(frame.stream))
+        if frame.kind in STREAM_KINDS and self._long_way is not None:
+            self._long_way.pass_down(frame)
         elif frame.kind is Kind.EVENT:
             await self._on_event(frame.body)
         elif frame.kind is Kind.RESULT:
@@ -389,39 +306,48 @@ class RemoteRun:
     async def _on_event(self, body: dict[str, Any]) -> None:
         kind = body.get("type")
         if kind == "state" and body.get("state") == "stopped":
-            await self._events.put(Stopped(int(body.get("signal") or 19)))
+            await self._events.put(Stopped(int(body.get("signal") or 19), tuple(body.get("written") or (0, 0))))
         elif kind == "state" and body.get("state") == "running":
             await self._events.put(Continued())
+        elif kind == "state" and body.get("state") == "exited":
+            await self._events.put(Ending())
         elif kind == "attached":
-            self._on_attached(body)
+            await self._on_attached(body)
         elif kind == "moving":
             self._introduce(self.spec.job, self.node, str(body.get("node")))
         elif kind == "vouch":
             self._vouch(self.spec.job, self.node)
         elif kind == "kept":
-            self._stdin.on_saved(int(body.get("stdin", 0)))
+            await self._events.put(InputSaved(int(body.get("stdin", 0))))
         elif kind == "stdin-emptied":
-            self._stdin_emptied.set()
+            await self._events.put(InputEmptied())
         elif kind == "stdin-closed":
-            self.stdin_read = int(body.get("read") or 0)
-            self._stdin_closed.set()
-            self._room.set()
+            await self._events.put(InputRefused(int(body.get("read") or 0)))
         elif kind == "left" and (body.get("ended") or not self._told_left):
             self._told_left = True  # what is left may change with each process that a build starts
             await self._events.put(Message(left_line(body), for_person=True))
         elif kind == "message":
             await self._events.put(Message(f"xos: {body.get('text', '')}"))
 
-    def _on_attached(self, said: dict[str, Any]) -> None:
+    async def _on_attached(self, said: dict[str, Any]) -> None:
         self._signal_count = max(self._signal_count, int(said.get("signals", 0)))
-        if not said.get("tells_emptied"):
-            self._stdin_emptied.set()
-        meet, self._meet = self._meet, None
-        if meet is not None:
-            meet(said)
         if not self._placed.is_set():  # it was joined
             self._on_placed()
-        self._send_input()
+        if self.placement.has_descriptors:
+            await self._events.put(Handed())
+            return
+        self._leave_long_way()
+        if (end := self._claim(self.placement.call)) is None:
+            self._long_way, end = await LongWay.open(self.placement.call)
+        how, self._how = self._how if self._retryable else self._how | How.OUTPUT_ENDS, How(0)
+        await self._events.put(Line(end, how, int(said.get("stdin", 0))))
+        if not said.get("tells_emptied") and self.spec.tty is None:
+            await self._events.put(InputEmptied())
+
+    def _leave_long_way(self) -> None:
+        if self._long_way is not None:
+            self._long_way.close()
+            self._long_way = None
 
     async def _on_result(self, body: dict[str, Any]) -> bool:
         """Take the end of an attempt. If there is another one, it is the placement afterwards."""
@@ -433,7 +359,7 @@ class RemoteRun:
         if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED):
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
-        self.exit, self.stdin_read = record, int(record.get("stdin_consumed") or 0)
+        self.exit = record
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
         if self._times:
@@ -448,7 +374,6 @@ class RemoteRun:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         since = time.monotonic()
         self._away = True
-        self._meet = self._meet or self._go_on_with_input
         said, why = False, f"no contact with node {self.placement.node} for {LOST_S:g} s"
         try:
             while time.monotonic() - since < LOST_S:
@@ -477,8 +402,7 @@ class RemoteRun:
 
     async def _attach_again(self) -> None:
         """Open the streams again; only the node's first answer counts as contact, a connection alone may yet be refused."""
-        offsets = {str(stream): window.offset for stream, window in self._outputs.items() if stream not in self._joining}
-        params = {"job": self.spec.job, "attempt": self.placement.attempt, "offsets": offsets, "steal": True, "arrives": self.placement.arrives}
+        params = {"job": self.spec.job, "attempt": self.placement.attempt, "offsets": {}, "steal": True, "arrives": self.placement.arrives}
         call = await self._reattach(self.placement.node, params)
         try:
             async with asyncio.timeout(ANSWER_S):
@@ -499,23 +423,17 @@ class RemoteRun:
             hint = "use --retry to have it started again elsewhere" if spec.retry == 0 else f"that was attempt {self._losses}"
             await self._end_with(EXIT_TRY_LATER, f"xos: {why} while it ran job {spec.job}; {hint}")
             return False
-        if not self._retryable or not (is_typed or self._stdin.can_replay):
+        if not self._retryable or not (is_typed or self._can_replay):
             await self._end_with(EXIT_TRY_LATER, f"xos: {why}; the program cannot start again: its standard input is {'used up' if self._retryable else 'not known here'}")
             return False
         name = readable(spec.argv[0])
         await self._events.put(Message(f"xos: {why}; {name} goes on elsewhere" if is_kept else f"xos: {why}; starting {name} again elsewhere (attempt {self._losses + 1})"))
-        self._meet = self._begin_input if is_typed else self._replay_input
+        self._how = How.ANEW | How.INPUT_BEGINS if is_typed else How.INPUT_GOES_BACK if is_kept else How.ANEW | How.INPUT_GOES_BACK
         if is_kept:
-            spec = msgspec.structs.replace(spec, seen=Seen({stream: window.offset for stream, window in self._outputs.items()}, anew=is_typed))
+            spec = msgspec.structs.replace(spec, seen=Seen(anew=is_typed))
         self._placement = await self._place(spec, attempt, frozenset({lost}), self.say)  # no await from here to the last send
-        if not is_kept:
-            for stream, window in self._outputs.items():
-                self._stale[stream] += window.offset - self._consumed[stream]
-            self._reset_outputs()
         self._signals.clear()
         self._signal_count = 0
-        if self._stdin_closed.is_set():  # nothing was read for it since
-            self._stdin.close()
         self._tell_again()
         note = "" if is_kept else f"; a file whose only copy is on {lost} is unreadable until that is back"
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
@@ -526,9 +444,7 @@ class RemoteRun:
             self._events.put_nowait(Message(text))
 
     async def _end_with(self, code: int, text: str) -> None:
-        self._stdin_closed.set()
         self._placed.set()
-        self._room.set()
         await self._events.put(Message(text))
         await self._events.put(Ended({"code": code, "signal": None, "core": False}))
 

@@ -142,6 +142,11 @@ class Connection:
                 return
             channel.on_writable()
 
+    def receive_now(self) -> None:
+        """Take what has come without waiting for the loop's next round."""
+        if self.open:
+            self._receive()
+
     def _receive(self) -> None:
         try:
             # CLOEXEC here: a descriptor that a client passed must never leak into another job

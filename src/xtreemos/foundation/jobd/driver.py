@@ -1,4 +1,4 @@
-"""jobd's socket and methods: `hello, spare, start, tasks, close, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
+"""jobd's socket and methods: `hello, spare, start, tasks, close, carry, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
 
 from __future__ import annotations
 
@@ -14,8 +14,11 @@ from typing import Any
 
 from xtreemos import __version__
 from xtreemos.errors import InternalError, TryLater, XosError
+from xtreemos.foundation.carrying import KEY_BYTES
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import Frame, Kind
+from xtreemos.foundation.jobd.attachment import Attachment, Link
+from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.hold import Hold, Wanted
@@ -26,6 +29,7 @@ from xtreemos.foundation.jobd.model import (
     BadRequest,
     JobExists,
     JobRuns,
+    LinkLost,
     NoSpare,
     NoSuchJob,
     NotSaved,
@@ -36,7 +40,6 @@ from xtreemos.foundation.jobd.model import (
     check_name,
     checked,
 )
-from xtreemos.foundation.jobd.pump import Attachment
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.store import FormerJob, end_spares, recover
@@ -85,6 +88,8 @@ class Jobd:
         self._connections: set[Connection] = set()
         self.watches: set[Watch] = set()
         self._jobs: dict[str, Job | Task | FormerJob] = {}
+        self._carrier = Carrier(self._loop, runtime.init.with_name("node-carrier"))
+        self._links: dict[int, Link] = {}
         self._spares: dict[str, Spare] = {}
         end_spares(socket_path.with_name(SPARES), cgroups)
         self._jobs.update(recover(jobs_dir, runtime, cgroups))
@@ -96,6 +101,7 @@ class Jobd:
             "start": self._start,
             "tasks": self._tasks,
             "close": self._close,
+            "carry": self._carry,
             "attach": self._attach,
             "signal": self._signal,
             "hold": self._hold,
@@ -138,7 +144,7 @@ class Jobd:
         return job
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
-        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "spares": True}
+        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "spares": True, "carries": True}
         connection.send(Kind.RESULT, frame.channel, answer)
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
@@ -164,7 +170,7 @@ class Jobd:
             for fd in fds:
                 os.close(fd)
             raise
-        job = Job(self._loop, self._runtime, self._cgroups, request, self._announce)
+        job = Job(self._loop, self._runtime, self._cgroups, self._carrier, request, self._announce)
         self._jobs[request.job] = job
 
         def done(error: XosError | None) -> None:
@@ -174,9 +180,11 @@ class Jobd:
             elif params.get("attach") is not True:
                 connection.send(Kind.RESULT, frame.channel, {"pid": job.pid})
             elif connection.open:
-                attachment = Attachment(connection, frame.channel)
-                attachment.event(type="started", pid=job.pid)
-                job.attach(attachment, {}, steal=False)
+                connection.send(Kind.EVENT, frame.channel, {"type": "started", "pid": job.pid})
+                try:
+                    job.attach(self._attachment(connection, frame, params), {}, steal=False)
+                except XosError as refusal:
+                    connection.send_error(frame.channel, refusal)
 
         if request.spare:
             job.start_in(self._spares[request.spare], fds, done)
@@ -233,9 +241,27 @@ class Jobd:
             runner.tasks.close()
         connection.send(Kind.RESULT, frame.channel, {})
 
+    def _carry(self, connection: Connection, frame: Frame, params: Any) -> None:
+        fds, key = connection.take_fds(1) or [], params.get("key") if isinstance(params, dict) else None
+        try:
+            if not fds or not isinstance(key, bytes) or len(key) != KEY_BYTES:
+                raise BadRequest("carry: a connection and its key are due")
+            Link(self._carrier, (connection, frame.channel), fds[0], key, self._links)
+        finally:
+            for fd in fds:
+                os.close(fd)
+
+    def _attachment(self, connection: Connection, frame: Frame, params: dict[str, Any]) -> Attachment:
+        if params.get("carry") is None:
+            return Attachment(connection, frame.channel)
+        link, channel = checked(params["carry"], tuple[int, int])
+        if link not in self._links:
+            raise LinkLost("the carrier's link has ended", "attach again")
+        return Attachment(connection, frame.channel, (self._links[link], channel & 0xFFFFFFFF))
+
     def _attach(self, connection: Connection, frame: Frame, params: Any) -> None:
         job = self._find(params)
-        attachment = Attachment(connection, frame.channel)
+        attachment = self._attachment(connection, frame, params)
         if isinstance(job, FormerJob):
             attachment.event(type="attached", stdin=0)
             connection.send(Kind.RESULT, frame.channel, {"exit": job.record})

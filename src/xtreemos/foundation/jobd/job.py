@@ -19,8 +19,11 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups, Group
-from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame, Frame, Kind
+from xtreemos.foundation.frames import BadFrame, Frame, Kind
 from xtreemos.foundation.jobd import unread
+from xtreemos.foundation.jobd.attachment import Attachment
+from xtreemos.foundation.jobd.carried import OUTPUTS, Carried, Stream
+from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.container import (
     Console,
     Runtime,
@@ -58,7 +61,6 @@ from xtreemos.foundation.jobd.model import (
     SAVED_NAME,
     STDERR,
     STDIN,
-    STDOUT,
     BadRequest,
     Busy,
     NoSpare,
@@ -72,11 +74,9 @@ from xtreemos.foundation.jobd.model import (
     parse_init_line,
     window_size,
 )
-from xtreemos.foundation.jobd.pump import Attachment, Reader, Writer
 from xtreemos.foundation.jobd.reach import Reach, each, signal_program
 from xtreemos.foundation.jobd.spare import Spare
-from xtreemos.foundation.jobd.spool import SPOOL_NAMES, SpoolStream
-from xtreemos.foundation.jobd.streams import OutStream
+from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, SpoolStream, send_spooled
 from xtreemos.foundation.jobd.task import Tasks
 
 START_TIMEOUT_S = 30.0
@@ -85,8 +85,6 @@ DRAIN_TIMEOUT_S = 1.0
 REMOVE_RETRY_S = 0.05
 PERSIST_RETRY_S = 1.0
 EMPTIED_LOOK_S = (0.001, 0.25)  # the kernel does not tell that a pipe was read: first and longest pause between looks
-ACK_BYTES = WINDOW_BYTES // 8
-ACK_DELAY_S = 0.05  # an answer to each keystroke costs as much as its echo: told when much was taken, at the end, or after this
 
 
 def persist(folder: Path, name: str, value: Any, *, durable: bool = True) -> None:
@@ -115,11 +113,16 @@ def read_record(folder: Path) -> dict[str, Any] | None:
     return record if isinstance(record, dict) else None
 
 
+def _set_size(terminal: int, rows: int, cols: int) -> None:
+    if terminal >= 0:
+        fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, cols, 0, 0))
+
+
 class Job:
     """A job from its `start` to `forget`. `announce(job)` is called at every change of state."""
 
     def __init__(
-        self, loop: Loop, runtime: Runtime, cgroups: Cgroups, request: StartRequest, announce: Callable[[Job], None]
+        self, loop: Loop, runtime: Runtime, cgroups: Cgroups, carrier: Carrier, request: StartRequest, announce: Callable[[Job], None]
     ) -> None:
         self.request = request
         self.folder = job_folder(request)
@@ -128,17 +131,17 @@ class Job:
         self._loop = loop
         self._runtime = runtime
         self._cgroups = cgroups
+        self._carrier = carrier
         self._announce = announce
         self._group: Group | None = None
         self._fifo = -1
         self._line = b""
-        self._readers: dict[int, Reader] = {}
-        self._writer: Writer | None = None
-        self._terminal = -1
+        self._spools: dict[int, Reader] = {}
+        self._carried: Carried | None = None
         self._when_started: Callable[[XosError | None], None] | None = None
         self._settled = False  # the exit record is on disk
         self._attachment: Attachment | None = None
-        self._ack_waits = False
+        self._told_closed: Attachment | None = None  # it has heard that the job reads no more
         self._looked_for: Attachment | None = None  # it hears, or has heard, that the job has read its first input
         self.tasks: Tasks | None = None
         self._signals = 0  # number of the last signal taken from an attachment that numbers them
@@ -183,7 +186,7 @@ class Job:
             inner, outer = plumbing_of_spare(self.request, inner, terminal, spare.uid)
             self._note_start(spare.fifo)
             spare.run(self.request.order, inner, self._on_container_ended)
-        except (OSError, NoSpare) as cause:
+        except (OSError, XosError) as cause:
             self._abort(outer, None)
             done(NoSpare(f"job {self.request.job}: {cause}"))
             return
@@ -195,6 +198,8 @@ class Job:
         self._connect(outer)
 
     def _note_start(self, fifo: Path) -> None:
+        if self.request.stdio in (Stdio.PIPES, Stdio.PTY):
+            self._carrier.ensure()
         (self.folder / "jobd.json").write_text(json.dumps({"job": self.request.job, "meta": self.request.meta}))
         self._fifo = os.open(fifo, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
 
@@ -271,40 +276,22 @@ class Job:
     def _connect(self, outer: list[int]) -> None:
         self._loop.register(self._fifo, READ, self._on_fifo)
         self._signals = self._saved.signals if self.request.seen is None else 0
+        fds = dict(enumerate(outer))
         if self.request.stdio is Stdio.PTY:
-            self._connect_terminal(*outer)
-        elif self.request.stdio in (Stdio.PIPES, Stdio.SPOOL):
-            self._pipes = {number: os.fstat(fd).st_ino for number, fd in enumerate(outer)}
-            self._readers = {number: self._make_reader(number, outer[number]) for number in range(1, len(outer))}
-            if self.request.stdio is Stdio.PIPES:
-                self._writer = self._make_writer(outer[0], terminal=False)
-            else:
-                os.close(outer[0])
-
-    def _connect_terminal(self, master: int, stderr: int = -1) -> None:
-        self._terminal = master
-        if self.request.restore is None:
-            self._set_size(self.request.rows, self.request.cols)
-        unread.type_ahead(master, self._saved.unread)
-        self._writer = self._make_writer(os.dup(master), terminal=True)
-        self._readers = {STDOUT: self._make_reader(STDOUT, os.dup(master))}
-        if stderr >= 0:
-            self._pipes = {STDERR: os.fstat(stderr).st_ino}
-            self._readers[STDERR] = self._make_reader(STDERR, stderr)
-
-    def _make_reader(self, number: int, fd: int) -> Reader:
+            fds = dict(enumerate([outer[0], *outer]))
+            if self.request.restore is None:
+                _set_size(outer[0], self.request.rows, self.request.cols)
+            unread.type_ahead(outer[0], self._saved.unread)
+        self._pipes = {number: os.fstat(fd).st_ino for number, fd in fds.items() if self.request.stdio is not Stdio.PTY or number == STDERR}
         if self.request.stdio is Stdio.SPOOL:
-            path = Path(self.request.spool_dir or "", SPOOL_NAMES[number])
-            return Reader(self._loop, fd, SpoolStream(path, self.request.spool_bytes_max), self._pump)
-        first, kept, at = self._saved.outputs.get(number, (0, b"", 0))
-        if seen := self.request.seen:
-            at = seen.offsets.get(number, 0)
-            first, kept = (at, b"") if seen.anew else (first, kept)
-        return Reader(self._loop, fd, OutStream.going_on(first, kept, at), self._pump)
-
-    def _make_writer(self, fd: int, *, terminal: bool) -> Writer:
-        written = self._saved.written
-        return Writer(self._loop, fd, terminal=terminal, moved=self._on_input_moved, broken=self._on_input_broken, written=written)
+            os.close(fds.pop(STDIN))
+            for number, fd in fds.items():
+                stream = SpoolStream(Path(self.request.spool_dir or "", SPOOL_NAMES[number]), self.request.spool_bytes_max)
+                self._spools[number] = Reader(self._loop, fd, stream, self._on_streams)
+        elif fds:
+            is_anew = self.request.seen is not None and self.request.seen.anew
+            saved = msgspec.structs.replace(self._saved, outputs={}) if is_anew else self._saved
+            self._carried = Carried(self._loop, self._carrier, fds, saved, self._on_streams)
 
     # --- saving (see `hold`) -------------------------------------------------------------------------------------------------
 
@@ -316,16 +303,13 @@ class Job:
     def saved(self) -> Saved:
         """Return what is ours to know of the job, whose processes stand still. It gets no more input."""
         self._on_fifo(READ)
-        waiting = self._writer.pause() if self._writer else b""
-        for reader in self._readers.values():
+        for reader in self._spools.values():
             reader.take_all()
         used = self._cgroups.stats(self.group)
-        return Saved(
+        return msgspec.structs.replace(
+            self._carried.hold() if self._carried else Saved(),
             past=self.machine.past(time.time(), used.user_s - self._used_before_s[0], used.system_s - self._used_before_s[1]),
             pipes=self._pipes,
-            written=self._writer.stream.written if self._writer else 0,
-            unread=waiting,
-            outputs={number: one.stream.unacknowledged() for number, one in self._readers.items() if isinstance(one.stream, OutStream)},
             signals=self._signals,
             foreground=int(Path(f"/proc/{self.pid}/root/proc/1/stat").read_bytes().rpartition(b")")[2].split()[5]),
         )
@@ -335,19 +319,15 @@ class Job:
         if self.ended:
             return
         self._cgroups.thaw(self.group)
-        if self._writer:
-            self._writer.go_on()
+        if self._carried:
+            self._carried.go_on()
         self._apply(Started() if self.machine.state is State.HELD else Thawed())
 
     def leave(self, to: dict[str, Any]) -> None:
         """End the job here, which was saved and has not run since. Its streams do not end: they go on at `to`."""
         self._apply(Moved(to))
-        if self._writer:
-            self._writer.end()
-            self._writer = None
-        for reader in self._readers.values():
-            reader.abandon()
         self._cgroups.kill(self.group)
+        self._let_go_of_streams()
 
     # --- life --------------------------------------------------------------------------------------------------------------
 
@@ -368,7 +348,7 @@ class Job:
                         self._loop.call_later(PERSIST_RETRY_S, partial(self._carry_out, effects[done:]))
                         return
                     self._settled = True
-                    self._pump()
+                    self._on_streams()
                 case SignalTree(number):
                     self._signal_tree(number)
                 case SignalProgram(number, group):
@@ -400,23 +380,16 @@ class Job:
         self._begin()
         if self.tasks:
             self.tasks.ended()
-        for reader in self._readers.values():
-            if isinstance(reader.stream, SpoolStream):
-                reader.force_end()  # whoever hears of the end finds the file whole
-                if reader.stream.failure:
-                    self._apply(OutputLost(reader.stream.failure))
+        for reader in self._spools.values():
+            reader.force_end()  # whoever hears of the end finds the file whole
+            if reader.stream.failure:
+                self._apply(OutputLost(reader.stream.failure))
+        if self._carried:
+            self._carried.ended()
+            self._loop.call_later(DRAIN_TIMEOUT_S, self._carried.force_end)
         kills = self._cgroups.oom_kills(self.group)
         self._loop.call_later(0, self._bury)  # whoever waits for the end hears of it first
-        self._apply(ContainerEnded(status, kills, self._writer.read_by_job() if self._writer else None))
-        if self._writer:
-            self._writer.stream.give_up()
-            self._writer.end()
-        self._loop.call_later(DRAIN_TIMEOUT_S, self._force_drain)
-        self._pump()
-
-    def _force_drain(self) -> None:
-        if not all([reader.force_end() for reader in self._readers.values()]):  # noqa: C419  # each must be asked
-            self._loop.call_later(DRAIN_TIMEOUT_S, self._force_drain)  # its window is full; somebody may still attach
+        self._apply(ContainerEnded(status, kills, self._carried.read_by_job() if self._carried else None))
 
     def _bury(self) -> None:
         if self._fifo >= 0:
@@ -460,10 +433,6 @@ class Job:
         """Give the whole tree a niceness of 0 to 19; what belongs to a user alone is not raised above others."""
         each(self._pids, lambda pid: os.setpriority(os.PRIO_PROCESS, pid, min(19, max(0, nice))), spared=self.pid)
 
-    def _set_size(self, rows: int, cols: int) -> None:
-        if self._terminal >= 0:
-            fcntl.ioctl(self._terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, cols, 0, 0))
-
     @property
     def ended(self) -> bool:
         """It has ended, so it may be forgotten."""
@@ -475,105 +444,83 @@ class Job:
         """Give the streams to `attachment`. Raises Busy (not stolen) or OffsetGone; nothing changed then."""
         if self._attachment and not steal:
             raise Busy(f"job {self.request.job} is attached elsewhere", "attach with --steal to take it over")
-        for number, reader in self._readers.items():
+        for number, reader in self._spools.items():
             reader.stream.check(offsets.get(number))
-        for number, reader in self._readers.items():
+        if self._carried:
+            self._carried.check(offsets)
+        self._detach(Kind.ERROR, TakenOver("another terminal took this job over").to_wire())
+        for number, reader in self._spools.items():
             reader.stream.seek(offsets.get(number))
-        if self._attachment:
-            former, self._attachment = self._attachment, None
-            former.connection.send_error(former.channel, TakenOver("another terminal took this job over"))
+        given = self._carried.route(*attachment.open_way(self._loop, self._carrier, self.on_gone), offsets) if self._carried else Stream()
         self._attachment = attachment
         attachment.connection.channels[attachment.channel] = self
-        accepted, written = (self._writer.stream.accepted, self._writer.stream.written) if self._writer else (0, 0)
-        attachment.event(type="attached", stdin=accepted, written=written, signals=self._signals, tells_emptied=self.request.stdio is Stdio.PIPES)
-        self._look_for_emptied()
-        if self._writer is None or self._writer.stream.broken:
-            self._on_input_broken()
-        if self.machine.state is not State.EXITED:
+        fields = {"type": "attached", "stdin": given.end, "written": given.base, "signals": self._signals, "tells_emptied": self.request.stdio is Stdio.PIPES}
+        attachment.connection.send(Kind.EVENT, attachment.channel, fields)  # before any bytes
+        if self.machine.state is not State.EXITED or not self._is_drained():
             self._tell_state()
-        for reader in self._readers.values():
-            reader.resume()
-        self._pump()
+        self._on_streams()
+
+    def _detach(self, kind: Kind | None = None, body: Any = None) -> None:
+        attachment, self._attachment = self._attachment, None
+        if attachment:
+            attachment.end(kind, body)
 
     def _tell_state(self) -> None:
         if self._attachment:
             fields: dict[str, object] = {"type": "state", "state": str(self.machine.state)}
             if self.machine.stop_signal is not None:
                 fields["signal"] = self.machine.stop_signal
+                fields["written"] = self._carried.written() if self._carried else [0, 0]  # its last words come another way
             self._attachment.event(**fields)
 
-    def _pump(self) -> None:
+    def _is_drained(self) -> bool:
+        return self._carried.is_drained if self._carried else all(one.stream.drained and one.stream.eof_sent for one in self._spools.values())
+
+    def _on_streams(self) -> None:
+        """Tell who is attached what is news of the streams; and the job's end, when it has all output."""
         attachment = self._attachment
         if attachment is None:
             return
-        attachment.pump(self._readers)
-        if (
-            self._settled
-            and self.machine.exit
-            and (self.machine.has_moved or all(reader.stream.drained and reader.stream.eof_sent for reader in self._readers.values()))
-        ):
-            self._attachment = None
-            attachment.connection.send(Kind.RESULT, attachment.channel, {"exit": self.machine.exit.to_wire()})
-
-    def _on_input_moved(self) -> None:
-        if not self._attachment or not self._writer:
-            return
-        self._look_for_emptied()
-        stream = self._writer.stream
-        if stream.unacknowledged >= ACK_BYTES or stream.final is not None or stream.broken:
-            self._attachment.acknowledge_input(stream)
-        elif stream.unacknowledged and not self._ack_waits:
-            self._ack_waits = True
-            self._loop.call_later(ACK_DELAY_S, self._acknowledge_late)
-
-    def _look_for_emptied(self) -> None:
-        """Have each attachment told once that the job has read all input that it was given: until then its sender has only lent it."""
-        attachment = self._attachment
-        if attachment and attachment is not self._looked_for and self._writer and self._writer.stream.written and self.request.stdio is Stdio.PIPES:
+        send_spooled(self._spools, attachment.connection, attachment.channel)
+        given = self._carried.streams()[STDIN] if self._carried else Stream(is_dropped=True)
+        if given.is_dropped and self._told_closed is not attachment and not self.machine.has_moved:
+            self._told_closed = attachment
+            attachment.event(type="stdin-closed", read=self._carried.read_by_job() if self._carried else None)
+        if given.base and self._looked_for is not attachment and self.request.stdio is Stdio.PIPES:
             self._looked_for = attachment
             self._tell_if_emptied(attachment, EMPTIED_LOOK_S[0])
+        if self._settled and self.machine.exit and (self.machine.has_moved or self._is_drained()):
+            self._detach(Kind.RESULT, {"exit": self.machine.exit.to_wire()})
 
     def _tell_if_emptied(self, attachment: Attachment, pause_s: float) -> None:
-        if attachment is not self._attachment or not self._writer or self._writer.stream.broken:
+        """Have each attachment told once that the job has read all input that it was given: until then its sender has only lent it."""
+        if attachment is not self._attachment or not self._carried or (given := self._carried.streams()[STDIN]).is_dropped or self.ended:
             return
-        if self._writer.read_by_job() == self._writer.stream.written:
+        if (self._carried.read_by_job() or 0) >= given.end:
             attachment.event(type="stdin-emptied")
         else:
             self._loop.call_later(pause_s, partial(self._tell_if_emptied, attachment, min(1.5 * pause_s, EMPTIED_LOOK_S[1])))
 
-    def _acknowledge_late(self) -> None:
-        self._ack_waits = False
-        if self._attachment and self._writer:
-            self._attachment.acknowledge_input(self._writer.stream)
-
-    def _on_input_broken(self) -> None:
-        if self._attachment and not self.machine.has_moved:
-            self._attachment.event(type="stdin-closed", read=self._writer.read_by_job() if self._writer else None)
-
     def on_writable(self) -> None:
         """The attachment's connection takes more."""
-        self._pump()
+        if self._spools:
+            self._on_streams()
 
     def on_gone(self) -> None:
         """The attachment went away; the job goes on, and its output waits."""
-        self._attachment = None
+        self._detach()
+        if self._carried:
+            self._carried.unroute()
 
     def on_frame(self, frame: Frame) -> None:
         """A frame of the attachment."""
-        if frame.kind is Kind.ACK:
-            reader = self._readers.get(frame.stream)
-            if reader:
-                reader.stream.ack(frame.offset)
-                reader.resume()
-                self._pump()
-        elif frame.kind is Kind.EVENT:
+        if frame.kind is Kind.EVENT:
             self._on_event(frame.body)
-        elif self._writer and frame.stream == STDIN:
-            if frame.kind is Kind.DATA:
-                self._writer.stream.on_data(frame.offset, frame.body)
-            elif frame.kind is Kind.EOF:
-                self._writer.stream.on_eof(frame.offset)
-            self._writer.push()
+        elif frame.kind is Kind.ACK and frame.stream in self._spools:
+            self._spools[frame.stream].stream.ack(frame.offset)
+            self._on_streams()
+        elif self._attachment and frame.kind in (Kind.DATA, Kind.ACK, Kind.EOF):
+            self._attachment.pass_on(frame)
 
     def _is_news(self, number: Any) -> bool:
         """Tell whether a signal was not taken before: after a broken line its sender sends again what it is not sure of."""
@@ -586,7 +533,7 @@ class Job:
         kind = body.get("type") if isinstance(body, dict) else None
         if kind == "winsize":
             try:
-                self._set_size(*window_size(body))
+                _set_size(self._carried.terminal if self._carried else -1, *window_size(body))
             except BadRequest as cause:
                 raise BadFrame("a window size out of range") from cause
         elif kind == "signal" and isinstance(body.get("signal"), int) and 0 < body["signal"] < 65:
@@ -595,9 +542,10 @@ class Job:
         elif kind == "renice" and isinstance(body.get("nice"), int):
             self.renice(body["nice"])
         elif kind == "broken":
-            reader = self._readers.get(body.get("stream"))
-            if reader:
-                reader.abandon()
+            if body.get("stream") in self._spools:
+                self._spools[body["stream"]].abandon()
+            elif body.get("stream") in OUTPUTS and self._carried:
+                self._carried.abandon(body["stream"])
         else:
             raise BadFrame("an event of no known type")
 
@@ -620,13 +568,16 @@ class Job:
 
     def forget(self) -> None:
         """Let go of everything; the job has ended."""
-        for reader in self._readers.values():
-            reader.abandon()
-            if isinstance(reader.stream, SpoolStream):
-                reader.stream.release()
-        self._readers, self._writer = {}, None  # a timer may hold this job for a while, but not what its streams take
-        if self._terminal >= 0:
-            os.close(self._terminal)
+        self._let_go_of_streams()
+        self._on_streams()
         if self.tasks:
             self.tasks.release()
         (self.folder / "jobd.json").unlink(missing_ok=True)
+
+    def _let_go_of_streams(self) -> None:
+        spools, carried, self._spools, self._carried = self._spools, self._carried, {}, None  # a timer may hold this job for a while
+        for reader in spools.values():
+            reader.abandon()
+            reader.stream.release()
+        if carried:
+            carried.release()

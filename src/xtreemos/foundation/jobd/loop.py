@@ -14,7 +14,7 @@ from functools import partial
 
 from xtreemos.foundation.reaping import ended_children
 
-Ready = Callable[[int], None]
+Ready = Callable[[int], object]
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
 GONE = select.EPOLLERR | select.EPOLLHUP
@@ -116,7 +116,7 @@ class Loop:
                 self._strays.pop(next(iter(self._strays)))
 
 
-def _guarded(callback: Callable[[], None]) -> bool:
+def _guarded(callback: Callable[[], object]) -> bool:
     """Call; False after an unforeseen error, which is printed whole. One job's trouble must not end every job of the node."""
     try:
         callback()

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation.cgroups import Limits
 from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
 
@@ -76,6 +76,12 @@ class TakenOver(XosError):
 
     fault = "environment"
     code = "taken-over"
+
+
+class LinkLost(Unreachable):
+    """The way of an attachment's bytes has broken; the job goes on. It has the code of any broken connection, after which every client attaches again."""
+
+    code = "connection-lost"
 
 
 class Busy(TryLater):
@@ -149,12 +155,8 @@ class Restore(msgspec.Struct, frozen=True):
 
 
 class Seen(msgspec.Struct, frozen=True):
-    """How many bytes of each output the follower of a job has from an attempt that was lost.
+    """The job had an attempt that was lost, and its follower numbers signals anew. It skips output that it has; with `anew` it wants none from before the checkpoint."""
 
-    The outputs go on from there. What the program writes once more is left out; with `anew` it is shown, as a terminal needs it.
-    """
-
-    offsets: dict[int, int] = {}
     anew: bool = False
 
 
@@ -397,7 +399,7 @@ class Saved(msgspec.Struct, frozen=True):
     """What jobd knows of a job beside its processes, at the moment in which these were saved.
 
     `pipes`: the inodes of the pipes that were its 0, 1 and 2, by which CRIU's images know them. `written`: bytes of standard input that
-    it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, see `OutStream.going_on`.
+    it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, what was not acknowledged, behind its offset.
     `signals`: the number of the last one that it got. `foreground`: the process group that had its terminal, by its number in the job.
     """
 
@@ -405,7 +407,7 @@ class Saved(msgspec.Struct, frozen=True):
     pipes: dict[int, int] = {}
     written: int = 0
     unread: bytes = b""
-    outputs: dict[int, tuple[int, bytes, int]] = {}
+    outputs: dict[int, tuple[int, bytes]] = {}
     signals: int = 0
     foreground: int = 0
 

@@ -1,4 +1,4 @@
-"""A job's output in a file with a cap, for jobs that run without anybody attached. Same interface as `streams.OutStream`.
+"""A job's output in a file with a cap, for jobs that run without anybody attached.
 
 jobd writes the file itself: the job holds a pipe, so no descriptor of the container points outside of it (CRIU), and the cap
 holds for whatever the job does. Behind the cap output is dropped, after one line that says so; the job is never blocked by it.
@@ -7,9 +7,12 @@ holds for whatever the job does. Behind the cap output is dropped, after one lin
 from __future__ import annotations
 
 import os
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame
+from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, BadFrame, Kind
+from xtreemos.foundation.jobd.connection import Connection
+from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import STDERR, STDOUT, OffsetGone
 
 SPOOL_NAMES = {STDOUT: "stdout", STDERR: "stderr"}
@@ -28,11 +31,6 @@ class SpoolStream:
         self.failure: str | None = None
         self._bytes_max = bytes_max
         self._full = self.end > bytes_max
-
-    @property
-    def room(self) -> int:
-        """How many bytes may be read from the job now: always some."""
-        return 0 if self.closed else CHUNK_BYTES
 
     @property
     def drained(self) -> bool:
@@ -102,3 +100,61 @@ class SpoolStream:
     def release(self) -> None:
         """Close the file."""
         os.close(self._fd)
+
+
+class Reader:
+    """Reads a job's output into its file. It takes the descriptor over; `moved()` is called when something has changed."""
+
+    def __init__(self, loop: Loop, fd: int, stream: SpoolStream, moved: Callable[[], None]) -> None:
+        self._loop = loop
+        self._fd = fd
+        self._moved = moved
+        self.stream = stream
+        os.set_blocking(fd, False)
+        loop.register(fd, READ, lambda _events: self._read())
+
+    def _read(self) -> bool:
+        """Move one piece; tell whether there was one."""
+        try:
+            data = os.read(self._fd, CHUNK_BYTES)
+        except BlockingIOError:
+            return False
+        if data:
+            self.stream.put(data)
+            self._moved()
+        else:
+            self.end()
+        return bool(data)
+
+    def take_all(self) -> None:
+        """The job stands still: take what it has written."""
+        while self._fd >= 0 and self._read():
+            pass
+
+    def force_end(self) -> None:
+        """Everything of the job is dead: what is there now is all, even if a write end leaked to somebody."""
+        self.take_all()
+        self.end()
+
+    def abandon(self) -> None:
+        """Nobody reads any more: close, so that the job gets SIGPIPE."""
+        self.stream.give_up()
+        self.end()
+
+    def end(self) -> None:
+        """Close the stream and the descriptor."""
+        if self._fd >= 0:
+            self._loop.unregister(self._fd)
+            os.close(self._fd)
+            self._fd = -1
+            self.stream.close()
+            self._moved()
+
+
+def send_spooled(readers: Mapping[int, Reader], connection: Connection, channel: int) -> None:
+    """Send an attachment what is in the files while its connection takes it."""
+    for number, reader in readers.items():
+        while connection.writable and (piece := reader.stream.take()) is not None:
+            connection.send_data(channel, number, *piece)
+        if (final := reader.stream.take_eof()) is not None:
+            connection.send(Kind.EOF, channel, stream=number, offset=final)

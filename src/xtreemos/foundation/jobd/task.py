@@ -42,9 +42,8 @@ from xtreemos.foundation.jobd.model import (
     TaskRequest,
     parse_init_line,
 )
-from xtreemos.foundation.jobd.pump import Reader
 from xtreemos.foundation.jobd.reach import Reach, signal_program
-from xtreemos.foundation.jobd.spool import SpoolStream
+from xtreemos.foundation.jobd.spool import Reader, SpoolStream
 
 JOURNAL = "tasks.log"
 PACKET_BYTES_MAX = 65_000
@@ -291,7 +290,7 @@ class Task:
         self._tasks.drop(self._number)
         for reader in self._readers:
             reader.force_end()  # whoever hears of the end finds the files whole
-            if isinstance(reader.stream, SpoolStream) and reader.stream.failure:
+            if reader.stream.failure:
                 self._apply(OutputLost(reader.stream.failure))
         self._apply(ContainerEnded(SIGKILL, 0))
 
@@ -364,6 +363,5 @@ class Task:
     def _release(self) -> None:
         for reader in self._readers:
             reader.end()
-            if isinstance(reader.stream, SpoolStream):
-                reader.stream.release()
+            reader.stream.release()
         self._readers = []

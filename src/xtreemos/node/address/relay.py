@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from xtreemos.errors import TryLater, UsageError
-from xtreemos.fabric.meeting import JOINED, MEET_S, TICKET_BYTES
+from xtreemos.fabric.meeting import JOINED, MEET_S, TICKET_BYTES, read_ticket
 from xtreemos.fabric.rpc import Handler, NoConnection, ServerCall
 from xtreemos.fabric.rpcsockets import keep_alive
 from xtreemos.foundation.cancelling import Tasks
@@ -124,10 +124,7 @@ class Relay:
 
     async def take(self, sock: socket.socket) -> None:
         """Take a connection that begins with `meeting.MARK`. Raises OSError: it has no ticket of ours."""
-        said = b""
-        while len(said) <= TICKET_BYTES and (more := await asyncio.get_running_loop().sock_recv(sock, 1 + TICKET_BYTES - len(said))):
-            said += more
-        end = self._tickets.pop(said[1:], None)
+        end = self._tickets.pop(await read_ticket(sock), None)
         if end is None:
             raise ConnectionRefusedError("it has no ticket for the relay")
         keep_alive(sock)

@@ -38,11 +38,11 @@ async def start(socket: Path, params: dict[str, Any], fds: tuple[int, ...], time
     return None
 
 
-async def open_line(socket: Path, running: Running, params: dict[str, Any]) -> rpc.ClientCall:
-    """Return the line that came with a job's start if nobody took it, else another; `params` as for jobd's `attach`."""
+async def open_line(socket: Path, running: Running, params: dict[str, Any], *, is_starter: bool) -> rpc.ClientCall:
+    """Return the line that came with a job's start to the call that has asked for that, else another; `params` as for jobd's `attach`."""
     line = running.swap_line(None)
     if line is not None and not line.peer.is_lost:
-        if not params["offsets"]:
+        if is_starter:
             return line
         line.peer.close()
         params = {**params, "steal": True}  # jobd may hear of the new line before the end of that one

@@ -338,9 +338,9 @@ class LocalJobs:
         sid: str,
         fds: tuple[int, ...] = (),
         netns: str | None = None,
-        follow: bool = False,
+        follow: Mapping[str, Any] | None = None,
     ) -> Running:
-        """Admit, record and start a foreground job; return when it runs. `netns`: a network that the caller keeps for it; `follow`: `attach` comes next.
+        """Admit, record and start a foreground job; return when it runs. `netns`: a network that the caller keeps for it; `follow`: `attach` comes next, with these parameters.
 
         Raises:
             NodeFull, NotMatching, OwnerRefuses, JobdRestarted: not started, another node may take it. StartUnknown: nobody knows.
@@ -417,7 +417,7 @@ class LocalJobs:
         stdio: str | None = None,
         fds: tuple[int, ...] = (),
         netns: str | None = None,
-        follow: bool = False,
+        follow: Mapping[str, Any] | None = None,
         meanwhile: Callable[[], object] = lambda: None,
         origin: Origin | None = None,
     ) -> Running:
@@ -472,7 +472,7 @@ class LocalJobs:
                 if restore is not None and running.keep_s is not None:
                     running.remembers()
                     params = {**params, "meta": meta_of(running)}
-                await self._hand_over(running, params, (), follow=False, restore=restore)
+                await self._hand_over(running, params, (), follow=None, restore=restore)
         except OSError as error:
             raise CannotRestore(f"node {self.node} cannot lay out the saved job: {error}") from error
         if restore is not None and running.exit is None:
@@ -506,7 +506,7 @@ class LocalJobs:
             if self._alive.is_set():  # else nobody hears of its end yet
                 await running.gone.wait()
 
-    async def _hand_over(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], *, follow: bool, restore: Restore | None = None) -> None:
+    async def _hand_over(self, running: Running, params: dict[str, Any], fds: tuple[int, ...], *, follow: Mapping[str, Any] | None, restore: Restore | None = None) -> None:
         """Have jobd start it; returns when it runs, or ran and is lost with a jobd that died.
 
         Raises:
@@ -515,8 +515,8 @@ class LocalJobs:
         try:
             if restore is not None:  # takes as long as the job is large; jobd has a limit for that
                 await (await self.jobd()).call("restore", {**params, "restore": restore})
-            elif follow:
-                running.swap_line(await jobs_line.start(self.paths.jobd_socket, params, fds, START_S))
+            elif follow is not None:
+                running.swap_line(await jobs_line.start(self.paths.jobd_socket, {**params, **follow}, fds, START_S))
             else:
                 await (await self.jobd()).call("start", params, timeout_s=START_S, fds=fds)
         except rpc.NoConnection as error:
@@ -640,10 +640,10 @@ class LocalJobs:
 
     async def attach(self, running: Running, call: rpc.ServerCall, params: dict[str, Any]) -> Any:
         """Join a caller's open call to jobd's: frames go both ways until the job has ended and all was acknowledged."""
-        wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal"))}
+        wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal")), "carry": params.get("carry")}
         running.attach(call)
         try:
-            line = await jobs_line.open_line(self.paths.jobd_socket, running, wanted)
+            line = await jobs_line.open_line(self.paths.jobd_socket, running, wanted, is_starter="steal" not in params)
             result = running.told(await jobs_line.join(call, line, running.key))
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
             self._finish(running, result)

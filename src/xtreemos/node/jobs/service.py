@@ -20,6 +20,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Kind
 from xtreemos.node.jobs import history
 from xtreemos.node.jobs.descriptors import Deposits
+from xtreemos.node.jobs.links import Links
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NoSuchJob
 from xtreemos.node.jobs.running import SANDBOX, Running
@@ -73,12 +74,14 @@ class JobService:
         self.jobs = jobs
         self.deposits = deposits
         self.moves = moves
+        self.links = Links(jobs.paths)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for users' connections."""
         user: frozenset[CallerKind] = frozenset({"user"})
         table: Mapping[str, Callable[[ServerCall], Awaitable[Any]]] = {
             "run.start": self.start,
+            "run.carry": self.links.carry,
             "run.void": self.void,
             "job.attach": self.attach,
             "job.signal": self.signal,
@@ -99,7 +102,7 @@ class JobService:
         return self.jobs.former_exit(job, caller.vo, caller.name, int(attempt) if attempt else None)
 
     async def start(self, call: ServerCall) -> Any:
-        """`run.start {spec, attempt?, trial?, fds?}` of a user: starts a foreground job and stays its line: EVENT `started`, then frames as jobd's attach."""
+        """`run.start {spec, attempt?, trial?, fds?, carry?}` of a user: starts a foreground job and stays its line: EVENT `started`, then frames as jobd's attach."""
         spec = from_wire(call.params.get("spec"))
         if (spec.user, spec.vo) != (call.caller.name, call.caller.vo):
             raise PermissionRefused(f"{call.caller} cannot start programs as {spec.user}@{spec.vo}")
@@ -107,17 +110,18 @@ class JobService:
             raise UsageError("a detached job goes to the VO's manager", "use xos sub")
         attempt, trial = int(call.params.get("attempt") or 1), int(call.params.get("trial") or 0)
         self.jobs.check_not_void(spec.vo, spec.user, spec.job, attempt, trial)
+        way = self.links.way_of(call)
         ticket = str(call.params.get("fds") or "")
         fds = self.deposits.take(ticket) if ticket else ()
         try:
-            running = await self._start(spec, attempt, call, fds)
+            running = await self._start(spec, attempt, call, fds, way)
         finally:
             for fd in fds:
                 os.close(fd)
         call.send_event({"type": "started", "node": self.jobs.node, "attempt": attempt})
         for line in running.notes:
             call.send_event({"type": "message", "text": line})
-        return await self.jobs.attach(running, call, {"offsets": {}})
+        return await self.jobs.attach(running, call, {"offsets": {}, "carry": way})
 
     async def void(self, call: ServerCall) -> Any:
         """`run.void {job, attempt?, trial?}` of a user: `{here}`, whether an attempt is here. One that is not will never start by that trial, which may still be on its way."""
@@ -131,8 +135,8 @@ class JobService:
                 return {"here": False}
         return {"here": True}
 
-    async def _start(self, spec: JobSpec, attempt: int, call: ServerCall, fds: tuple[int, ...]) -> Running:
-        starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow=True))
+    async def _start(self, spec: JobSpec, attempt: int, call: ServerCall, fds: tuple[int, ...], way: tuple[int, int] | None) -> Running:
+        starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow={"carry": way}))
         try:
             running = await asyncio.shield(starting)
         except asyncio.CancelledError:
@@ -146,10 +150,11 @@ class JobService:
         return running
 
     async def attach(self, call: ServerCall) -> Any:
-        """`job.attach {job, attempt?, offsets, steal?, describe?, arrives?}` of a user: joins the streams of a job again, as soon as it runs.
+        """`job.attach {job, attempt?, offsets, steal?, describe?, arrives?, carry?}` of a user: joins the streams of a job again, as soon as it runs.
 
         Of a job that has ended and gave everything away it returns the end, but not with `describe`. `arrives`: the job has moved here, and runs from now on.
         """
+        way = self.links.way_of(call)
         if call.params.get("arrives") and self.moves is not None:
             await self.moves.take_arrival(call.caller, str(call.params.get("job")), int(call.params.get("attempt") or 0), str(call.params["arrives"]))
         try:
@@ -160,7 +165,7 @@ class JobService:
             if record is None or call.params.get("describe"):
                 raise
             return {"exit": record}
-        params: dict[str, Any] = {"offsets": dict(call.params.get("offsets") or {}), "steal": bool(call.params.get("steal"))}
+        params: dict[str, Any] = {"offsets": dict(call.params.get("offsets") or {}), "steal": bool(call.params.get("steal")), "carry": way}
         if call.params.get("describe"):
             if running.exit is not None:
                 reason = running.told({"exit": running.exit})["exit"].get("reason")

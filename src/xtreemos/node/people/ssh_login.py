@@ -19,11 +19,12 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, Winsize
-from xtreemos.errors import PermissionRefused, UsageError, XosError
+from xtreemos.errors import PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.jobd.model import LinkLost
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
 from xtreemos.node.jobs.host import ensure_home
@@ -211,10 +212,10 @@ class SshLogins:
             await self._seats.make_ready(account)
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])
-        running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow=terminal)
+        running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={} if terminal else None)
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         if terminal:
-            return await self._jobs.attach(running, call, {"offsets": {}})
+            return await self._attach(running, call, {"offsets": {}})
         return await self._wait(running, call)
 
     async def again(self, call: ServerCall) -> Any:
@@ -224,8 +225,16 @@ class SshLogins:
         job, attempt = str(call.params.get("job", "")), int(call.params.get("attempt") or 1)
         running = self._jobs.find(job, account.vo, account.user, attempt)
         if call.params.get("tty"):
-            return await self._jobs.attach(running, call, {"offsets": {"1": int(call.params.get("output") or 0)}, "steal": True})
+            return await self._attach(running, call, {"offsets": {"1": int(call.params.get("output") or 0)}, "steal": True})
         return await self._wait(running, call)
+
+    async def _attach(self, running: Running, call: ServerCall, params: dict[str, Any]) -> Any:
+        try:
+            return await self._jobs.attach(running, call, params)
+        except RemoteError as error:
+            if error.code == LinkLost.code:  # the front comes again when its connection ends
+                call.peer.close()
+            raise
 
     def _network(self, descriptor: int) -> str:
         """Check the network that the front lives in: a connection's own, never the node's."""

@@ -1,0 +1,33 @@
+"""Orders for a carrier, and its news: one packet each on a SOCK_SEQPACKET socket. Wire format only; `native/carrier/links.h` is the other end."""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterator
+
+KEY_BYTES = 32
+NEWS_BYTES_MAX = 4096
+MARK = b"C"
+"""With this and a ticket a carrier's connection begins at a node's RPC port; TLS follows."""
+
+PLAIN_LINK, SERVER_LINK, CLIENT_LINK, DROP_LINK = "PSCD"
+LINK_UP, LINK_DOWN = "UD"
+
+_ORDER = struct.Struct(f"<IIII{KEY_BYTES}s")
+_NEWS = struct.Struct("<II")
+
+
+def order(what: str, *, link: int = 0, channel: int = 0, job: int = 0, key: bytes = b"") -> bytes:
+    """Return an order's packet."""
+    return _ORDER.pack(ord(what), link, channel, job, key)
+
+
+def news(packet: bytes) -> Iterator[tuple[str, int]]:
+    """Yield what has happened, and to which link or job."""
+    return ((chr(what), number) for what, number in _NEWS.iter_unpack(packet))
+
+
+def link_number() -> int:
+    """Return a name for a link. A random one: whoever still has one of an earlier carrier must not meet somebody else's."""
+    return int.from_bytes(os.urandom(4), "little") or 1

@@ -1,0 +1,258 @@
+/*
+ * node.c: the carrier of a node. It moves bytes between the terminals and pipes of jobs, their rings, and links. jobd decides and starts it.
+ *
+ * It may be killed at any moment. jobd has a copy of each descriptor, and rings and offsets lie in a memory file of jobd's for each job.
+ * But a kill takes effect between a `read` or `write` and the note of how many bytes that has moved. So every byte goes through a pipe of jobd's, the
+ * stage (descriptors 3 and 4), by splice(2), and the kernel's count of what is on the stage tells how far it came: `Carried.mend` in jobd/carried.py.
+ *
+ * Its own orders: J with the memory file and the streams that `channel` has bits for: carry for a job. R: its frames go by this channel of this link, or
+ * nowhere. L: look at jobd's wishes. A: the same, and answer A when all is done that can be. F: forget it. News J: one of its streams has changed its state.
+ */
+#define _GNU_SOURCE
+#include <sys/mman.h>
+
+#include "links.h"
+
+enum { STAGE_OUT = 3, STAGE_IN = 4, PAGE_BYTES = 4096, RING_BYTES = 2 * WINDOW_BYTES, SHARED_BYTES = PAGE_BYTES + 3 * RING_BYTES };
+enum { BUCKETS = 1024, ANSWER_TURNS_MAX = 1024 };
+
+/* Only jobd writes these. `is_held`: the job stands still: it gets no input, and its output is taken beyond the window. `is_over`: an output ends when it is empty. */
+struct wishes { uint8_t is_held, is_over, is_dropped[3]; };
+struct shared { struct stream streams[3]; struct wishes wishes; };
+
+struct end { struct watch watch; struct job *job; struct ring ring; size_t piece_bytes; };
+
+struct job {
+    uint32_t number, channel, state;
+    struct link *link;
+    struct shared *shared;
+    struct end ends[3];
+    char is_due, owes_answer, is_forgotten;
+    struct job *next, *next_routed, *next_due;
+};
+
+static struct job *jobs[BUCKETS], *routed[BUCKETS], *due;
+static int64_t answer_at_ms; /* when small inputs are acknowledged; 0: none waits */
+
+#define EACH(job) for (int bucket = 0; bucket < BUCKETS; bucket++) for (struct job *job = jobs[bucket]; job; job = job->next)
+#define NOTE(field, value) __atomic_store_n(&(field), (value), __ATOMIC_SEQ_CST)
+
+static void wake_job(struct job *job)
+{
+    if (!job->is_due)
+        job->is_due = 1, job->next_due = due, due = job;
+}
+
+static void wake(struct watch *w) { wake_job(((struct end *)w)->job); }
+
+/* ---- bytes ---- */
+
+/* Read a piece of an output into its ring; as read(2). */
+static ssize_t take_piece(struct end *end, struct stream *s, size_t count)
+{
+    count = least(count, end->piece_bytes);
+    char *place = place_of(&end->ring, s->end, &count);
+    NOTE(s->staged, s->end), NOTE(s->is_staging, 1);
+    ssize_t n = splice(end->watch.fd, NULL, STAGE_IN, NULL, count, SPLICE_F_NONBLOCK);
+    if (n > 0 && (NOTE(s->staged, s->end + (size_t)n), read(STAGE_OUT, place, (size_t)n) != n))
+        die("stage");
+    if (n < 0 && errno == EINVAL) /* a kernel before 5.11 splices no terminal */
+        n = read(end->watch.fd, place, count);
+    if (n > 0)
+        NOTE(s->end, s->end + (size_t)n);
+    NOTE(s->is_staging, 0);
+    return n;
+}
+
+/* Write a piece of the input; as write(2). */
+static ssize_t give_piece(struct end *end, struct stream *s)
+{
+    static char rest[CHUNK_BYTES];
+    size_t count = least(s->end - s->base, end->piece_bytes);
+    const char *place = place_of(&end->ring, s->base, &count);
+    NOTE(s->staged, s->base), NOTE(s->is_staging, 1);
+    ssize_t staged = write(STAGE_IN, place, count);
+    if (staged <= 0)
+        die("stage");
+    NOTE(s->staged, s->base + (size_t)staged);
+    ssize_t n = splice(STAGE_OUT, NULL, end->watch.fd, NULL, (size_t)staged, SPLICE_F_NONBLOCK), moved = n > 0 ? n : 0;
+    int why = errno;
+    NOTE(s->base, s->base + (size_t)moved), NOTE(s->staged, s->base);
+    if (moved < staged && read(STAGE_OUT, rest, sizeof rest) != staged - moved)
+        die("stage");
+    NOTE(s->is_staging, 0);
+    end->piece_bytes = least(2 * (size_t)moved + PAGE_BYTES, CHUNK_BYTES); /* what a slow reader leaves was copied in vain */
+    if (n >= 0 || (errno = why) != EINVAL)
+        return n;
+    if ((n = write(end->watch.fd, place, count)) > 0)
+        s->base += (size_t)n;
+    return n;
+}
+
+/* Each of these tells whether there may be more to do at once. */
+static int serve_input(struct job *job)
+{
+    struct end *end = &job->ends[0];
+    struct stream *s = &job->shared->streams[0];
+    ssize_t n = 0;
+    if (end->watch.fd >= 0 && end->watch.can_write && s->base < s->end && !job->shared->wishes.is_held && !s->is_dropped) {
+        end->watch.can_write = (n = give_piece(end, s)) > 0;
+        end->watch.is_gone |= n < 0 && errno != EAGAIN;
+    }
+    s->is_dropped |= job->shared->wishes.is_dropped[0] || (end->watch.fd >= 0 && end->watch.is_gone);
+    if (s->is_dropped || (s->is_closed && s->base == s->end))
+        unwatch(&end->watch);
+    if (job->link && (job->owes_answer = (char)sink_answers(s, &job->link->out, job->channel, 0, 0)) && !answer_at_ms)
+        answer_at_ms = now_ms() + ACK_DELAY_MS;
+    return n > 0 && s->base < s->end;
+}
+
+static int serve_output(struct job *job, int number)
+{
+    struct end *end = &job->ends[number];
+    struct stream *s = &job->shared->streams[number];
+    const struct wishes *wishes = &job->shared->wishes;
+    size_t room = source_room(s, wishes->is_held ? RING_BYTES : WINDOW_BYTES);
+    ssize_t n = 0;
+    if (wishes->is_dropped[number])
+        s->is_dropped = s->is_closed = 1;
+    else if (room && end->watch.can_read && !(end->watch.can_read = (n = take_piece(end, s, room)) > 0))
+        s->is_closed = !n || errno != EAGAIN || wishes->is_over; /* EIO: no process has the terminal any more */
+    if (s->is_closed)
+        unwatch(&end->watch);
+    return (job->link && !is_full(job->link) && source_sends(s, &end->ring, &job->link->out, job->channel, number)) | (n > 0);
+}
+
+/* What jobd wants to hear of. Not the bytes: only that the first ones of the input were written. */
+static uint32_t state_of(const struct stream *s)
+{
+    return (uint32_t)(s->is_closed && s->base == s->end) | (uint32_t)s->is_dropped << 1 | (uint32_t)s->is_end_sent << 2;
+}
+
+static int serve_job(struct job *job)
+{
+    const struct stream *s = job->shared->streams;
+    int has_more = serve_input(job) | serve_output(job, 1) | serve_output(job, 2);
+    uint32_t state = state_of(s) | state_of(s + 1) << 4 | state_of(s + 2) << 8 | (uint32_t)(s->base > 0) << 3;
+    if (state != job->state)
+        tell('J', job->number);
+    job->state = state;
+    return has_more;
+}
+
+static void forget(struct job *job)
+{
+    struct job **place = &jobs[job->number % BUCKETS];
+    while (*place != job)
+        place = &(*place)->next;
+    *place = job->next;
+    munmap(job->shared, SHARED_BYTES);
+    free(job);
+}
+
+static int serve(void)
+{
+    struct job *next = due;
+    due = NULL;
+    for (struct job *job; (job = next);) {
+        next = job->next_due, job->is_due = 0;
+        if (job->is_forgotten)
+            forget(job);
+        else if (serve_job(job))
+            wake_job(job);
+    }
+    if (answer_at_ms && answer_at_ms <= now_ms()) {
+        answer_at_ms = 0;
+        EACH(job)
+            if (job->owes_answer && job->link)
+                job->owes_answer = (char)sink_answers(job->shared->streams, &job->link->out, job->channel, 0, 1);
+    }
+    return due ? 0 : answer_at_ms ? ACK_DELAY_MS : -1;
+}
+
+/* ---- links and orders ---- */
+
+static struct job *job_on(const struct link *link, uint32_t channel)
+{
+    struct job *job = routed[channel % BUCKETS];
+    while (job && (job->link != link || job->channel != channel))
+        job = job->next_routed;
+    return job;
+}
+
+static void route(struct job *job, struct link *link, uint32_t channel)
+{
+    struct job **place = &routed[job->channel % BUCKETS];
+    while (job->link && *place != job)
+        place = &(*place)->next_routed;
+    if (job->link)
+        *place = job->next_routed;
+    job->link = link, job->channel = channel;
+    if (link)
+        job->next_routed = routed[channel % BUCKETS], routed[channel % BUCKETS] = job;
+    sink_begins_again(job->shared->streams);
+    source_begins_again(job->shared->streams + 1), source_begins_again(job->shared->streams + 2);
+    job->state = 0;
+}
+
+static int take_frame(struct link *link, const struct frame *f)
+{
+    struct job *job = job_on(link, f->head.channel);
+    if (!job && (take_orders(), !(job = job_on(link, f->head.channel))))
+        return 1; /* it has ended, or somebody else has it */
+    struct stream *s = job->shared->streams + f->head.stream;
+    wake_job(job);
+    if (f->head.kind == ACK)
+        return !f->head.stream || s->is_dropped || source_hears(s, f->head.offset);
+    s->is_dropped |= !f->head.stream && s->is_closed && f->head.offset + f->count > s->end; /* of a second caller, behind the first one's end */
+    return f->head.stream || sink_takes(s, &job->ends[0].ring, f) > 0;
+}
+
+static void link_has_room(struct link *link)
+{
+    EACH(job)
+        if (job->link == link)
+            wake_job(job);
+}
+
+static void link_ends(struct link *link)
+{
+    EACH(job)
+        if (job->link == link)
+            route(job, NULL, 0);
+}
+
+static struct job *add_job(const struct order *order, const int *fds)
+{
+    struct job *job = made(sizeof *job), **bucket = &jobs[order->job % BUCKETS];
+    job->number = order->job, job->next = *bucket, *bucket = job;
+    if ((job->shared = mmap(NULL, SHARED_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, *fds, 0)) == MAP_FAILED)
+        die("mmap");
+    close(*fds++);
+    for (int number = 0; number < 3; number++) {
+        struct end *end = &job->ends[number];
+        *end = (struct end){{.fd = -1}, job, {(char *)job->shared + PAGE_BYTES + number * RING_BYTES, RING_BYTES}, CHUNK_BYTES};
+        if (order->channel >> number & 1)
+            watch(&end->watch, *fds++, number ? EPOLLIN : EPOLLOUT, wake);
+        if (end->watch.fd >= 0 && isatty(end->watch.fd))
+            end->piece_bytes = PAGE_BYTES; /* it gives no more at once, and splice makes pages for all that is asked for */
+    }
+    return job;
+}
+
+static void take_order(const struct order *order, const int *fds)
+{
+    struct job *job = order->what == 'J' ? add_job(order, fds) : jobs[order->job % BUCKETS];
+    while (job->number != order->job)
+        job = job->next;
+    wake_job(job);
+    job->ends[1].watch.can_read = job->ends[2].watch.can_read = 1;
+    if (order->what == 'R' || order->what == 'F')
+        route(job, link_of(order->link), order->channel);
+    for (int number = 0; order->what == 'F' && number < 3; number++)
+        job->is_forgotten = 1, unwatch(&job->ends[number].watch);
+    for (int turns = 0; order->what == 'A' && turns < ANSWER_TURNS_MAX && serve_job(job);)
+        turns++;
+    if (order->what == 'A')
+        tell('A', job->number);
+}

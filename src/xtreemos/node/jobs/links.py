@@ -1,0 +1,86 @@
+"""Links between the carrier of a log-in and this node's. xosd gives each a fresh key, and hands its connection to jobd unread; it sees none of the bytes.
+
+A link lives as long as the call that asked for it. So whatever ends a caller's connection, such as a revocation, ends his link.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import socket
+from typing import Any
+
+from xtreemos.errors import TryLater
+from xtreemos.fabric import rpc
+from xtreemos.fabric.meeting import TICKET_BYTES, read_ticket
+from xtreemos.fabric.rpcsockets import keep_alive
+from xtreemos.foundation.carrying import KEY_BYTES
+from xtreemos.foundation.paths import NodePaths
+
+COME_S = 10.0
+EACH_MAX = 2  # of one connection: the end of one may be on its way
+
+
+class Links:
+    """Of one node."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._paths = paths
+        self._tickets: dict[bytes, asyncio.Future[socket.socket]] = {}
+        self._calls: dict[rpc.ServerCall, int | None] = {}
+
+    async def carry(self, call: rpc.ServerCall) -> Any:
+        """`run.carry` of a user: EVENT `{ticket, key}` for his carrier, which connects anew; then `{link}` when TLS is up, for `carry` of `run.start` and `job.attach`. Stays open as long as the link."""
+        if sum(other.peer is call.peer for other in self._calls) >= EACH_MAX:
+            raise TryLater(f"a connection has {EACH_MAX} links at most")
+        self._calls[call] = None
+        try:
+            jobd = await rpc.connect_unix(self._paths.jobd_socket)
+            try:
+                await self._keep(call, jobd)
+            finally:
+                jobd.close()
+        except TimeoutError:
+            raise TryLater("the carrier has not come") from None
+        finally:
+            del self._calls[call]
+        return {}
+
+    async def _keep(self, call: rpc.ServerCall, jobd: rpc.Peer) -> None:
+        if not (await jobd.call("hello", timeout_s=COME_S)).get("carries"):
+            raise TryLater("this node's jobd is of a version without a carrier")
+        ticket, key = secrets.token_bytes(TICKET_BYTES), secrets.token_bytes(KEY_BYTES)
+        come = self._tickets[ticket] = asyncio.get_running_loop().create_future()
+        call.send_event({"ticket": ticket, "key": key})
+        try:
+            async with asyncio.timeout(COME_S):
+                there = jobd.open("carry", {"key": key}, ((await come).fileno(),))
+                self._calls[call] = link = (await there.receive()).body.get("link")
+        finally:
+            self._tickets.pop(ticket, None)
+            if come.done() and not come.cancelled():
+                come.result().close()
+        if link is not None:
+            call.send_event({"link": link})
+            await there.result()
+
+    async def take(self, sock: socket.socket) -> None:
+        """Take a connection that begins with `carrying.MARK`. Raises OSError: it has no ticket of ours."""
+        come = self._tickets.pop(await read_ticket(sock), None)
+        if come is None or come.done():
+            raise ConnectionRefusedError("it has no ticket for a carrier")
+        keep_alive(sock)
+        come.set_result(sock)
+
+    def way_of(self, call: rpc.ServerCall) -> tuple[int, int] | None:
+        """Return link and channel for the bytes of a call: it names the link, the channel is its own. None: they go by the call.
+
+        Raises:
+            NoConnection: that is no link of its connection, or no more.
+        """
+        link = call.params.get("carry")
+        if link is None:
+            return None
+        if not any(other.peer is call.peer and its == link for other, its in self._calls.items()):
+            raise rpc.NoConnection("the carrier's link has ended", "try again")
+        return link, call.channel
