@@ -48,6 +48,12 @@ class XosError(Exception):
         return f"{self.message}; {self.hint}" if self.hint else self.message
 
 
+class ConnectionLost(Unreachable):
+    """The connection ended while a call was open; it is not known whether the call was carried out."""
+
+    code = "connection-lost"
+
+
 class RemoteError(XosError):
     """An error that another process told us about; its attributes are per instance, as the peer said."""
 

@@ -166,10 +166,10 @@ class LocalRun:
         fd, sent = self._outputs[stream], 0
         try:
             while True:
-                await self._wait_acked(stream, sent - WINDOW_BYTES + CHUNK_BYTES)
+                await self._wait_acked(stream, sent - WINDOW_BYTES + 1)
                 await wait_ready(fd, writing=False)
                 try:
-                    data = os.read(fd, CHUNK_BYTES)
+                    data = os.read(fd, min(CHUNK_BYTES, self._acked[stream] + WINDOW_BYTES - sent))
                 except BlockingIOError:
                     continue
                 except OSError as error:

@@ -47,8 +47,8 @@ def test_a_bad_hello_is_refused(bad):
     [
         (b"hxy", wire.HelloPart(b"xy", last=False)),
         (b"H", wire.HelloPart(b"", last=True)),
-        (b"Iabc", wire.Input(b"abc")),
-        (b"E", wire.InputEnded()),
+        (b"B\2", wire.Broken(2)),
+        (b"U\0", wire.InputKept(is_kept=False)),
         (b"Y", wire.ByTerminal()),
         (b"S\x02", wire.Signalled(2)),
         (b"W\x18\x00\x50\x00", wire.Resized(24, 80)),
@@ -63,7 +63,7 @@ def test_messages_of_a_ghost(message, value):
     assert wire.decode(message) == value
 
 
-@pytest.mark.parametrize("message", [b"", b"I", b"Ex", b"S", b"S\0", b"S\x41", b"S\1\1", b"W\1", b"C\2", b"Qabc", b"R", b"R\1", b"R\1\xff", b"Z", b"X\1"])
+@pytest.mark.parametrize("message", [b"", b"B", b"B\0", b"U\2", b"S", b"S\0", b"S\x41", b"S\1\1", b"W\1", b"C\2", b"Qabc", b"R", b"R\1", b"R\1\xff", b"Z", b"X\1"])
 def test_what_is_no_message_is_refused(message):
     with pytest.raises(wire.BadMessage):
         wire.decode(message)
@@ -84,6 +84,6 @@ def test_messages_to_a_ghost_fit_and_carry_the_tag_first():
     assert wire.output(2, b"x") == b"Px"
     assert wire.leave(256 + 7) == b"X\7"
     assert wire.die(9, core=True) == b"K\x09\1"
-    assert wire.stop(20) == b"T\x14"
-    assert (wire.raw_mode(True), wire.gate(False), wire.go_to("demo"), wire.not_mine()) == (b"M\1", b"G\0", b"Vdemo", b"F")
+    assert wire.stop(20, (1, 2)) == b"T\x14\1" + bytes(7) + b"\2" + bytes(7)
+    assert (wire.raw_mode(True), wire.read_input(0), wire.go_to("demo"), wire.not_mine()) == (b"M\1", b"G" + bytes(8), b"Vdemo", b"F")
     assert len(wire.line("x" * 100_000)) < wire.MESSAGE_BYTES_MAX

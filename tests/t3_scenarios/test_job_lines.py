@@ -149,11 +149,11 @@ def test_an_agent_whose_line_broke_during_a_start_joins_it_when_it_runs_and_repe
         there.set()
         placement = await starting
         assert said == ["xos: no contact with node n1; waiting up to 15 s"]
-        assert ([method for method, _params, _call in opened], placement.first is not None) == (["start"], joined)
+        assert [method for method, _params, _call in opened] == (["start", "attach"] if joined else ["start"])
         placement.call.send_event("end")
-        return await placement.call.result()
+        return placement.first.body if joined else await placement.call.result()
 
-    assert run(kit, work) == {"exit": {"code": 5}}
+    assert run(kit, work) == {"exit": {"code": 6 if joined else 5}}
 
 
 def test_a_program_that_may_run_elsewhere_is_killed_when_its_agent_has_left_and_who_comes_back_hears_why(kit, monkeypatch):

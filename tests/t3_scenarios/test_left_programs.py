@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,9 +12,9 @@ from msgspec.structs import replace
 
 from xtreemos.aem.agent import core, remote
 from xtreemos.aem.agent.nodes import Candidate, NoNode
-from xtreemos.aem.agent.ports import Ended, Message, Output, OutputEnded
+from xtreemos.aem.agent.ports import Ended, How, Line, Message, Owned
 from xtreemos.aem.agent.remote import Placement, RemoteRun
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.errors import Unreachable
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
@@ -105,34 +106,34 @@ def test_nobody_is_told_that_a_node_died_which_only_does_not_answer(monkeypatch)
     assert (len(said), "no contact with node n1 for 0.1 s" in said[0], code) == (1, True, 75)
 
 
-def test_outputs_stay_open_for_the_attempt_that_follows_and_no_old_acknowledgement_reaches_it():
-    """A killed program's end of output comes before the word that it was killed; its slow reader is not done with what it wrote."""
-    fenced, acks = {"exit": {"code": None, "signal": 9, "reason": REASON_FENCED}}, []
-
-    def placement(attempt, *frames):
-        coming = iter(frames)
+@pytest.mark.parametrize(
+    ("changes", "hows"),
+    [
+        ({}, [How.OUTPUT_ENDS]),
+        ({"retry": 1}, [How(0), How.ANEW | How.INPUT_GOES_BACK]),
+        ({"retry": 1, "keep_s": 1.0}, [How(0), How.INPUT_GOES_BACK]),
+        ({"retry": 1, "keep_s": 1.0, "tty": Winsize(1, 1)}, [How(0), How.ANEW | How.INPUT_BEGINS]),
+    ],
+)
+def test_the_ghost_is_told_how_its_streams_go_on_in_the_next_attempt_for_which_its_output_stays_open(changes, hows):
+    def placement(attempt, record):
+        coming = iter([Frame(Kind.EVENT, 1, {"type": "attached"}), Frame(Kind.RESULT, 1, {"exit": record})])
 
         async def receive():
             return next(coming)
 
-        call = SimpleNamespace(receive=receive, send_ack=lambda stream, offset: acks.append((attempt, stream, offset)))
-        return Placement(f"n{attempt}", call, attempt)
+        return Placement(f"n{attempt}", SimpleNamespace(receive=receive, send_event=lambda _body: None), attempt)
 
     async def place(*_wanted):
-        return placement(2, Frame(Kind.DATA, 1, b"new", stream=1), Frame(Kind.EOF, 1, stream=1, offset=3), Frame(Kind.RESULT, 1, {"exit": {"code": 0}}))
+        return placement(2, {"code": 0})
 
     async def follow():
-        first = placement(1, *(Frame(Kind.DATA, 1, b"o", stream=1, offset=at) for at in range(remote.EVENTS_MAX - 1)), Frame(Kind.EOF, 1, stream=1, offset=63), Frame(Kind.RESULT, 1, fenced))
-        run = RemoteRun(replace(SPEC, retry=1), first, place=place, reattach=None, unwanted=None, retryable=True)
+        first = placement(1, {"code": None, "signal": 9, "reason": REASON_FENCED})
+        claim = lambda _call: Owned(os.open(os.devnull, os.O_RDONLY))  # noqa: E731
+        run = RemoteRun(replace(SPEC, **changes), first, place=place, reattach=None, unwanted=None, retryable=True, claim=claim)
         events = []
-        while not events or not isinstance(events[-1], Ended):
-            events.append(await run.read())
-            if isinstance(events[-1], Output):
-                run.consumed(1, len(events[-1].data))
-            await asyncio.sleep(0)
-        return events
+        while not isinstance(event := await run.read(), Ended):
+            events.append(event)
+        return [event.how for event in events if isinstance(event, Line)]
 
-    events = asyncio.run(follow())
-    assert b"".join(event.data for event in events if isinstance(event, Output)) == b"o" * 63 + b"new"
-    assert not any(isinstance(event, OutputEnded) for event in events)
-    assert [ack for ack in acks if ack[0] == 2] == [(2, 1, 3)]
+    assert asyncio.run(follow()) == hows

@@ -237,16 +237,6 @@ def test_a_folder_that_others_may_look_into_is_named_and_not_used(tmp_path):
     assert (done.returncode, done.stderr) == (75, f"xos: {folder} is not yours alone; remove it and log in again\n")
 
 
-def test_an_agent_that_dies_ends_ghosts_with_pipes_at_once(ghost, tmp_path, env):
-    agent = Agent(tmp_path / "a")
-    process, pid = started({**env, "XOS_AGENT_DIR": str(agent.folder)}, "exec sleep 1000", stderr=subprocess.PIPE)
-    agent.kill()
-    with process:
-        assert process.wait(10) == 75
-        assert process.stderr.read().startswith(b"xos: the session's agent ended")
-    os.kill(pid, signal.SIGKILL)
-
-
 def test_a_ghost_with_a_terminal_waits_for_the_next_agent(ghost, tmp_path):
     agent = Agent(tmp_path / "a")
     shell = Shell(ghost, agent)

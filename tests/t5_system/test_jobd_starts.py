@@ -87,7 +87,7 @@ def test_a_start_without_end_is_given_up_by_killing_what_is_still_there(tmp_path
     (tmp_path / "pid").write_text(str(container))
     fake = Later(calls=[], spawn=lambda *_: runtime)
     job = jobd.Job(
-        fake, fake, fake, StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"}), print
+        fake, fake, fake, fake, StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"}), print
     )
     job.start([], print)
     give_up = fake.last("call_later")[2]

@@ -133,18 +133,12 @@ def test_a_frozen_node_goes_on_when_it_is_thawed(grid, own_shell):
     assert own_shell.code() == 5, said
 
 
-def test_a_killed_agent_ends_piped_programs_with_a_word_and_75(grid):
-    words = grid.inside(
-        "n1", "bash", "-c", "xos run --node n2 -- sh -c 'echo READY; sleep 300' | cat; echo ${PIPESTATUS[0]}", user="bob"
-    )
-    with subprocess.Popen(words, env=grid.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+def test_a_piped_program_calls_its_killed_agent_back_and_goes_on(grid):
+    script = "xos run --node n2 -- sh -c 'echo READY; cat; exit 3' | cat; echo ${PIPESTATUS[0]}"
+    with subprocess.Popen(grid.inside("n1", "bash", "-c", script, user="bob"), env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         assert process.stdout.readline() == b"READY\n"
-        grid.out("pkill -KILL -f '[a]em.agent .*--user bob'", user=None)
-        out, said = process.communicate(timeout=60)
-    assert out.split() == [b"75"]
-    assert (said.count(b"\n"), b"agent" in said) == (1, True), said
-    assert grid.out("xos run --node n2 -- echo again", user="bob") == "again\n"
-    grid.sh("for j in $(xos ps | awk 'NR>1 {print $1}'); do xos kill -9 $j; done", user="bob")
+        grid.out("pkill -KILL -f '[a]em.agent .*--user (bob|-)'", user=None)
+        assert process.communicate(b"more\n", timeout=60)[0] == b"more\n3\n"
 
 
 def test_a_killed_jobd_ends_programs_with_a_word_and_75_and_retried_ones_start_again(grid):

@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from xtreemos.errors import ConnectionLost as ConnectionLost  # noqa: PLC0414  # callers find it here
 from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpclink import Buffer, Link
@@ -120,12 +121,6 @@ class TooManyConnections(XosError):
 def _is_disk_full(error: Exception) -> bool:
     """Tell whether a file or an SQLite database could not grow: no bug, and for an operator to mend."""
     return getattr(error, "errno", 0) in {errno.ENOSPC, errno.EDQUOT} or getattr(error, "sqlite_errorname", "") == "SQLITE_FULL"
-
-
-class ConnectionLost(Unreachable):
-    """The connection ended while a call was open; it is not known whether the call was carried out."""
-
-    code = "connection-lost"
 
 
 class Call:

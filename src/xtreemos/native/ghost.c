@@ -40,6 +40,7 @@
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -814,7 +815,10 @@ static void knock(void)
 /* Any command starts an agent again that has died. Of many ghosts one at a time does so. */
 static void call_agent_back(void)
 {
-    if (in_job || access(socket_path, F_OK) || fork()) /* after a log-out there is no socket */
+    pid_t child = in_job || access(socket_path, F_OK) ? -1 : fork(); /* after a log-out there is no socket */
+    if (child > 0)
+        waitpid(child, NULL, 0);
+    if (child)
         return;
     char *slash = strrchr(socket_path, '/');
     *slash = 0;

@@ -6,11 +6,11 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
+from xtreemos.errors import ConnectionLost
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.connection import Connection
 from xtreemos.foundation.jobd.loop import Loop
-from xtreemos.foundation.jobd.model import LinkLost
 
 CHANNEL = 1  # of a long way, which has a link of its own
 
@@ -74,7 +74,7 @@ class Attachment:
     def lose(self) -> None:
         """Its way has broken."""
         if not self._is_over:
-            self.end(Kind.ERROR, LinkLost("the carrier's link has ended", "attach again").to_wire())
+            self.end(Kind.ERROR, ConnectionLost("the carrier's link has ended", "attach again").to_wire())
             self._lost()
 
     def pass_on(self, frame: Frame) -> None:

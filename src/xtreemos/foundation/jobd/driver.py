@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos import __version__
-from xtreemos.errors import InternalError, TryLater, XosError
+from xtreemos.errors import ConnectionLost, InternalError, TryLater, XosError
 from xtreemos.foundation.carrying import KEY_BYTES
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import Frame, Kind
@@ -29,7 +29,6 @@ from xtreemos.foundation.jobd.model import (
     BadRequest,
     JobExists,
     JobRuns,
-    LinkLost,
     NoSpare,
     NoSuchJob,
     NotSaved,
@@ -256,7 +255,7 @@ class Jobd:
             return Attachment(connection, frame.channel)
         link, channel = checked(params["carry"], tuple[int, int])
         if link not in self._links:
-            raise LinkLost("the carrier's link has ended", "attach again")
+            raise ConnectionLost("the carrier's link has ended", "attach again")
         return Attachment(connection, frame.channel, (self._links[link], channel & 0xFFFFFFFF))
 
     def _attach(self, connection: Connection, frame: Frame, params: Any) -> None:

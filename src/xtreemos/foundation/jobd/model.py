@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation.cgroups import Limits
 from xtreemos.foundation.jobd.reasons import REASON_NO_FOLDER, REASON_NO_INPUT
 
@@ -76,12 +76,6 @@ class TakenOver(XosError):
 
     fault = "environment"
     code = "taken-over"
-
-
-class LinkLost(Unreachable):
-    """The way of an attachment's bytes has broken; the job goes on. It has the code of any broken connection, after which every client attaches again."""
-
-    code = "connection-lost"
 
 
 class Busy(TryLater):

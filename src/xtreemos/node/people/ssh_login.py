@@ -19,12 +19,11 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, Winsize
-from xtreemos.errors import PermissionRefused, RemoteError, UsageError, XosError
+from xtreemos.errors import ConnectionLost, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.frames import Kind
-from xtreemos.foundation.jobd.model import LinkLost
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
 from xtreemos.node.jobs.host import ensure_home
@@ -232,7 +231,7 @@ class SshLogins:
         try:
             return await self._jobs.attach(running, call, params)
         except RemoteError as error:
-            if error.code == LinkLost.code:  # the front comes again when its connection ends
+            if error.code == ConnectionLost.code:  # the front comes again when its connection ends
                 call.peer.close()
             raise
 

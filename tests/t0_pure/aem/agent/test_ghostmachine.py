@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from xtreemos.aem.agent import ghostmachine as gm
 from xtreemos.aem.agent import ghostwire as wire
-from xtreemos.aem.agent.ports import Continued, Ended, Message, Stopped
+from xtreemos.aem.agent.ports import Continued, Ended, Ending, Handed, InputEmptied, InputRefused, Message, Stopped
 
-LAUNCHED = gm.Launched("tok", wants_tty=True, reads_terminal=True)
+LAUNCHED = gm.Launched("tok", wants_tty=True, reads_input=True)
 TSTP, STOP, CONT = signal.SIGTSTP, signal.SIGSTOP, signal.SIGCONT
 
 
@@ -24,7 +24,7 @@ def machine(*events):
 
 
 def test_a_launched_program_gets_the_terminal():
-    assert gm.GhostMachine().on(LAUNCHED) == (gm.Tell(b"Atok"), gm.Tell(b"M\1"), gm.Tell(b"G\1"))
+    assert gm.GhostMachine().on(LAUNCHED) == (gm.Tell(b"Atok"), gm.Tell(b"M\1"), gm.Tell(wire.read_input(0)))
 
 
 def test_signals_before_the_program_wait_for_it():
@@ -104,33 +104,29 @@ def test_a_wake_up_that_came_before_the_stop_is_repeated():
     assert one.on(wire.WokenUp(after_stop=True)) == ()
 
 
-def test_the_end_waits_for_the_output_and_wakes_a_stopped_ghost():
+def test_a_stopped_ghost_is_woken_to_take_the_last_output_and_the_end():
     one = machine(Stopped(TSTP), gm.Watched(stopped=True))
-    assert one.on(Ended({"code": None, "signal": 9, "core": False})) == (gm.WakeGhost(), gm.Drain())
-    assert one.on(gm.Drained()) == (gm.Tell(wire.die(9, core=False)), gm.WakeGhost(), gm.Close())
+    assert one.on(Ending()) == (gm.WakeGhost(),)
+    assert one.on(Ended({"code": None, "signal": 9, "core": False})) == (gm.Tell(wire.die(9, core=False)), gm.WakeGhost(), gm.Close())
     assert one.on(gm.Watched(stopped=True)) == (gm.WakeGhost(),)
 
 
-def test_a_signal_while_output_is_stuck_throws_it_away():
-    one = machine(Ended({"code": 0}))
-    assert one.on(wire.Signalled(2)) == (gm.DropOutput(), gm.Tell(wire.die(2, core=False)), gm.Close())
+def test_an_output_that_broke_while_the_agent_was_away_breaks_for_the_program():
+    one = gm.GhostMachine()
+    assert one.on(wire.Broken(1)) == ()
+    assert gm.BreakOutput(1) in one.on(LAUNCHED)
 
 
 def test_a_vanished_ghost_kills_its_program():
-    assert machine().on(gm.GhostGone()) == (gm.SignalProgram(signal.SIGKILL), gm.DropOutput(), gm.RestoreTerminal(), gm.Close())
+    assert machine().on(gm.GhostGone()) == (gm.SignalProgram(signal.SIGKILL), gm.RestoreTerminal(), gm.Close())
     assert gm.GhostMachine().on(gm.GhostGone())[0] == gm.CancelLaunch()
     assert gm.SignalProgram(signal.SIGKILL) not in machine(Ended({"code": 0})).on(gm.GhostGone())
 
 
-def test_typed_input_is_bounded_by_the_gate():
+def test_the_ghost_hears_how_much_input_was_read_when_the_program_stops_reading_and_at_its_end():
     one = machine()
-    half = b"x" * (gm.INPUT_WAITING_BYTES_MAX // 2 + 1)
-    assert one.on(wire.Input(half)) == (gm.GiveInput(half),)
-    assert one.on(wire.Input(half)) == (gm.GiveInput(half), gm.Tell(b"G\0"))
-    assert one.on(gm.InputTaken(len(half))) == ()
-    assert one.on(gm.InputTaken(len(half))) == (gm.Tell(b"G\1"),)
-    assert one.on(gm.InputRefused()) == (gm.Tell(b"G\0"),)
-    assert one.on(wire.Input(b"y")) == ()
+    assert (one.on(InputRefused(3)), one.on(InputRefused(3)), one.reads_input) == ((gm.Tell(wire.stop_input(3)),), (), False)
+    assert one.on(Ended({"code": 0, "stdin_consumed": 3}))[:2] == (gm.Tell(wire.stop_input(3, is_last=True)), gm.Tell(wire.leave(0)))
 
 
 def test_a_program_without_code_or_signal_failed():
@@ -138,9 +134,9 @@ def test_a_program_without_code_or_signal_failed():
 
 
 EVENTS = st.sampled_from([
-    Stopped(TSTP), Stopped(STOP), Continued(), Ended({"code": 3}), Message("hello"), LAUNCHED, gm.Failed(75, "no"), gm.InputTaken(1), gm.InputRefused(),
-    gm.Drained(), gm.Watched(True), gm.Watched(False), gm.Reniced(3), gm.GhostGone(), wire.ByTerminal(), wire.Signalled(2), wire.Signalled(TSTP), wire.Signalled(10),
-    wire.WokenUp(True), wire.WokenUp(False), wire.Resized(1, 2), wire.Input(b"x"), wire.InputEnded(), wire.TerminalSettings(b"", b""),
+    Stopped(TSTP), Stopped(STOP), Continued(), Ended({"code": 3}), Message("hello"), LAUNCHED, gm.Failed(75, "no"), InputEmptied(), InputRefused(), Handed(),
+    Ending(), gm.Watched(True), gm.Watched(False), gm.Reniced(3), gm.GhostGone(), wire.ByTerminal(), wire.Signalled(2), wire.Signalled(TSTP), wire.Signalled(10),
+    wire.WokenUp(True), wire.WokenUp(False), wire.Resized(1, 2), wire.Broken(1), wire.InputKept(False), wire.TerminalSettings(b"", b""),
 ])  # fmt: skip
 
 

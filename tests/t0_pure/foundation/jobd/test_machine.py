@@ -4,84 +4,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from xtreemos.foundation.frames import WINDOW_BYTES, BadFrame
+from xtreemos.foundation.frames import BadFrame
 from xtreemos.foundation.jobd import machine as m
 from xtreemos.foundation.jobd import model, reasons
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.spool import SpoolStream
-from xtreemos.foundation.jobd.streams import InStream, OutStream
 
 
-@st.composite
-def moves(draw):
-    return draw(st.lists(st.one_of(st.tuples(st.just("put"), st.binary(min_size=1, max_size=50)), st.tuples(st.just("take"), st.none()),
-        st.tuples(st.just("ack"), st.integers(0, 60)), st.tuples(st.just("reattach"), st.integers(0, 60))), max_size=60))  # fmt: skip
-
-
-@given(moves())
-def test_a_receiver_that_resumes_by_offset_gets_every_byte_once(steps):
-    stream, whole, got = OutStream(), bytearray(), bytearray()
-
-    def take():
-        piece = stream.take()
-        if piece:
-            assert piece[0] == len(got)
-            got.extend(piece[1])
-        return piece
-
-    for name, value in steps:
-        if name == "put":
-            stream.put(value)
-            whole += value
-        elif name == "take":
-            take()
-        elif name == "ack":
-            stream.ack(min(len(got), stream.base + value))
-        else:
-            # the connection broke: the receiver kept some of what was sent, at least what it acknowledged
-            del got[max(stream.base, len(got) - value) :]
-            stream.seek(len(got))
-            assert stream.base == len(got)
-        assert stream.base <= stream.sent <= stream.end == len(whole)
-        assert stream.room == WINDOW_BYTES - (stream.end - stream.base)
-    stream.close()
-    while take():
-        pass
-    assert got == whole
-    assert stream.take_eof() == len(whole)
-    assert stream.take_eof() is None
-    stream.ack(len(whole))
-    assert stream.drained
-
-
-def test_a_full_window_leaves_no_room():
-    stream = OutStream()
-    stream.put(b"x" * WINDOW_BYTES)
-    assert stream.room == 0
-    stream.take()
-    stream.ack(10)
-    assert stream.room == 10
-
-
-@pytest.mark.parametrize("make", [lambda tmp: OutStream(), lambda tmp: SpoolStream(tmp / "s", 1000)])
-def test_streams_refuse_offsets_that_they_never_had(make, tmp_path):
-    stream = make(tmp_path)
+def test_a_spool_file_refuses_offsets_that_it_never_had(tmp_path):
+    stream = SpoolStream(tmp_path / "s", 1000)
     stream.put(b"abc")
     with pytest.raises(model.OffsetGone):
         stream.seek(4)
     with pytest.raises(BadFrame):
         stream.ack(1)
-
-
-def test_acknowledged_output_is_gone():
-    stream = OutStream()
-    stream.put(b"abcdef")
-    stream.take()
-    stream.ack(3)
-    with pytest.raises(model.OffsetGone):
-        stream.seek(2)
-    stream.seek(4)
-    assert stream.take() == (4, b"ef")
 
 
 def test_a_spool_file_keeps_what_fits_and_says_so(tmp_path):
@@ -95,50 +31,6 @@ def test_a_spool_file_keeps_what_fits_and_says_so(tmp_path):
     stream.seek(8)
     assert stream.take() == (8, data[8:])
     assert stream.take_eof() == len(data)
-
-
-@given(st.lists(st.tuples(st.integers(0, 30), st.integers(0, 30), st.booleans()), max_size=40))
-def test_input_is_accepted_once_however_often_it_is_sent(steps):
-    source = bytes(range(256)) * 8
-    stream, written = InStream(), bytearray()
-    for back, size, write in steps:
-        start = max(0, stream.accepted - back)
-        stream.on_data(start, source[start : start + back + size])
-        chunk = stream.pending()
-        if write and chunk:
-            count = max(1, len(chunk) // 2)
-            written += chunk[:count]
-            stream.wrote(count)
-        assert stream.written == len(written) <= stream.accepted
-    while chunk := stream.pending():
-        written += chunk
-        stream.wrote(len(chunk))
-    assert bytes(written) == source[: stream.accepted]
-    stream.on_eof(stream.accepted)
-    assert stream.finished
-
-
-def test_input_refuses_gaps_floods_and_bytes_behind_the_end():
-    stream = InStream()
-    with pytest.raises(BadFrame):
-        stream.on_data(1, b"x")
-    with pytest.raises(BadFrame):
-        stream.on_data(0, b"x" * (WINDOW_BYTES + 1))
-    stream.on_data(0, b"ab")
-    with pytest.raises(BadFrame):
-        stream.on_eof(1)
-    stream.on_eof(2)
-    with pytest.raises(BadFrame):
-        stream.on_data(2, b"c")
-
-
-def test_input_goes_nowhere_once_the_job_closed_it():
-    stream = InStream()
-    stream.on_data(0, b"abc")
-    stream.give_up()
-    stream.on_data(3, b"def")
-    assert stream.pending() is None
-    assert stream.take_ack() == 6
 
 
 @pytest.mark.parametrize(

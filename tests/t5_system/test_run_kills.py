@@ -1,0 +1,41 @@
+"""Programs start one after the other while carriers, daemons and the agent are killed at random; `make soak` has 2,000 of them by XOS_STARTS."""
+
+from __future__ import annotations
+
+import collections
+import os
+import random
+import subprocess
+import time
+
+import pytest
+
+STARTS = int(os.environ.get("XOS_STARTS", "120"))
+LANES = 3
+LANE = """
+    for n in $(seq $1 {lanes} {starts}); do
+        [ $((n % 5)) = 0 ] && lines=300000 || lines=3
+        sum=$(seq $lines | xos run --node n2 --cwd / -- sh -c "echo $n >>/tmp/ran; cat" 2>/tmp/kills/$n | cksum; exit ${{PIPESTATUS[1]}})
+        echo $n $? $([ "$sum" = "$(seq $lines | cksum)" ] && echo whole || echo "${{sum#* }}")
+    done
+"""
+VICTIMS = [("n1", "^xos-carrier session"), ("n2", "^xos-carrier node")] * 3 + [("n2", "-m xtreemos.node.xosd"), ("n1", "-m xtreemos.aem.agent .*--user (alice|-)")]
+
+
+@pytest.mark.timeout(300 + STARTS)
+def test_each_program_runs_once_with_all_its_bytes_or_not_at_all_and_says_so(grid):
+    dice, kills = random.Random(STARTS), collections.Counter()
+    grid.out("mkdir -p /tmp/kills; r -- rm -f /tmp/ran")
+    script = f"lane() {{ {LANE.format(lanes=LANES, starts=STARTS)} }}; for first in $(seq {LANES}); do lane $first & done >/tmp/kills/all; wait"
+    with subprocess.Popen(grid.inside("n1", "bash", "-c", script, user="alice"), env=grid.env, stdin=subprocess.DEVNULL) as lanes:
+        while lanes.poll() is None:
+            node, pattern = dice.choice(VICTIMS)
+            kills[pattern] += grid.sh(f"pkill -9 -f -- '{pattern}'", user=None, node=node).returncode == 0
+            time.sleep(dice.uniform(0, 0.3) + (2.0 if "carrier" not in pattern else 0))  # the pace of faults
+    rows = [line.split() for line in grid.out("cat /tmp/kills/all").splitlines()]
+    ran = collections.Counter(grid.out("r -- cat /tmp/ran").split())
+    failed = {n: (code, output, ran[n], grid.out(f"cat /tmp/kills/{n}")) for n, code, output in rows if (code, output, ran[n]) != ("0", "whole", 1)}
+    print(dict(kills), f"{len(failed)} were not started")
+    assert len(rows) == STARTS
+    assert {n: how for n, how in failed.items() if how[:3] != ("75", "0", 0) or ("try again" not in how[3] and "not started" not in how[3])} == {}
+    assert len(failed) <= LANES * (kills[VICTIMS[-1][1]] + kills[VICTIMS[-2][1]])
