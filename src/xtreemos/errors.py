@@ -48,12 +48,6 @@ class XosError(Exception):
         return f"{self.message}; {self.hint}" if self.hint else self.message
 
 
-class ConnectionLost(Unreachable):
-    """The connection ended while a call was open; it is not known whether the call was carried out."""
-
-    code = "connection-lost"
-
-
 class RemoteError(XosError):
     """An error that another process told us about; its attributes are per instance, as the peer said."""
 
@@ -121,3 +115,9 @@ def errors_in(group: BaseExceptionGroup[BaseException]) -> list[BaseException]:
     for error in group.exceptions:
         found += errors_in(error) if isinstance(error, BaseExceptionGroup) else [error]
     return found
+
+
+class ConnectionLost(Unreachable):
+    """The connection ended while a call was open; it is not known whether the call was carried out."""
+
+    code = "connection-lost"

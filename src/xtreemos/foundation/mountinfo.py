@@ -9,6 +9,8 @@ from __future__ import annotations
 import ctypes
 import os
 import re
+import select
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
@@ -67,3 +69,19 @@ def identity(path: str) -> bytes:
     if _libc.statx(_AT_FDCWD, os.fsencode(path), _AT_STATX_DONT_SYNC, _STATX_INO, found):
         return b""
     return found.raw[32:40] + found.raw[136:144]  # inode; device
+
+
+class MountsBelow:
+    """What is mounted at or below some folders. The list is read only when the kernel says that it has changed."""
+
+    def __init__(self, folders: Iterable[str]) -> None:
+        self._folders = tuple(f"{folder}/" for folder in folders)
+        self._changes = select.poll()
+        self._changes.register(os.open(HERE / "mountinfo", os.O_RDONLY | os.O_CLOEXEC), select.POLLPRI)  # for the life of the process
+        self._rows: tuple[MountRow, ...] | None = None
+
+    def now(self) -> tuple[MountRow, ...]:
+        """Return the rows."""
+        if self._changes.poll(0) or self._rows is None:
+            self._rows = tuple(row for row in mount_rows(mount_list()) if f"{row.place}/".startswith(self._folders))
+        return self._rows

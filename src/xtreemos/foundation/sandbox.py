@@ -43,7 +43,7 @@ _SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
-_SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
+SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
 """Shown with all that is mounted below, as a site's programs may have a disk of their own. Not /var/lib: container engines mount their guests' files there."""
 
 RLIMITS = {
@@ -152,7 +152,7 @@ def _bind(source: str, target: str, *, writable: bool = False) -> dict[str, Any]
 
 def _bind_system(path: str) -> dict[str, Any]:
     """Show a system folder read-only. A mount below whose server is dead does not delay this: no file system is asked."""
-    return _mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in _SOFTWARE else _bind(path, path)
+    return _mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else _bind(path, path)
 
 
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:

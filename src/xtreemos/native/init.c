@@ -43,11 +43,11 @@
  * behind their number, and then its environment, each with a NUL; with it come the descriptors 0, 1, 2 and so on. It closes the connection
  * and is that job's init, like any other. If the job has left the sandbox as it was, init connects again instead of ending.
  *
- *   init --launch [--subreaper] [--own-mounts] [--gid N] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
+ *   init --launch [--subreaper] [--own-mounts] [--gid N] [--console PID] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
  *
  * is an outer use: join cgroup v1 groups, take a fresh session keyring, close every descriptor above 2 (--keep N: above
  * N), then exec; with --program the file open as FD, where PROG is but its name. It runs before crun, where all of that costs microseconds.
- * --own-mounts and --gid are for CRIU: see foundation/jobd/container.py.
+ * --own-mounts, --gid and --console are for CRIU: see foundation/jobd/container.py.
  *
  *   init --scatter
  *
@@ -869,7 +869,7 @@ static int is_as_new(const struct self *before, const char *fifo)
 {
     struct self now;
     look_at_self(&now);
-    return !memcmp(before, &now, sizeof now) && kill(-1, 0) && errno == ESRCH && !access(fifo, W_OK) && is_empty("/dev/shm") &&
+    return !memcmp(before, &now, sizeof now) && kill(-1, 0) && errno == ESRCH && !access(fifo, W_OK) && access("/dev/console", F_OK) && is_empty("/dev/shm") &&
            is_empty("/dev/mqueue") && is_shared_or_empty("/tmp") && is_shared_or_empty("/var/tmp") && has_no_rows("/proc/sysvipc/shm") &&
            has_no_rows("/proc/sysvipc/sem") && has_no_rows("/proc/sysvipc/msg");
 }
@@ -944,6 +944,21 @@ static void join_group(const char *folder)
     close(fd);
 }
 
+/* Show a container its first terminal as /dev/console, as crun does for one that it gives a terminal. */
+static void show_console(long pid)
+{
+    char path[64];
+    int status;
+    snprintf(path, sizeof path, "/proc/%ld/ns/mnt", pid);
+    pid_t child = fork();
+    if (!child) {
+        if (setns(open(path, O_RDONLY), CLONE_NEWNS)) die(path);
+        if (open("/dev/console", O_WRONLY | O_CREAT | O_EXCL, 0600) >= 0 && mount("/dev/pts/0", "/dev/console", NULL, MS_BIND, NULL)) die("/dev/console");
+        _exit(0);
+    }
+    if (waitpid(child, &status, 0) != child || status) _exit(125);
+}
+
 static int launch(int argc, char **argv)
 {
     unsigned keep = 2;
@@ -960,6 +975,7 @@ static int launch(int argc, char **argv)
         if (i + 1 >= argc) usage(argv[i]);
         if (!strcmp(argv[i], "--group")) join_group(argv[++i]);
         else if (!strcmp(argv[i], "--gid")) { if (setgid((gid_t)number(argv[++i], 10))) die("--gid"); }
+        else if (!strcmp(argv[i], "--console")) show_console(number(argv[++i], 10));
         else if (!strcmp(argv[i], "--keep")) keep = (unsigned)number(argv[++i], 10);
         else if (!strcmp(argv[i], "--program")) program = (int)number(argv[++i], 10);
         else usage(argv[i]);

@@ -176,9 +176,7 @@ class Carried:
 
     def route(self, link: int, channel: int, offsets: Mapping[int, int]) -> Stream:
         """Have the frames go there, from `offsets` on; return the input as the new caller finds it."""
-        if self._was_routed:  # the one before may still be speaking
-            self.unroute()
-            self._carrier.settle(self._number)
+        self.cut_off()
         streams = self.streams()
         for number in offsets.keys() & OUTPUTS:
             if streams[number].base < offsets[number] <= streams[number].end:
@@ -186,6 +184,12 @@ class Carried:
         self._was_routed = True
         self._carrier.route(self._number, link, channel)
         return streams[STDIN]
+
+    def cut_off(self) -> None:
+        """Return when whoever was attached says and hears nothing more."""
+        if self._was_routed:
+            self.unroute()
+            self._carrier.settle(self._number)
 
     def unroute(self) -> None:
         """Nobody is attached."""

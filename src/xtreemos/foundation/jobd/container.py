@@ -56,9 +56,11 @@ class Runtime:
             run += ["--preserve-fds", str(handed_on)]
         return self._words(request, launch, ["run", *run])
 
-    def save_argv(self, request: StartRequest, images: str, uid: int) -> list[str]:
-        """Return the command line that saves the container of `request`, whose user is `uid`, and leaves it as it is."""
-        return self._words(request, ["--gid", str(uid)], ["checkpoint", "--leave-running", *_places(request, images)])
+    def save_argv(self, request: StartRequest, images: str, uid: int, pid: int) -> list[str]:
+        """Return the command line that saves the container of `request`, whose user is `uid` and init `pid`, and leaves it as it is."""
+        # only for a terminal that is mounted somewhere CRIU makes it before it forks, so that all processes have it as theirs
+        console = ["--console", str(pid)] if request.spare and request.stdio is Stdio.PTY else []
+        return self._words(request, [*console, "--gid", str(uid)], ["checkpoint", "--leave-running", *_places(request, images)])
 
     def _words(self, request: StartRequest, launch: list[str], command: list[str]) -> list[str]:
         log = str(job_folder(request) / "crun.log")

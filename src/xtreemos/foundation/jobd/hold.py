@@ -85,7 +85,7 @@ class Hold:
         try:
             saved = self._job.saved()
             Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
-            argv = self._runtime.save_argv(request, images, self._wanted.uid)
+            argv = self._runtime.save_argv(request, images, self._wanted.uid, self._job.pid or 0)
             env = self._runtime.criu_env(request, []) | {"CRIU_JOB_ROOT": f"/proc/{self._job.pid}/root"}
             child = self._runtime.spawn(argv, [said, says, says], env)
         except (OSError, XosError) as error:

@@ -326,8 +326,10 @@ class Job:
     def leave(self, to: dict[str, Any]) -> None:
         """End the job here, which was saved and has not run since. Its streams do not end: they go on at `to`."""
         self._apply(Moved(to))
-        self._cgroups.kill(self.group)
+        if self._carried:
+            self._carried.cut_off()
         self._let_go_of_streams()
+        self._cgroups.kill(self.group)
 
     # --- life --------------------------------------------------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import logging
 import secrets
 import time
@@ -22,7 +23,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import cgroup_path
 from xtreemos.foundation.jobd.container import remove_tree
 from xtreemos.foundation.jobd.model import SPARES
-from xtreemos.foundation.mountinfo import identity
+from xtreemos.foundation.mountinfo import MountsBelow, identity
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.resolver import find_resolver
 from xtreemos.foundation.sandbox import SandboxSpec
@@ -33,7 +34,6 @@ WAITING_MAX = 32
 EACH_MAX = 8  # of one user
 MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a long one has started undisturbed
 IDLE_S = 60.0
-AGE_S = 600.0  # what is mounted below /usr and /opt is not compared
 LOOK_S = 1.0
 PIDS_MAX = 4096
 
@@ -45,15 +45,18 @@ class Kind:
     vo: str
     user: str
     sandbox: SandboxSpec
-    mounted: tuple[bytes, ...]
+    mounted: tuple[object, ...]
+
+
+_software = functools.cache(lambda: MountsBelow(sandbox.SOFTWARE))
 
 
 def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:
     """Return which spares fit a job whose home is mounted."""
     resolver = find_resolver()
-    sources = [described.home, described.init_path, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
+    sources = [described.home, described.init_path, *described.system.folders, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
     roots = ("/".join(path.split("/")[:3]) if path.startswith(f"{GRID_FILES}/") else path for path in sources)  # to find a volume would ask its server
-    return Kind(vo, user, sandbox.spare_of(described), tuple(map(identity, roots)))
+    return Kind(vo, user, sandbox.spare_of(described), (*map(identity, roots), _software().now()))
 
 
 @dataclass(slots=True, eq=False)
@@ -63,7 +66,6 @@ class Spare:
     name: str
     kind: Kind
     sid: str
-    made_s: float
     used_s: float
     netns: str | None = None
     cpu_s: float = 0.0
@@ -102,7 +104,7 @@ class Spares:
         due, self._due = self._due, {}
         for kind, sid in due.items():
             if not any(one.kind == kind and not one.has_job for one in self._all):
-                spare = Spare(f"spare-{secrets.token_hex(6)}", kind, sid, time.monotonic(), time.monotonic())
+                spare = Spare(f"spare-{secrets.token_hex(6)}", kind, sid, time.monotonic())
                 self._all.append(spare)
                 self._some.set()
                 self._beside.start(self._keep(spare), spare.name)
@@ -164,7 +166,7 @@ class Spares:
         self.discard(lambda one: is_meant(one.kind, one.sid))
 
     async def tidy(self, rules: Callable[[], object]) -> None:
-        """End those that are idle or old, and all when what `rules` returns has changed; for ever."""
+        """End those that are idle, and all when what `rules` returns has changed; for ever."""
         while True:
             await self._some.wait()
             known = rules()
@@ -177,4 +179,4 @@ class Spares:
 
     def look(self, now_s: float, *, is_changed: bool = False) -> None:
         """End those whose time is over."""
-        self.discard(lambda one: is_changed or now_s - one.made_s > AGE_S or (not one.has_job and now_s - one.used_s > IDLE_S))
+        self.discard(lambda one: is_changed or (not one.has_job and now_s - one.used_s > IDLE_S))
