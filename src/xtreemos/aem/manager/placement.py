@@ -33,10 +33,12 @@ class Need:
     node: str | None = None
     depth: int = 0
     """How many ancestors it has."""
+    service: str = ""
+    """Of which it is a copy."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Need:
-        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors))
+        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors), spec.service)
 
     def describe(self) -> str:
         """Say it as a user would write it."""
@@ -150,12 +152,14 @@ class NodeView:
         deep = [job.need for job in self.jobs.values() if job.need.depth >= need.depth] if lent else []
         return len(deep) < lent and sum(one.memory_bytes or 0 for one in (*deep, need)) <= self.capacity.memory_bytes
 
-    def rank(self) -> tuple[float, float]:
-        return (self.capacity.slots - len(self.jobs), self.capacity.cpus - self.cpus_used)
+    def rank(self, need: Need) -> tuple[int, float, float]:
+        """The higher the better. Copies of a service keep apart, or they would all die with one machine."""
+        copies = sum(job.need.service == need.service and not job.row.cancelled for job in self.jobs.values()) if need.service else 0
+        return (-copies, self.capacity.slots - len(self.jobs), self.capacity.cpus - self.cpus_used)
 
 
 def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) -> tuple[NodeView, int] | str:
-    """Return the node with the most room that may take `job` and how many may, or the line that says why there is none now."""
+    """Return the best node that may take `job` and how many may, or the line that says why there is none now."""
     need, best, full, among, refused = job.need, None, 0, 0, []
     for node in nodes:
         if not node.is_fresh(now_s) or node.draining or not node.could_take(need, matches):
@@ -169,7 +173,7 @@ def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) 
             full += 1
         else:
             among += 1
-            best = node if best is None or node.rank() > best.rank() else best
+            best = node if best is None or node.rank(need) > best.rank(need) else best
     return (best, among) if best else _why_none(need, full, refused)
 
 
