@@ -19,7 +19,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.stream import stream_info
 from xtreemos.groups import calls, copies
-from xtreemos.groups.log import GroupLog
+from xtreemos.groups.log import PULL, GroupLog
 from xtreemos.infra.log import machine, names, wire
 from xtreemos.replicated import ObjectState, replicated
 
@@ -165,18 +165,16 @@ async def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(grid, fol
         return next(ledger.state.object.value for _log, ledger, _done in copy if ledger.state.object.value == value)
 
     def run():
-        late, quick, log = copy(), copy(), GroupLog("sim.sum")
+        late, quick, log, count = copy(), copy(), GroupLog("sim.sum"), 0
         next(late)
-        for number in range(1, 3001):
-            log.bus.send(names.log_topic("sim.sum"), wire.dump_records([wire.Record("0.a.1", number, number - 1, ["add", [1], {}, 0.0])]))
-        assert until_sum(quick, 3000) == 3000
-        while not said:  # it reads on, and what it lacks is thrown away one day
-            log.ask("trim")
-            log.append(names.RECORD, b"nonsense")
-            next(late)
-            next(quick)
-        assert until_sum(late, 3000) == 3000
-        assert log.ask("open")[0]["told"], "a snapshot was kept"
+        # Until more is thrown away than the late one was sent unasked. Not every snapshot that is due is kept: that depends on the machine.
+        while json.loads(log.ask("open")[1] or "{}").get("kept", 0) < 2 * PULL:
+            for _ in range(50):
+                count += 1
+                log.append(names.RECORD, wire.dump_records([wire.Record("0.a.1", count, count - 1, ["add", [1], {}, 0.0])]))
+            assert until_sum(quick, count) == count
+        log.ask("trim")
+        assert until_sum(late, count) == count
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(machine, "SNAPSHOT_WEIGHT", 10_000)
