@@ -42,12 +42,13 @@ def test_a_node_that_can_only_call_out_runs_programs_and_takes_ssh_and_loses_no_
     """
     assert grid.out(f"set -e; {script}") == "n2\nn2\n"
     assert re.search(r"relays for n2: \d+ connections, [1-9]\d+ MiB so far, at most 100 MiB/s", grid.out("xos status", user=None))
-    grid.out("""(r -- sh -c 'n=0; until [ -e end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >last' >out; touch over) </dev/null &>/dev/null &
+    there = f"cd {grid.out('mktemp -dp $HOME').strip()} || exit"  # other tests leave an `end` and an `out` in the home
+    grid.out(f"""{there}; (r -- sh -c 'n=0; until [ -e end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >last' >out; touch over) </dev/null &>/dev/null &
         until [ -s out ]; do sleep 0.05; done""")
     for node in ("n1", "n2"):
         grid.out(f"kill -9 {grid.pid(node, 'xosd')}", user=None, node=node)
-        grid.out("n=$(wc -l <out); until [ $(wc -l <out) -gt $((n + 20)) ]; do sleep 0.05; done")
-    grid.out("touch end; until [ -e over ]; do sleep 0.05; done; seq $(cat last) | cmp - out && rm end over last out")
+        grid.out(f"{there}; n=$(wc -l <out); until [ $(wc -l <out) -gt $((n + 20)) ]; do sleep 0.05; done")
+    grid.out(f"{there}; touch end; until [ -e over ]; do sleep 0.05; done; seq $(cat last) | cmp - out")
 
 
 @pytest.mark.parametrize("wall", [False], indirect=True)

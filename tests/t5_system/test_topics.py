@@ -118,7 +118,8 @@ def test_who_is_suspended_hears_nothing_more(grid, started):
         assert "xos: " in heard.stderr.read()
     finally:
         grid.out("xos vo restore bob")
-        grid.sh("xos logout", user="bob", node="n2")
+        for node in ("n1", "n2"):  # all his sessions are void; the next command logs him in again
+            grid.sh("xos logout", user="bob", node=node)
 
 
 def test_who_is_no_member_is_not_let_in(grid):

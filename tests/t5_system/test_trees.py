@@ -43,7 +43,7 @@ def test_a_detached_make_goes_on_after_its_user_has_logged_out(grid):
         "until [ -e go ]; do sleep 0.05; done; make -s -j3; job=$(echo typed | xos sub -- cat); xos wait; xos logs $job; xos whoami"
     )
     job = grid.out(
-        f"mkdir -p made; cd made; rm -f *; cat >Makefile; xos sub --node n2 -- sh -c '{driver}'",
+        f"set -e; rm -rf made; mkdir made; cd made; cat >Makefile; xos sub --node n2 -- sh -c '{driver}'",
         stdin=makefile.encode(),
         user="bob",
     ).strip()
