@@ -62,6 +62,8 @@ class Crossings:
 
     It is no crossing if this kernel itself has moved the inode since the thread found it first. A rename locks both directories, so that was before this rename,
     which looks up its *first* name now. A stand-in there would take the place of the real directory, and the kernel drops what is mounted below that.
+    Our helper process takes no lock if the kernel has the name already, and is heard late. So its word counts only against what was found before it was asked,
+    and under another name: it may have looked between the two look-ups of a rename.
     Rejected: to read the names from the program's memory (`/proc/TID/mem`). A program that maps it from a file system of its own could make us wait for ever.
 
     A thread may have found the first name before this rename, and be on its way through the second one: `rename("new/a", "new/b")` by a program that has seen
@@ -75,17 +77,26 @@ class Crossings:
         """By thread: under the last name, and under the one before. The kernel may look up a name twice in a row."""
         self._misled: set[int] = set()
         self._looks = 0
-        self._moved: dict[int, int] = {}
-        """By inode: after which look-up this kernel moved it; the latest last."""
+        self._moved: dict[int, tuple[int, Place | None]] = {}
+        """By inode: after which look-up this kernel moved it, and where our helper has seen it; the latest last."""
         self._moved_before = 0
         """After which look-up the last one was moved that is not remembered."""
 
+    @property
+    def looks(self) -> int:
+        """The number of the last look-up."""
+        return self._looks
+
     def moved(self, ino: int) -> None:
-        """This kernel has moved an inode to another name."""
-        self._moved.pop(ino, None)
+        """This kernel has renamed an inode."""
+        self.seen(ino, None, self._looks)
+
+    def seen(self, ino: int, place: Place | None, asked_after: int) -> None:
+        """Our helper process has made the kernel know an inode by this name; it was asked to after that look-up."""
+        last = self._moved.pop(ino, (0, None))
         if len(self._moved) >= MOVES_MAX:
-            self._moved_before = self._moved.pop(next(iter(self._moved)))
-        self._moved[ino] = self._looks
+            self._moved_before = max(self._moved_before, self._moved.pop(next(iter(self._moved)))[0])
+        self._moved[ino] = (asked_after, place) if asked_after >= last[0] else last
 
     def meets(self, thread: int, place: Place, ino: int) -> bool:
         """Note what a thread finds. Return whether it has found the same under another name just before, and this kernel has not moved it since."""
@@ -97,7 +108,8 @@ class Crossings:
                 self._found.clear()
                 self._misled.clear()
         self._found[thread] = ((place, ino, self._looks), before)
-        return before[1] == ino and before[2] > self._moved.get(ino, self._moved_before)
+        after, seen_at = self._moved.get(ino, (self._moved_before, None))
+        return before[1] == ino and (before[2] > after or before[0] == seen_at)
 
     def stand_in(self, q: m.Lookup, mode: int) -> m.Entry:
         """Return what is shown to a thread that renames: of the same type as what it renames, and its own, so that the kernel leaves all else to the MRC."""
@@ -234,15 +246,15 @@ class Moves:
         return self.vacant.get(q.pid) == (q.nodeid, q.name) and self.client.session_of(self.client.ino_of(q.nodeid)).link.is_retried
 
     def _look_at(self, q: m.Lookup, inode: Inode) -> None:
-        look = asyncio.ensure_future(self._look(q, inode))
+        look = asyncio.ensure_future(self._look(q, inode, self.crossings.looks))
         self.moved[q.pid] = Moved(q.nodeid, q.name, inode, look)
         self.client.start(look)
 
-    async def _look(self, q: m.Lookup, inode: Inode) -> None:
+    async def _look(self, q: m.Lookup, inode: Inode, asked_after: int) -> None:
         try:
             if await self.client.probe.look_up(q.nodeid, q.name):
                 inode.kernel.name((self.client.ino_of(q.nodeid), q.name))
-                self.crossings.moved(inode.ino)
+                self.crossings.seen(inode.ino, (q.nodeid, q.name), asked_after)
         finally:
             self.moved.pop(q.pid, None)
 

@@ -43,6 +43,15 @@ def test_what_this_kernel_has_moved_itself_since_is_no_crossing(monkeypatch, mov
     assert crossings.meets(5, B, 1) == met
 
 
+@pytest.mark.parametrize(("place", "is_asked_first", "met"), [(A, False, True), (B, True, True), (B, False, False)], ids=str)
+def test_our_helper_hides_no_crossing_if_it_is_heard_between_the_two_look_ups_of_a_rename(place, is_asked_first, met):
+    crossings = Crossings()
+    first = crossings.looks
+    crossings.meets(5, A, 1)
+    crossings.seen(1, place, first if is_asked_first else crossings.looks)
+    assert crossings.meets(5, B, 1) == met
+
+
 def test_who_asks_for_something_in_a_stand_in_is_to_begin_anew_and_shown_what_is_there():
     crossings = Crossings()
     crossings.meets(5, A, 1)
