@@ -189,10 +189,8 @@ def _account(request: Request) -> pwd.struct_passwd:
 def _become_user(request: Request, account: pwd.struct_passwd, passwords: Mapping[str, str]) -> dict[str, str]:
     """Drop to the user in a fresh keyring and a logged-in session; return the environment. The working folder is HOME."""
     runtime = f"/run/user/{account.pw_uid}"
-    if not os.path.isdir(runtime):
-        os.makedirs(runtime)
-        os.chmod(runtime, 0o700)
-        os.chown(runtime, account.pw_uid, account.pw_gid)
+    os.makedirs(runtime, mode=0o700, exist_ok=True)  # another first command may be just as far
+    os.chown(runtime, account.pw_uid, account.pw_gid)
     env = {
         **_root_env(),
         "HOME": account.pw_dir,
