@@ -16,6 +16,7 @@ from typing import Final
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.daemon import run_server
+from xtreemos.foundation.files import write_atomically
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.doors import serve_until
 from xtreemos.xtreemfs.mrc.group.member import Member
@@ -26,6 +27,12 @@ log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
 PORT_FILE: Final = "port"
+
+
+def _noted_port(path: Path) -> int | None:
+    """Return the port in a file, if any: earlier versions did not sync it, so a power cut may have left it empty."""
+    text = path.read_bytes() if path.exists() else b""
+    return int(text) if text.isdigit() else None
 
 
 class Standbys:
@@ -63,13 +70,13 @@ class Standbys:
         if not self._found.host:
             return 0
         path = self._found.folder / group / PORT_FILE
-        taken = {int(one.read_text()) for one in self._found.folder.glob(f"*/{PORT_FILE}") if one != path}
-        if path.exists() and int(path.read_text()) in self._found.ports:
-            return int(path.read_text())
+        taken = {_noted_port(one) for one in self._found.folder.glob(f"*/{PORT_FILE}") if one != path}
+        if (noted := _noted_port(path)) in self._found.ports:
+            return noted
         port = next((port for port in self._found.ports if port not in taken), None)
         if port is not None:
             path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-            path.write_text(str(port))
+            write_atomically(path, str(port).encode())
         return port
 
     def _options(self, group: str, port: int) -> Options:
