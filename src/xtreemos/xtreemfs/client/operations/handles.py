@@ -346,8 +346,9 @@ class Leases:
         """
         client = self.client
         mode = "w" if level == Level.WRITE else "r"
-        outdated = False
-        for attempt in range(TRIES):
+        outdated, tries = False, TRIES
+        refused: set[int] = set()  # versions of the layout: after a server's death copies are struck out and made, each time under a new one
+        while (tries := tries - 1) >= 0:
             with client.pages.pending(inode, span, write=writes):
                 op = op or session.begin(inode.ino, level, q, span=span, cuts=cuts)
                 go = await session.ready(op)
@@ -355,19 +356,21 @@ class Leases:
             # A recall on the heels of the grant has marked the attributes as old; they are true as long as the lease is there.
             fresh = inode.fresh or (inode.true_until_released and session.holder.level(inode.ino) >= level)
             if not missing and (fresh or go.direct):
-                dirty = level == Level.WRITE
+                dirty, version = level == Level.WRITE, inode.layout.version if inode.layout is not None else 0
                 try:
                     return await work(go)
                 except FuseError as error:
                     if error.errno not in {errno.EACCES, errno.ESTALE, LOST}:
                         raise
-                    if outdated if error.errno == LOST else attempt:
+                    if outdated if error.errno == LOST else version in refused or len(refused) >= TRIES:
                         raise FuseError(errno.EIO) from None
                     if error.errno == LOST:
                         outdated = True
                         data = client.data_of(inode)
                         await data.renewal.outdate(data.striped)
                     else:
+                        tries = TRIES
+                        refused.add(version)
                         inode.capabilities.clear()
                         await session.renew()
                 finally:
