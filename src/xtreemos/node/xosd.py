@@ -192,7 +192,7 @@ class Xosd:
             quiet=self.serving.quiet,
             gids=self.guests.gids,
             shown=self.guests.shown,
-            adopt_net=lambda path: None if self.nets is None else self.nets.adopt(path),
+            adopt_net=lambda key: None if self.nets is None else self.nets.adopt(key),
             open_display=self.displays.open,
             decided=self._note_program,
             origin_of=self.moves.checkpoints.origin_of,

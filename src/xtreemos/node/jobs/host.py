@@ -70,7 +70,7 @@ class Host:
     gids: Callable[[str, str], tuple[int, ...]] = lambda _user, _vo: ()
     shown: Callable[[str, str], str] = lambda user, _vo: user
     """What a member of a VO is called in jobs on this machine."""
-    adopt_net: Callable[[str | None], str | None] = lambda _path: None
+    adopt_net: Callable[[str], str | None] = lambda _key: None
     open_display: Callable[[str], object] = lambda _netns: None
     prepare_part: Callable[[Part, str | None], Awaitable[None]] = _no_parts
     decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None

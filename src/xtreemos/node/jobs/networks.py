@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterable
+from collections.abc import Mapping
 
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
@@ -23,10 +23,10 @@ KEPT_MAX = 48  # networks that wait after a burst of jobs; each costs the kernel
 class Nets:
     """The pool of one node."""
 
-    def __init__(self, pool: JobNetPool, kept: Iterable[str] = ()) -> None:
-        """`kept`: networks of jobs that an earlier daemon started and that still run."""
+    def __init__(self, pool: JobNetPool, kept: Mapping[str, str] | None = None) -> None:
+        """`kept`: networks of jobs that an earlier daemon started and that still run, by the jobs' keys."""
         self._pool = pool
-        self._kept = set(kept)
+        self._kept = dict(kept or {})
         self._filling: asyncio.Task[None] | None = None
 
     async def take(self, vo: str) -> JobNet:
@@ -37,15 +37,12 @@ class Nets:
             self._fill(vo)
         return net
 
-    def adopt(self, path: str | None) -> str | None:
-        """Return `path` if it is the network of a job of an earlier daemon, to be given back once; None if it was not kept.
+    def adopt(self, key: str) -> str | None:
+        """Return the network of a job of an earlier daemon, to be given back once; None if none was kept for it.
 
-        Numbers are used again: the network that an ended job had may by now be another job's.
+        Not by the path that the job names: the network that an ended job had may by now be another job's.
         """
-        if path not in self._kept:
-            return None
-        self._kept.discard(path)
-        return path
+        return self._kept.pop(key, None)
 
     def give_back(self, path: str, vo: str) -> None:
         """Take back the network of a VO's ended job; only jobs of that VO get it again."""
@@ -72,10 +69,10 @@ async def open_pool(paths: NodePaths, config: NodeConfig) -> Nets:
         rows = await peer.call("list", timeout_s=10)
     finally:
         peer.close()
-    keep = [str(row["meta"]["netns"]) for row in rows if (row.get("meta") or {}).get("netns") and row.get("exit") is None]
-    keep += [one.network for one in noted(paths) if one.network]
+    of_jobs = {row["job"]: str(row["meta"]["netns"]) for row in rows if (row.get("meta") or {}).get("netns") and row.get("exit") is None}
+    keep = [*of_jobs.values(), *(one.network for one in noted(paths) if one.network)]
     pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX, outgoing=config.network == "outgoing")
     await asyncio.to_thread(pool.open, keep, [str(network) for network in private_networks(config)])
-    nets = Nets(pool, keep)
+    nets = Nets(pool, of_jobs)
     nets._fill()  # noqa: SLF001  # the first networks are made while the rest of the daemon starts
     return nets

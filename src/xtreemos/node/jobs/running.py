@@ -208,7 +208,7 @@ def meta_of(running: Running) -> dict[str, Any]:
     }  # fmt: skip
 
 
-def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[[str | None], str | None]) -> Running:
+def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[[str], str | None]) -> Running:
     """Build it out of a row of jobd's list; `adopt_net` tells which network is still its own."""
     meta = row.get("meta") or {}
     found = Running(
@@ -223,7 +223,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         tty=bool(meta.get("tty")),
         started_at=float(meta.get("started_at") or 0),
         state=str(row.get("state", "running")),
-        netns=adopt_net(meta.get("netns")),
+        netns=adopt_net(row["job"]),
         array=str(meta.get("array", "")),
         keeper=row.get("pid"),
         left=" ".join(row.get("left") or ()),

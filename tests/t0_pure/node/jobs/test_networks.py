@@ -8,14 +8,14 @@ import pytest
 
 from xtreemos.foundation.jobnet import JobNet, JobNetPool
 from xtreemos.node.jobs.networks import Nets
+from xtreemos.node.jobs.running import running_of
 
 
-def test_only_a_network_that_was_kept_is_adopted_and_only_once(tmp_path):
-    nets = Nets(JobNetPool(tmp_path), kept=["/run/xtreemos/netns/xj44"])
-    assert nets.adopt("/run/xtreemos/netns/xj2") is None  # of a job that had ended: the number is another's by now
-    assert nets.adopt("/run/xtreemos/netns/xj44") == "/run/xtreemos/netns/xj44"
-    assert nets.adopt("/run/xtreemos/netns/xj44") is None
-    assert nets.adopt(None) is None
+def test_a_network_that_was_kept_is_adopted_by_its_own_job_only_and_once(tmp_path):
+    path = "/run/xtreemos/netns/xj44"
+    nets = Nets(JobNetPool(tmp_path), kept={"runs.1": path})
+    rows = [{"job": f"{job}.1", "meta": {"netns": path}} for job in ("ended", "runs", "runs")]
+    assert [running_of(row, row["job"][:-2], 1, nets.adopt).netns for row in rows] == [None, path, None]
 
 
 @pytest.fixture
