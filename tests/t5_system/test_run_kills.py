@@ -39,3 +39,11 @@ def test_each_program_runs_once_with_all_its_bytes_or_not_at_all_and_says_so(gri
     assert len(rows) == STARTS
     assert {n: how for n, how in failed.items() if how[:3] != ("75", "0", 0) or ("try again" not in how[3] and "not started" not in how[3])} == {}
     assert len(failed) <= LANES * (kills[VICTIMS[-1][1]] + kills[VICTIMS[-2][1]])
+
+
+def test_a_carrier_that_starts_for_a_program_keeps_none_of_its_pipes(grid):
+    grid.sh("pkill -9 -f '^xos-carrier session'", user=None)
+    assert grid.out("echo in | xos run --node n2 -- cat | cat") == "in\n"
+    held = grid.sh("for pid in $(pgrep -f '^xos-carrier session'); do readlink /proc/$pid/fd/*; done", user=None).stdout
+    assert b"socket:" in held
+    assert b"pipe:" not in held

@@ -110,7 +110,7 @@ class Agent:
             set_default(self.directory, vo)
         await self.ssh.start()
         self.session.tell(self._renewed)
-        self.session.keep()
+        self.session.keep(self.core.grid)
         self._beside.start(self.session.renew_for_ever(), "renew")
         ending = Ending(self.session, self.ghosts, is_void=self._is_void, say=self._say, leave=self._leave_vo, end=self._end)
         self._beside.start(ending.wait_revoked(), "revoked")
@@ -368,7 +368,7 @@ async def run(args: argparse.Namespace, secret: str) -> None:
             _answer(prolonged)
             return
         if args.resume:
-            session = kept_session(entry)
+            session = kept_session(entry, args.grid)
             if session is None:
                 raise PermissionRefused("no session lies in the keyring", "log in: xos login USER@VO")
         elif args.given:

@@ -68,7 +68,7 @@ class JobSession(Session):
         except RemoteError as error:  # whatever it is: a job whose rights have ended is killed, any other may wait for days
             raise TryLater(error.message) from error
 
-    def keep(self) -> None:
+    def keep(self, grid: Path) -> None:
         """Keep nothing."""
 
 

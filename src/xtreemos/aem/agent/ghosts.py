@@ -332,9 +332,11 @@ class _Ghost:
 
     def _receive(self) -> tuple[bytes, list[int]]:
         try:
-            message, fds, _, _ = socket.recv_fds(self._socket, wire.MESSAGE_BYTES_MAX + 16, wire.FDS_MAX, socket.MSG_CMSG_CLOEXEC)
+            message, fds, _, _ = socket.recv_fds(self._socket, wire.MESSAGE_BYTES_MAX + 16, wire.FDS_MAX)  # it ignores flags
         except ConnectionResetError:
             return b"", []
+        for fd in fds:  # a child of ours that had a ghost's pipe would hold up its reader for ever
+            os.set_inheritable(fd, False)
         return message, fds
 
     def _take_descriptors(self, first: Hello | str, fds: list[int]) -> None:

@@ -13,7 +13,8 @@ import random
 import ssl
 import time
 import zlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from pathlib import Path
 
 import msgspec
 from cryptography.hazmat.primitives import serialization
@@ -51,9 +52,13 @@ class _Kept(msgspec.Struct, frozen=True):
     root_sha256: bytes
 
 
-def keyring_name(vo: str) -> str:
-    """Description of the key that holds a session of `vo`."""
-    return f"xos:session:{vo}"
+def keyring_names(vo: str, grid: Path) -> tuple[str, str]:
+    """Return the description of the key that holds a session of `vo`, and the one that an older agent gave it.
+
+    A uid has one keyring for all grids and containers of a kernel, whose VOs may have one name.
+    """
+    status = grid.stat()
+    return f"xos:session:{vo}:{status.st_dev}:{status.st_ino}", f"xos:session:{vo}"
 
 
 class Session:
@@ -64,6 +69,7 @@ class Session:
         self.issued = issued
         self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity)
         self._on_renewed: Callable[[], Awaitable[None]] | None = None
+        self._key_names: tuple[str, ...] = ()
         self._renewing = asyncio.Lock()
         """Each renewal replaces the credentials that the next one shows."""
 
@@ -112,20 +118,23 @@ class Session:
         )
         return await Fabric.connect(settings, self.fabric_credentials)
 
-    def keep(self) -> None:
-        """Put the session into the kernel's keyring, until the credentials expire."""
+    def keep(self, grid: Path) -> None:
+        """Have the session in the kernel's keyring from here on, until the credentials expire. `grid`: the folder that its VO is known by."""
+        self._key_names = keyring_names(self.entry.vo, grid)
+        self._put_into_keyring()
+
+    def _put_into_keyring(self) -> None:
         left_s = max(1, self.credentials.expires_at - int(time.time()))
         secret = zlib.compress(pack(self.issued))  # a user has 20,000 bytes for all keys: five sessions so, else three
         try:
-            keyring.add(keyring_name(self.entry.vo), secret, keyring=keyring.USER_KEYRING, timeout_s=left_s)
+            keyring.add(self._key_names[0], secret, keyring=keyring.USER_KEYRING, timeout_s=left_s)
         except keyring.KeyringFailed as error:
             log.warning("%s; if this agent dies you must log in again", error)
 
     def forget(self) -> None:
         """Take the session out of the keyring. A kernel that refuses holds up no log-out: the credentials are void anyway."""
         try:
-            key = keyring.find(keyring_name(self.entry.vo), keyring=keyring.USER_KEYRING)
-            if key is not None:
+            for key in _keys(self._key_names):
                 keyring.revoke(key)
         except keyring.KeyringFailed as error:
             log.warning("%s", error)
@@ -151,7 +160,8 @@ class Session:
         return await self.cda.renew(password)
 
     async def _take_over(self) -> None:
-        self.keep()
+        if self._key_names:
+            self._put_into_keyring()
         if self._on_renewed is not None:
             await self._on_renewed()
 
@@ -216,13 +226,17 @@ def shared_session(entry: VoEntry, text: str) -> Session:
     return Session(entry, unpack(base64.b64decode(text)))
 
 
-def kept_session(entry: VoEntry) -> Session | None:
+def _keys(names: Iterable[str]) -> list[int]:
+    return [key for name in names if (key := keyring.find(name, keyring=keyring.USER_KEYRING)) is not None]
+
+
+def kept_session(entry: VoEntry, grid: Path) -> Session | None:
     """Return the session that an earlier agent left in the keyring, if it is still good."""
-    key = keyring.find(keyring_name(entry.vo), keyring=keyring.USER_KEYRING)
-    if key is None:
+    keys = _keys(keyring_names(entry.vo, grid))
+    if not keys:
         return None
     try:
-        secret = keyring.read(key)
+        secret = keyring.read(keys[0])
         issued = unpack(zlib.decompress(secret) if secret[:1] == ZLIB else secret)  # an older agent kept it as it was
     except keyring.KeyringFailed:
         return None

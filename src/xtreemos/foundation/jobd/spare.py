@@ -152,7 +152,8 @@ class Spare:
         if line is None:
             raise NoSpare(f"{self._request.job} does not wait")
         with line:
-            socket.send_fds(line, [order], fds, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+            line.setblocking(False)
+            socket.send_fds(line, [order], fds)
         self._job_ended = ended
 
     # -- its call ------------------------------------------------------------------------------------------------------------

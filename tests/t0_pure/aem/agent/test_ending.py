@@ -112,9 +112,7 @@ def issued_for(generation):
 
 
 @pytest.mark.parametrize("others", [0, 1])
-def test_a_session_goes_on_renewing_itself_if_its_user_logs_in_again_during_a_renewal(monkeypatch, others):
-    monkeypatch.setattr(Session, "keep", lambda _self: None)
-
+def test_a_session_goes_on_renewing_itself_if_its_user_logs_in_again_during_a_renewal(others):
     async def work():
         mine = Session(SimpleNamespace(trust=None, endpoints=[]), issued_for(0))
         mine.cda = RenewingCda(others)
