@@ -46,7 +46,7 @@ soak: setup  ## long runs with faults
 	@tools/parallel-clients.sh && XOS_ROUTERS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_routers.py tests/t5_system/test_relay_dies.py
 	@$(PYTHON) tools/run_tutorial.py --routers
 	@XOS_SERVICE_CUTS=20 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_service_faults.py
-	@XOS_STARTS=2000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_run_kills.py
+	@XOS_STARTS=2000 XOS_CARRIER_KILLS=1000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_run_kills.py tests/t5_system/test_jobd_carrier.py
 	@XOS_DEMOS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_demos.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
 	@XOS_ALL_PROGRAMS=1 XOS_KEEP_ROUNDS=200 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_moved_programs.py tests/t5_system/test_kept_faults.py
