@@ -43,7 +43,7 @@ soak: setup  ## long runs with faults
 	@tools/cpython-tests.sh && $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_futures_cpython.py
 	@tools/batch-clients.sh && XOS_CLIENTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_batch_clients.py
 	@XOS_STORY=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_shell_story.py
-	@tools/parallel-clients.sh && XOS_ROUTERS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_routers.py tests/t5_system/test_relay_dies.py
+	@tools/parallel-clients.sh && XOS_ROUTERS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_routers.py tests/t5_system/test_relay_dies.py tests/t5_system/test_long_line.py
 	@$(PYTHON) tools/run_tutorial.py --routers
 	@XOS_SERVICE_CUTS=20 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_service_faults.py
 	@XOS_STARTS=2000 XOS_CARRIER_KILLS=1000 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_run_kills.py tests/t5_system/test_jobd_carrier.py

@@ -10,9 +10,12 @@ import contextlib
 import os
 import statistics
 import subprocess
-import time
+import tempfile
+from pathlib import Path
 
+from entry import QUICK
 from packages import install_packages
+from peers.slurm import Slurm
 from shell import inside
 from xtreemos.lab import lab
 
@@ -54,6 +57,7 @@ wg set wg{n} listen-port 51820 private-key <(echo {key}) peer {peer} allowed-ips
 """
 BETWEEN_NODES = {"one TLS stream": f"{OTHER} tls", "wireguard-go": "10.9.2.2", "vxlan, not encrypted": "10.9.1.2"}
 IN_A_JOB = "xos run --nodes 2 --on '{}' -- sh -c '$XOS_RSH -n p1 python3 probe.py serve p1 & python3 probe.py ask p1; wait'"
+TIMED = "a=$EPOCHREALTIME; {}; echo $a $EPOCHREALTIME"
 JOBS = {"parts of a job": "node==n1 or node==n2", "the same by a relay": "node==n2 or node==n3"}
 
 
@@ -80,6 +84,22 @@ def measure(name: str, way: str) -> list[float]:
         return list(map(float, said(inside(name, "n1", f"python3 probe.py ask {BETWEEN_NODES[way]}")).split()))
 
 
+def starts(name: str, stack: contextlib.ExitStack) -> None:
+    """Print how long `true` takes as a job of four parts, of which two are behind routers, and by Slurm with four daemons on one machine."""
+    slurm = stack.enter_context(contextlib.closing(Slurm(tuned=True, nodes=4)))
+    work = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    slurm.open(work, QUICK)
+    assert slurm.box is not None
+    ways = {
+        "xos run --nodes 4 --each": inside(name, "n1", TIMED.format("xos run --nodes 4 --each -- true")),
+        "srun -N4": slurm.box.inside(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-ec", TIMED.format("srun -N4 true")]),
+    }
+    rounds = [{way: said(words).split() for way, words in ways.items()} for _ in range(15)]
+    print("\n| Four parts | Start to exit |\n|---|---|")
+    for way in ways:
+        print(f"| `{way}` | {statistics.median(float(one[way][1]) - float(one[way][0]) for one in rounds):.3f} s |")
+
+
 def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -95,10 +115,7 @@ def main() -> None:
         for way in results[0]:
             trip_us, rate = (statistics.median(one[way][at] for one in results) for at in range(2))
             print(f"| {way} | {trip_us:.0f} us | {rate:.0f} |")
-        for count, where in ((2, "not relayed"), (4, "cpus")):
-            began = time.perf_counter()
-            said(inside(name, "n1", f"for n in $(seq 10); do xos run --nodes {count} --on '{where}' -- true; done"))
-            print(f"a job of {count} parts, start to exit: {(time.perf_counter() - began) / 10:.2f} s")
+        starts(name, stack)
 
 
 if __name__ == "__main__":

@@ -18,11 +18,11 @@ SlurmdUser=root
 AuthType=auth/munge
 AuthInfo=socket=/run/munge.sock
 StateSaveLocation={work}/state
-SlurmdSpoolDir={work}/spool
+SlurmdSpoolDir={work}/spool/%n
 SlurmctldPidFile=/run/ctld.pid
-SlurmdPidFile=/run/d.pid
+SlurmdPidFile=/run/%n.pid
 SlurmctldLogFile={work}/ctld.log
-SlurmdLogFile={work}/d.log
+SlurmdLogFile={work}/%n.log
 ProctrackType=proctrack/linuxproc
 TaskPlugin=task/none
 MpiDefault=none
@@ -44,14 +44,14 @@ PriorityType=priority/basic
 MinJobAge=10
 SlurmdParameters=config_overrides
 NodeName=localhost CPUs=16 RealMemory=2000 State=UNKNOWN
-PartitionName=debug Nodes=localhost Default=YES MaxTime=INFINITE State=UP
 """
+MORE = "NodeName=more{number} NodeHostname=localhost Port=1700{number} CPUs=16 RealMemory=2000 State=UNKNOWN\n"
 PLAIN = """\
 SchedulerType=sched/backfill
 PriorityType=priority/basic
 NodeName=localhost CPUs={cpus} RealMemory=2000 State=UNKNOWN
-PartitionName=debug Nodes=localhost Default=YES MaxTime=INFINITE State=UP
 """
+PARTITION = "PartitionName=debug Nodes=ALL Default=YES MaxTime=INFINITE State=UP\n"
 CGROUP_V1 = "CgroupPlugin=cgroup/v1\nCgroupMountpoint=/sys/fs/cgroup\nCgroupAutomount=no\n"
 CGROUP_V2 = "CgroupPlugin=autodetect\nIgnoreSystemd=yes\n"
 
@@ -59,8 +59,9 @@ CGROUP_V2 = "CgroupPlugin=autodetect\nIgnoreSystemd=yes\n"
 class Slurm:
     """slurmctld, slurmd and munged on one machine; state on the same disk as everything else."""
 
-    def __init__(self, *, tuned: bool) -> None:
+    def __init__(self, *, tuned: bool, nodes: int = 1) -> None:
         self.tuned = tuned
+        self.more = range(1, nodes)
         self.kind = "tuned" if tuned else "plain"
         self.name = f"Slurm, {self.kind}"
         self.box: Box | None = None
@@ -86,12 +87,12 @@ class Slurm:
             ["munged", "--force", f"--key-file={key}", "--socket=/run/munge.sock", "--pid-file=/run/munged.pid", f"--log-file={work}/munged.log",
              f"--seed-file={work}/munged.seed", "--num-threads=10"],
             ["slurmctld", "-f", str(work / "slurm.conf"), "-c"],
-            ["slurmd", "-f", str(work / "slurm.conf"), "-N", "localhost"],
+            *(["slurmd", "-f", str(work / "slurm.conf"), "-N", node] for node in ("localhost", *(f"more{number}" for number in self.more))),
         ):  # fmt: skip
             box.call(command)
         self.drivers.append(Driver(box.inside(["env", f"SLURM_CONF={work}/slurm.conf"])))
         until_idle = (
-            "for i in $(seq 150); do sinfo -h -o %T | grep -qx idle && exit 0; read -t 0.2 < /dev/zero; done; sinfo; exit 1"
+            'for i in $(seq 150); do [ "$(sinfo -h -o %T)" = idle ] && exit 0; read -t 0.2 < /dev/zero; done; sinfo; exit 1'
         )
         box.call(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-c", until_idle])
 
@@ -162,7 +163,7 @@ class Slurm:
         return [f"{version}, {self.kind}: durable job state on disk, no accounting database, no sandbox, no cgroup limits"]
 
     def configuration(self) -> dict[str, str]:
-        text = COMMON + (TUNED if self.tuned else PLAIN)
+        text = COMMON + (TUNED if self.tuned else PLAIN) + "".join(MORE.format(number=number) for number in self.more) + PARTITION
         v2 = Path("/sys/fs/cgroup/cgroup.controllers").exists()
         slurm_conf = text.format(work="DIR", cpus=os.cpu_count() or 1)
         return {"slurm.conf": slurm_conf, "cgroup.conf": CGROUP_V2 if v2 else CGROUP_V1}
