@@ -43,9 +43,8 @@ SchedulerParameters=batch_sched_delay=0,sched_min_interval=0,sched_interval=1,de
 PriorityType=priority/basic
 MinJobAge=10
 SlurmdParameters=config_overrides
-NodeName=localhost CPUs=16 RealMemory=2000 State=UNKNOWN
+NodeName=s[1-{nodes}] NodeHostname={hosts} Port=[17001-{last_port}] CPUs=16 RealMemory=2000 State=UNKNOWN
 """
-MORE = "NodeName=more{number} NodeHostname=localhost Port=1700{number} CPUs=16 RealMemory=2000 State=UNKNOWN\n"
 PLAIN = """\
 SchedulerType=sched/backfill
 PriorityType=priority/basic
@@ -61,7 +60,7 @@ class Slurm:
 
     def __init__(self, *, tuned: bool, nodes: int = 1) -> None:
         self.tuned = tuned
-        self.more = range(1, nodes)
+        self.nodes = [f"s{number + 1}" for number in range(nodes)] if tuned else ["localhost"]
         self.kind = "tuned" if tuned else "plain"
         self.name = f"Slurm, {self.kind}"
         self.box: Box | None = None
@@ -87,7 +86,7 @@ class Slurm:
             ["munged", "--force", f"--key-file={key}", "--socket=/run/munge.sock", "--pid-file=/run/munged.pid", f"--log-file={work}/munged.log",
              f"--seed-file={work}/munged.seed", "--num-threads=10"],
             ["slurmctld", "-f", str(work / "slurm.conf"), "-c"],
-            *(["slurmd", "-f", str(work / "slurm.conf"), "-N", node] for node in ("localhost", *(f"more{number}" for number in self.more))),
+            *(["slurmd", "-f", str(work / "slurm.conf"), "-N", node] for node in self.nodes),
         ):  # fmt: skip
             box.call(command)
         self.drivers.append(Driver(box.inside(["env", f"SLURM_CONF={work}/slurm.conf"])))
@@ -163,9 +162,10 @@ class Slurm:
         return [f"{version}, {self.kind}: durable job state on disk, no accounting database, no sandbox, no cgroup limits"]
 
     def configuration(self) -> dict[str, str]:
-        text = COMMON + (TUNED if self.tuned else PLAIN) + "".join(MORE.format(number=number) for number in self.more) + PARTITION
+        count = len(self.nodes)
+        text = COMMON + (TUNED if self.tuned else PLAIN) + PARTITION
         v2 = Path("/sys/fs/cgroup/cgroup.controllers").exists()
-        slurm_conf = text.format(work="DIR", cpus=os.cpu_count() or 1)
+        slurm_conf = text.format(work="DIR", cpus=os.cpu_count() or 1, nodes=count, hosts=",".join(["localhost"] * count), last_port=17000 + count)
         return {"slurm.conf": slurm_conf, "cgroup.conf": CGROUP_V2 if v2 else CGROUP_V1}
 
     def daemons(self) -> list[tuple[str, Driver]]:
