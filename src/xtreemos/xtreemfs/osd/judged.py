@@ -12,6 +12,7 @@ from pathlib import Path
 import msgspec
 
 from xtreemos.foundation.files import write_atomically
+from xtreemos.xtreemfs.capability import is_before
 from xtreemos.xtreemfs.osd.boots import Boot
 
 log = logging.getLogger(__name__)
@@ -50,9 +51,12 @@ class Judged:
             self._write()
 
     def may_lack(self, mrc: str, there_s: int, now_s: int) -> bool:
-        """Whether a column of an MRC's file, which may have bytes since `there_s`, may lack some that another copy has."""
+        """Whether a column of an MRC's file, which may have bytes since `there_s`, may lack some that another copy has.
+
+        It may unless it is certainly younger than this boot: the two times are whole seconds, and of two clocks.
+        """
         self._look(now_s)
-        return there_s < self._told.since_s and mrc not in self._told.mrcs
+        return not is_before(self._told.since_s, there_s) and mrc not in self._told.mrcs
 
     def _write(self) -> None:
         if self._file is not None:

@@ -56,7 +56,9 @@ def test_a_copy_may_lack_something_until_its_mrc_has_judged_this_boot(tmp_path):
     boot, file = Boot("b1"), tmp_path / "judged"
     judged = Judged(boot, file, 1000)
     assert judged.may_lack("n1", 999, 1001)
-    assert not judged.may_lack("n1", 1000, 1001), "it was made since"
+    assert judged.may_lack("n1", 1000, 1001), "it was made in the second in which the power went"
+    assert judged.may_lack("n1", 1030, 1001), "its MRC's clock is ahead"
+    assert not judged.may_lack("n1", 1061, 1062), "it was made since"
     judged.note("n1", "b0", 1002)
     assert judged.may_lack("n1", 999, 1003), "that was about another boot"
     judged.note("n1", "b1", 1004)
