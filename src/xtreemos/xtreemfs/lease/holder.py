@@ -143,6 +143,11 @@ class Holder:
             return held.releasing.old_epoch
         return held.epoch if held.level == WRITE else 0
 
+    def releasing(self, ino: int) -> Level | None:
+        """Tell what stays by a release that the MRC has not answered; None if there is none."""
+        held = self._held.get(ino)
+        return held.releasing.level if held is not None and held.releasing is not None else None
+
     def generation(self, ino: int) -> int:
         """Tell a number that no other lease of this inode ever has; -1 if nothing is known of it."""
         held = self._held.get(ino)

@@ -185,6 +185,13 @@ class Recall:
         if update is not None:
             inode.told(update)
 
+    def disown(self, ino: int) -> None:
+        inode = self._core.inodes.get(ino)
+        if inode is not None:
+            inode.believe(False)
+            inode.displace()
+            inode.kernel.take_away()
+
     def suspended(self, session: Session, *, early: bool) -> None:
         self._core.grants.outdate_all()
         self._core.start(self._empty_kernel(session, early=early))
@@ -239,9 +246,7 @@ class Recall:
         for ino in inos:
             # Others have changed it since: nothing of ours, bytes or size, told or not, may go over theirs when we get it again.
             self.fail_dirty(ino)
-            inode = self._core.inodes.get(ino)
-            if inode is not None:
-                inode.kernel.take_away()
+            self.disown(ino)
         for row in locks:
             log.warning("a lock on inode %x was given to others while %s was away", row.ino, session.link.label)
             self._core.locks.lose(session.mrc, row)

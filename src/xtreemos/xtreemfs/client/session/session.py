@@ -177,6 +177,9 @@ class Caches(Protocol):
     def released(self, ino: int, level: Level, update: protocol.Update | None) -> None:
         """The MRC has heard it."""
 
+    def disown(self, ino: int) -> None:
+        """Others may change it from now on, and were not made to wait until our copies are dropped. Nothing of ours is lost."""
+
     def suspended(self, session: Session, *, early: bool) -> None:
         """Nothing may be answered from caches any more. `early`: the kernel may believe what it was told for some time yet."""
 
@@ -715,13 +718,29 @@ class Session:
             self.feed(h.Cut())
             return False
         self.token, self._call = token, call
-        self._changes.begin_life(welcome.life)
         self._former, self._anew = (), False
-        lost = self.lost_by(welcome)
-        self._caches.lost(self, lost, welcome.lost_locks)
-        self.feed(h.Opened(sent, lost))
-        self._tell_heard()
+        self.welcomed(welcome, sent)
         return True
+
+    def welcomed(self, welcome: protocol.Welcome, sent_s: float) -> None:
+        """The MRC has opened the session, as we asked at `sent_s`.
+
+        What we gave back without an answer was claimed, so it is among the lost if the release did arrive. From a session that has never
+        lapsed nothing is taken in any other way: then the MRC has our last word, and nothing is void.
+        """
+        has_lasted = bool(welcome.life) and welcome.life == self.life
+        self._changes.begin_life(welcome.life)
+        lost, taken = self.lost_by(welcome), []
+        for ino in lost:
+            level, epoch = self.holder.releasing(ino), self.holder.word_epoch(ino)
+            if has_lasted and level is not None and level < Level.WRITE:
+                self._caches.released(ino, level, self._caches.last_word(ino, epoch) if epoch else None)
+                self._caches.disown(ino)
+            else:
+                taken.append(ino)
+        self._caches.lost(self, taken, welcome.lost_locks)
+        self.feed(h.Opened(sent_s, lost))
+        self._tell_heard()
 
     def lost_by(self, welcome: protocol.Welcome) -> tuple[int, ...]:
         """Return which inodes were given to others. What was made asynchronously is claimed before the MRC has said that it heard of it: it may be news to it."""
