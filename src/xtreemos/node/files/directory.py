@@ -18,8 +18,9 @@ import msgspec
 from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.fabric.kv import open_bucket
+from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import standing
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
@@ -29,6 +30,7 @@ from xtreemos.xtreemfs.nodedirectory import applied
 
 KINDS = ("user", "revoked", "accepted", "rules", "mrc", "osd", "volume")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
+ASK_S = 0.4  # between questions to a directory that has not answered
 QUIET_S = 30
 """An OSD's record that says nothing new is written this seldom: each write goes into the VO's replicated log."""
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
@@ -195,8 +197,7 @@ async def change(runtime: VoRuntime, key: str, was: bytes | None, value: bytes) 
             async with asyncio.timeout(READ_S):
                 await _check_node(runtime, runtime.node)
                 await runtime.served_cda()  # what is written while the grid grows is lost
-                bucket = await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET)
-                held = await bucket.get(key)
+                bucket, held = await _read_soon(runtime, key)
         except (Unreachable, TimeoutError) as error:
             raise TryLater("the VO's directory cannot be changed now", "start most core nodes") from error
         if (None if held is None else msgspec.json.decode(held.value, type=MrcRecord)) != known:
@@ -204,6 +205,27 @@ async def change(runtime: VoRuntime, key: str, was: bytes | None, value: bytes) 
         with contextlib.suppress(KeyExists, RevisionMismatch):  # somebody was faster: look again
             await (bucket.create(key, value) if held is None else bucket.update(key, value, held.revision))
             return value
+
+
+async def _read_soon(runtime: VoRuntime, key: str) -> tuple[Bucket, Entry | None]:
+    """Read a record as soon as the fabric has a leader; the caller bounds the wait.
+
+    A question that went to a dead leader is repeated only seconds later, and programs stand still meanwhile. So others are asked beside it.
+    """
+
+    async def read() -> tuple[Bucket, Entry | None]:
+        bucket = await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET)
+        return bucket, await bucket.get(key)
+
+    tries: list[asyncio.Task[tuple[Bucket, Entry | None]]] = []
+    try:
+        while True:
+            tries.append(asyncio.create_task(read(), name=f"reading {key}"))
+            done, _waiting = await asyncio.wait(tries, timeout=ASK_S, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                return done.pop().result()
+    finally:
+        await cancel_all(tries)
 
 
 async def write(runtime: VoRuntime, key: str, value: bytes) -> None:

@@ -173,6 +173,21 @@ def test_of_two_servers_that_want_the_same_place_one_gets_it(monkeypatch):
     assert change(monkeypatch, Bucket(None), first, ours) is None
 
 
+def test_a_question_that_went_to_a_dead_leader_does_not_hold_up_a_take_over(monkeypatch):
+    class Leaderless(Bucket):
+        asked = 0
+
+        async def get(self, key):
+            self.asked += 1
+            if self.asked < 3:
+                await asyncio.Event().wait()
+            return await super().get(key)
+
+    monkeypatch.setattr(directory, "ASK_S", 0.01)
+    first, ours = server("n2"), server("n1", term=1, version=1)
+    assert change(monkeypatch, Leaderless(first), first, ours) == ours
+
+
 def test_only_servers_of_a_core_node_take_a_place_and_only_for_themselves(monkeypatch):
     with pytest.raises(PermissionRefused, match="no record of a metadata server on node n1"):
         change(monkeypatch, Bucket(None), None, server("n2"))
