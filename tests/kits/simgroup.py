@@ -216,7 +216,6 @@ class CopyProcess:
         self.link: Link | None = None
         self.taking: Any = None
         self.was = self.wanted = self.world.row
-        self.tried_s = 0.0
         self.beat = self.safe = 0
 
     def _opened(self) -> Trail:
@@ -235,6 +234,7 @@ class CopyProcess:
         if self.taking is not None:
             if self.taking.is_over:
                 held, is_definite, self.taking = self.taking.held, self.taking.is_definite, None
+                self.machine.tried(now_s)
                 if is_definite:
                     return  # and follow again
                 if held is None:
@@ -242,8 +242,8 @@ class CopyProcess:
                 elif held.node == self.node.name:
                     self._serve()
             return
-        if self.machine.is_due(self.node.name, row.standbys if row.node != self.node.name else (), now_s) and now_s > self.tried_s + 1.5:
-            self.tried_s, self.was = now_s, row
+        if self.machine.is_due(self.node.name, row.standbys if row.node != self.node.name else (), now_s):
+            self.was = row
             if self.link is not None:
                 self.link.broken, self.link = True, None
             self.wanted = Row(self.node.name, row.term + 1, row.version + 1)

@@ -19,7 +19,7 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.model import Standby, make_ino
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
-from xtreemos.xtreemfs.mrc.group import shipping
+from xtreemos.xtreemfs.mrc.group import following, shipping
 from xtreemos.xtreemfs.mrc.group.trail import open_trail
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
@@ -84,6 +84,20 @@ def test_a_new_primary_has_every_name_and_goes_on_with_sessions_and_numbers(tmp_
         late = await other.create(root, "late")
         assert late.entry.attr.ino > made[-1].entry.attr.ino
         assert late.entry.epoch > made[-1].entry.epoch, "what the old primary gave is fenced by it"
+
+    run(tmp_path, work)
+
+
+def test_clients_keep_their_sessions_however_late_a_server_takes_over(tmp_path, monkeypatch):
+    monkeypatch.setattr(following.Following, "heard_s", property(lambda self: self._machine.heard_s - 60))
+
+    async def work(group):
+        client, _root = await with_standbys(group)
+        await lose(group)
+        await group.until(lambda: group.record.node != GROUP and group.running[group.record.node].server is not None)
+        server = group.running[group.record.node].server
+        await group.until(lambda: server.leasing.table.next_wake() > server.leasing.now_s())  # it has looked who is late
+        assert (await again(group, client)).welcome.life == client.welcome.life
 
     run(tmp_path, work)
 

@@ -19,6 +19,8 @@ MARGIN_S = 1.0
 """The client stops so much earlier: for clocks whose rates differ (by up to 5 % each way), and for dropping what the kernel caches."""
 REOPEN_S = 0.5
 """A client whose session is over opens it again after so long."""
+RETURN_S = 3.0
+"""However late a server takes another one's place, clients have so long to find it: they may just have begun to dial the dead one."""
 RECALL_ANSWER_S = 45.0
 """A live client that leaves a recall unanswered for so long is not renewed any more: it ends up as if it were cut off."""
 LAPSED_S = 3600.0

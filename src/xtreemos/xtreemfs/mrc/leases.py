@@ -21,7 +21,7 @@ from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import table_model as table
-from xtreemos.xtreemfs.lease.model import Given, Need
+from xtreemos.xtreemfs.lease.model import LEASE_S, RETURN_S, Given, Need
 from xtreemos.xtreemfs.lease.table import Table
 from xtreemos.xtreemfs.mrc.answers import Allowed, Outbox, Pending, Plan
 from xtreemos.xtreemfs.mrc.errors import SessionOver
@@ -83,7 +83,8 @@ class Leasing:
         """`since_s`: when the server before us was heard last; it renewed no session later."""
         self.journal = journal
         self._loop = asyncio.get_running_loop()
-        self.table = Table(now_s() if since_s is None else since_s, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted)
+        started_s = now_s() if since_s is None else max(since_s, now_s() + RETURN_S - LEASE_S)
+        self.table = Table(started_s, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted)
         self._hooks = hooks
         self._note = note
         """Is told of refusals that no handler raises: those of an `rpc.Prompt`."""

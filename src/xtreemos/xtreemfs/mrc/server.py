@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Level, MrcRecord, Share, Standby
 from xtreemos.xtreemfs.mrc.actors import Actors, Ticketed, VerifyTicket
 from xtreemos.xtreemfs.mrc.errors import Replaced
-from xtreemos.xtreemfs.mrc.group.post import Post, read_note
+from xtreemos.xtreemfs.mrc.group.post import Post, read_note, standbys_of
 from xtreemos.xtreemfs.mrc.group.shipping import Shipping
 from xtreemos.xtreemfs.mrc.leases import Leasing
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -142,7 +142,7 @@ class Server:
         self._heard_s = heard_s
         eras = schema.to_eras(self.store.kv.get(schema.ERAS))
         self._term = max(record.term if record is not None else 0, eras[-1].term if eras else 0)
-        self._standbys = frozenset(one.node for one in record.standbys) if record is not None else frozenset()
+        self._standbys = standbys_of(record, read_note(options.folder))
         self.broken: asyncio.Future[XosError] = asyncio.get_running_loop().create_future()
         """Done when the disk failed: the process must end."""
         self.neighbours = Neighbours(directory, neighbour or self._neighbour, self._was_withdrawn)
@@ -194,10 +194,10 @@ class Server:
         self.worker.begin(self.core, self.opening, self.locking)
         if not sessions:
             self.worker.look_at_orphans()
-        note, folder = read_note(self._options.folder), self._options.folder
+        folder = self._options.folder
         self.post = Post(directory, folder, self.record())
         self.shipping = Shipping(
-            store, self.journal, self.post, (folder / KEYS_FILE).read_bytes(), standbys=self._standbys.union(note.standbys if note is not None else ()),
+            store, self.journal, self.post, (folder / KEYS_FILE).read_bytes(), standbys=self._standbys,
             has_begun=has_begun, home=self.core.group, reach=self._reach, replaced=self._was_replaced,
             is_anybody_late=lambda: self.leasing.table.is_anybody_late(self.leasing.now_s()),
         )  # fmt: skip

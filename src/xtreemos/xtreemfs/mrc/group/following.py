@@ -39,7 +39,6 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 0.2
 AGAIN_S: Final = 0.25  # between tries to reach the primary
 REFUSED_S: Final = 5.0  # at most, if it refuses us
-TRY_S: Final = 1.5  # between tries to take its place: meanwhile it may be followed again, if it is there after all
 KEY_FILE: Final = "signing.key"
 NEW: Final = "new"
 """Folder for a store that is being copied."""
@@ -104,7 +103,6 @@ class Following:
     async def run(self) -> MrcRecord:
         """Follow until this server is the primary; return its record. `close` then brings everything into the store."""
         link: asyncio.Task[None] | None = None
-        tried_s = 0.0
         try:
             while True:
                 link = link or asyncio.create_task(self._link(), name=f"following {self._group}")
@@ -117,12 +115,13 @@ class Following:
                 if record.node == self._place.node:
                     return record
                 standbys = [one.node for one in record.standbys]
-                if self._machine.is_due(self._place.node, standbys, now_s()) and self._trail is not None and now_s() > tried_s + TRY_S:
+                if self._machine.is_due(self._place.node, standbys, now_s()) and self._trail is not None:
                     await cancel_all([link])
-                    link, tried_s = None, now_s()
+                    link = None
                     taken = await self._take(record)
                     if taken is not None:
                         return taken
+                    self._machine.tried(now_s())
         finally:
             if link is not None:
                 await cancel_all([link])

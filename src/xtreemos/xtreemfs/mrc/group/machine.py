@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.mrc.group.model import (
     STILL_S,
     STUCK_S,
     TAKE_S,
+    TRY_S,
     Effect,
     Event,
     HangUp,
@@ -196,25 +197,32 @@ class Follower:
 
     def __init__(self, now_s: float) -> None:
         self.heard_s = now_s
-        """When the primary was heard last; from the start on, since what was promised before it is not known."""
+        """When the primary was heard last; from the start on, since what was promised before it is not known. Sessions are counted from then."""
+        self._quiet_s = now_s
+        """Since when we have listened and heard nothing."""
         self._seen_s = now_s
+        self._again_s = -math.inf
         self._released = False
 
     def hear(self, now_s: float) -> None:
         """The primary asks, or has answered."""
-        self.heard_s = self._seen_s = now_s
+        self.heard_s = self._quiet_s = self._seen_s = now_s
         self._released = False
 
     def release(self) -> None:
         """The primary has ended its work, and says so."""
         self._released = True
 
+    def tried(self, now_s: float) -> None:
+        """A try to take its place has failed. However long that took, we did not stand still: the silence before it counts on."""
+        self._seen_s, self._again_s = now_s, now_s + TRY_S
+
     def is_due(self, node: str, standbys: Collection[str], now_s: float) -> bool:
         """Tell whether to take the primary's place. Called some times a second. Of several standbys the first by name is the first to try."""
         if now_s - self._seen_s > STILL_S:
-            self.heard_s = now_s
+            self._quiet_s = now_s
         self._seen_s = now_s
-        if node not in standbys:
+        if node not in standbys or now_s < self._again_s:
             return False
         turn = sorted(standbys).index(node) * SILENT_S / 4
-        return self._released or now_s >= self.heard_s + TAKE_S + turn
+        return self._released or now_s >= self._quiet_s + TAKE_S + turn

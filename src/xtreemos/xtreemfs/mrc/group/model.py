@@ -22,6 +22,8 @@ STEADY_S: Final = 2.0
 """A copy is whole for so long before it becomes a standby."""
 STILL_S: Final = 1.0
 """A standby that did nothing for so long stood still itself: what it then takes for silence may wait in its sockets."""
+TRY_S: Final = 1.0
+"""Between a try to take the primary's place that has failed and the next: meanwhile it may be followed again, if it is there after all."""
 SPARE: Final = 2
 """There are standbys only if there are so many of them. Else the grid has lost a core node, and could not agree on anything if it lost another one: nobody
 could take the primary's place, and the primary could not give a dead standby up."""

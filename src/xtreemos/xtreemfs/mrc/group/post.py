@@ -39,6 +39,12 @@ def read_note(folder: Path) -> Note | None:
     return None
 
 
+def standbys_of(record: MrcRecord | None, note: Note | None) -> frozenset[str]:
+    """Return who may take the place of a server that starts. Those that it noted in a term before its record's are none: their place was taken since."""
+    nodes = frozenset(one.node for one in record.standbys) if record is not None else frozenset()
+    return nodes if note is None or (record is not None and note.term < record.term) else nodes.union(note.standbys)
+
+
 def note_following(folder: Path) -> None:
     """Note that the store is a copy from now on. Started again, its node must not take it for names that only it ever had, and write to its log."""
     if read_note(folder) is None:

@@ -13,6 +13,7 @@ from xtreemos.xtreemfs.mrc.group.model import (
     STILL_S,
     STUCK_S,
     TAKE_S,
+    TRY_S,
     HangUp,
     Joined,
     Left,
@@ -206,6 +207,16 @@ def test_a_standby_that_stood_still_itself_begins_to_wait_anew():
         assert not standby.is_due("b", ("b",), 100.0 + at * 0.5)
     assert standby.is_due("b", ("b",), 100.0 + TAKE_S)
     assert STILL_S < TAKE_S
+    assert standby.heard_s == 0.0, "no session was renewed meanwhile"
+
+
+def test_a_long_try_that_failed_is_repeated_soon_and_gives_a_dead_client_no_more_time():
+    standby = Follower(0.0)
+    assert [standby.is_due("b", ("b",), at / 2) for at in range(1, 7)][-1]
+    standby.tried(6.0)
+    assert not standby.is_due("b", ("b",), 6.0 + TRY_S / 2)
+    assert standby.is_due("b", ("b",), 6.0 + TRY_S)
+    assert standby.heard_s == 0.0
 
 
 A1, A2, B3, C3 = Era(0, 100, 1), Era(0, 200, 50), Era(1, 300, 80), Era(2, 301, 70)
