@@ -17,6 +17,7 @@ from xtreemos import topics
 from xtreemos.fabric.subjects import matches
 from xtreemos.groups import bus
 from xtreemos.infra.log import names
+from xtreemos.oss import replica
 
 HEARTBEAT = "NATS/1.0 100 Idle Heartbeat\r\n\r\n"
 
@@ -66,6 +67,7 @@ class FakeDoor:
             yield self
         finally:
             bus.close_all(PermissionError("the door was closed for good"))  # ends copies, too, which would go on trying
+            replica._forget()  # they learn it in their own threads, perhaps after the next test has begun
             topics.use_door("")
             self.loop.call_soon_threadsafe(self.stop.set)
             thread.join()

@@ -22,7 +22,7 @@ JOIN = {"job": JOB, "nodes": ["n1", "n2"]}
     [
         (Caller("node", vo=VO, name="n2"), "part.join", JOIN, "not-for-you"),
         (Caller("user", vo=VO, name="other"), "part.join", JOIN, "job-not-here"),
-        (Caller("user", vo=VO, name=USER), "part.join", JOIN | {"nodes": ["n1"]}, "usage"),
+        (Caller("user", vo=VO, name=USER), "part.join", JOIN | {"nodes": []}, "usage"),
         (Caller("user", vo=VO, name=USER), "part.link", LINK, "not-for-you"),
         (Caller("node", vo="other", name="n2"), "part.link", LINK, "job-not-here"),
         (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"user": "other"}, "job-not-here"),
@@ -36,7 +36,7 @@ def test_all_others_are_refused(tmp_path, caller, method, params, code):
     kit.jobd.known[f"{JOB}.1"] = {"job": f"{JOB}.1", "state": "running", "meta": meta, "exit": None, "started_at": 1.0}
 
     async def ask():
-        parts = Parts(kit.jobs, {})
+        parts = Parts(kit.jobs, {}, SimpleNamespace)
         parts._carriers[f"{JOB}.1"] = SimpleNamespace(nodes=JOIN["nodes"])
         async with kit.serving():
             with pytest.raises(XosError) as refused:

@@ -49,6 +49,7 @@ class Caller:
         self._topic, self._reply = names.log_topic(log.group), names.answer_topic(log.word, self._reader)
         self._wishes = Wishes(f"{log.ask('open')[0]['last']}.{self._reader}")
         self._is_forgotten = False
+        self._given_up: Exception | None = None
         self._by_members = by_members
         self._silence = "no member answers; is one running?" if by_members else "nobody answers"
         self._refusal = ""
@@ -93,8 +94,8 @@ class Caller:
             if not self._by_members:
                 bus.rounds.begin((self._reader, number))
             while (left_s := end - time.monotonic()) > 0:
-                if bus.broken is not None:
-                    raise bus.broken
+                if (error := self._given_up or bus.broken) is not None:
+                    raise error
                 tries, sent_at = tries + 1, time.monotonic()
                 with self._lock:
                     self._unsent[number] = None
@@ -123,6 +124,13 @@ class Caller:
         for number, answer in answers:  # without the lock, which each thread that wakes wants at once
             if (heard := self._waiting.get(number)) is not None:
                 heard.put(answer)
+
+    def give_up(self, error: Exception) -> None:
+        """End all calls by this error, later ones too: nobody reads their answers any more."""
+        with self._lock:
+            self._given_up = error
+            for waiting in self._waiting.values():
+                waiting.put(error)
 
     def close(self) -> None:
         """Say that no answers are needed any more."""

@@ -61,6 +61,8 @@ class Replica:
             with self._news:
                 self._error = error
                 self._news.notify_all()
+            with self._calling:
+                self._caller.give_up(error)
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float, what: str = "") -> bool:
         """Wait until the log has made it true. False after `timeout_s`, or ConnectionError if `what` is given."""
@@ -159,6 +161,8 @@ class Replica:
         """Have the log say something; returns the answer when our copy has come there."""
         while True:
             with self._calling:
+                if self._error is not None:
+                    raise self._error
                 if self._caller.is_over:
                     self._caller = Caller(GroupLog(self.group))
                 caller = self._caller

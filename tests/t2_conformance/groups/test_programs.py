@@ -164,6 +164,18 @@ def test_a_removed_space_is_empty_for_who_uses_it(door):
     assert list(bank) == ["b"]
 
 
+def test_who_waits_for_a_copy_that_has_failed_gets_its_error(door, monkeypatch):
+    one = replica.replica_of("sim.bank")
+
+    def fail(*_):
+        raise PermissionError("no more")
+
+    monkeypatch.setattr(machine.Ledger, "apply", fail)
+    for _ in range(2):
+        with pytest.raises(PermissionError, match="no more"):
+            one.take_turn()
+
+
 def test_who_listens_to_all_topics_of_a_word_hears_nothing_of_its_groups(door):
     with topics.topic("sim.>") as heard:
         bank = oss.space("sim.bank")
