@@ -73,14 +73,14 @@ class Job:
         return self.other(LISTING.replace(r"\"", '"'))
 
     def take(self, name=""):
-        return asyncio.run(Moments(self.node.paths).take(ALICE, self.id, self.attempt, self.groups.pids(self.name), name=name))
+        return asyncio.run(Moments(self.node.paths).take(ALICE, self.name, self.groups.pids(self.name), name=name))
 
     def go_back(self, moment):
         self.groups.kill(self.name)
-        Moments(self.node.paths).forget(self.id, self.attempt)
+        Moments(self.node.paths).forget(self.name)
         self.attempt += 1
         self.does("true")
-        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.id, self.attempt))
+        return asyncio.run(Moments(self.node.paths).go_back(ALICE, moment, self.name))
 
     def drop(self, moment):
         asyncio.run(Moments(self.node.paths).drop(ALICE, moment))

@@ -341,7 +341,7 @@ class RemoteRun:
             self._long_way, end = await LongWay.open(self.placement.call)
         how, self._how = self._how if self._retryable else self._how | How.OUTPUT_ENDS, How(0)
         await self._events.put(Line(end, how, int(said.get("stdin", 0))))
-        if not said.get("tells_emptied") and self.spec.tty is None:
+        if not said.get("tells_emptied"):
             await self._events.put(InputEmptied())
 
     def _leave_long_way(self) -> None:

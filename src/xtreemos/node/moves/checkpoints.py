@@ -92,8 +92,9 @@ class Checkpoints:
         await self._saver.check(running, drop=spec.drop_connections)
         async with self._saver.turn(running):
             place = await self._shelf(whose)
+            self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:
-                image = replace(held.image, moment=await self._saver.moments.take(whose, running.job, running.attempt, held.pids, name=name))
+                image = replace(held.image, moment=await self._saver.moments.take(whose, running.container, held.pids, name=name))
             return await self._store(place, running, name, image), held.stdin
 
     async def _store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
@@ -131,7 +132,7 @@ class Checkpoints:
         found = found or (await self._need(whose, spec.resume) if spec.resume else None)
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
-                began = await self._saver.moments.take(whose, running.job, running.attempt, (), name=spec.job)
+                began = await self._saver.moments.take(whose, running.container, (), name=spec.job)
                 await self._store(await self._shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
                 yield None
                 return
@@ -140,7 +141,7 @@ class Checkpoints:
             if image.members:
                 _check_same_streams(image.spec, spec)
                 self._saver.check_fit(running, image)
-            notes = await self._saver.moments.go_back(whose, image.moment, running.job, running.attempt)
+            notes = await self._saver.moments.go_back(whose, image.moment, running.container)
             self._saver.note_moment(running, image.moment)
             running.notes.extend([_goes_on(label), *notes])
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:

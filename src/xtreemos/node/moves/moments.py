@@ -47,12 +47,12 @@ class Moment(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Moments:
-    """See the module. All methods may raise Unreachable, and what `volume.folder_of` raises."""
+    """See the module. `group` is the name of a job's control group, by which the mount knows it. All methods may raise Unreachable, and what `volume.folder_of` raises."""
 
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
 
-    async def take(self, whose: Whose, job: str, attempt: int, pids: Sequence[int], *, name: str = "") -> bytes:
+    async def take(self, whose: Whose, group: str, pids: Sequence[int], *, name: str = "") -> bytes:
         """Return the record of this moment, at which a job is frozen or (no `pids`) has not started. All that it has written is on the disks then.
 
         `name`: of the checkpoint that it is for. Going back to a moment ends the others of that name: a node has died before it could `drop` them.
@@ -68,23 +68,23 @@ class Moments:
         for one in await asyncio.to_thread(_regular, whose, written):
             opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
         mapped = list({one.ino for one in written if one.fd == MAPPED} & opened.keys())
-        before = self._followed(whose, job, attempt)
+        before = self._followed(whose, group)
         followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), mark=f"{name}.moment")
         record = msgspec.msgpack.encode(Moment(followed.line, followed.number, name))
         try:
-            await self._tell(whose, job, attempt, followed, moment=True, open=list(opened.items()), mapped=mapped)
+            await self._tell(whose, group, followed, moment=True, open=list(opened.items()), mapped=mapped)
         except RemoteError:
             await self.drop(whose, record)
             raise
         return record
 
-    async def follow(self, whose: Whose, moment: bytes, job: str, attempt: int) -> None:
+    async def follow(self, whose: Whose, moment: bytes, group: str) -> None:
         """Note the changes of a job that goes on here, for this moment and all others of its line. To be called before it runs."""
-        line, followed = _moment(moment).line, self._followed(whose, job, attempt)
+        line, followed = _moment(moment).line, self._followed(whose, group)
         if followed is None or followed.line != line:
-            await self._tell(whose, job, attempt, await self._begin(whose, line))
+            await self._tell(whose, group, await self._begin(whose, line))
 
-    async def go_back(self, whose: Whose, moment: bytes, job: str, attempt: int) -> list[str]:
+    async def go_back(self, whose: Whose, moment: bytes, group: str) -> list[str]:
         """Undo what a job has changed since a moment, and `follow` it. Return lines for the user. It may be cut off, and done again.
 
         Raises:
@@ -94,10 +94,10 @@ class Moments:
         moments = await asyncio.to_thread(_moments_beside, whose, folder, at) if folder is not None else []
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
-        await self._tell(whose, job, attempt, await self._begin(whose, at.line))
-        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{job}.{attempt}")
+        await self._tell(whose, group, await self._begin(whose, at.line))
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}")
         # Later moments need what is replaced now: the job may be restarted from one of those next.
-        async with _program() as program, self._as_job(whose, f"{job}.{attempt}", program.pid, whole=moments[-1] > at.number):
+        async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)
         if done.refusal is not None:
             raise FilesCannotGoBack(*done.refusal)
@@ -122,16 +122,16 @@ class Moments:
                     if name.startswith(prefix) and number.isdigit() and int(number) < done.open_from:
                         await ask(self._paths, whose, "rmsnapshot", name=volume, snapshot=name)
 
-    def forget(self, job: str, attempt: int) -> None:
+    def forget(self, group: str) -> None:
         """A job does not run here any more."""
         for control in (self._paths.run / "fs").glob("*/mount.sock"):
             for suffix in (".followed", ".heir"):
-                (folder_beside(control) / f"{job}.{attempt}{suffix}").unlink(missing_ok=True)
+                (folder_beside(control) / f"{group}{suffix}").unlink(missing_ok=True)
 
-    def _followed(self, whose: Whose, job: str, attempt: int) -> Followed | None:
+    def _followed(self, whose: Whose, group: str) -> Followed | None:
         try:
             return msgspec.json.decode(
-                (folder_beside(control_of(self._paths, whose.vo)) / f"{job}.{attempt}.followed").read_bytes(), type=Followed
+                (folder_beside(control_of(self._paths, whose.vo)) / f"{group}.followed").read_bytes(), type=Followed
             )
         except FileNotFoundError:
             return None
@@ -144,15 +144,15 @@ class Moments:
         except OSError as error:
             raise FilesNotKept(f"nothing can be noted in {folder / LINES}: {error.strerror}") from error
 
-    async def _tell(self, whose: Whose, job: str, attempt: int, followed: Followed, **more: object) -> None:
+    async def _tell(self, whose: Whose, group: str, followed: Followed, **more: object) -> None:
         """Large files may have to be copied: each step of that has its limit of time in the mount process."""
-        await ask_mount(self._paths, whose.vo, "fs.follow", timeout_s=None, job=f"{job}.{attempt}", followed=followed, **more)
+        await ask_mount(self._paths, whose.vo, "fs.follow", timeout_s=None, job=group, followed=followed, **more)
 
     @contextlib.asynccontextmanager
-    async def _as_job(self, whose: Whose, job: str, pid: int, *, whole: bool) -> AsyncIterator[None]:
+    async def _as_job(self, whose: Whose, group: str, pid: int, *, whole: bool) -> AsyncIterator[None]:
         """Have the changes of a process noted as a job's. Unreachable: the mount process has ended meanwhile, so some may not have been."""
         with contextlib.closing(await rpc.connect_unix(control_of(self._paths, whose.vo))) as peer:
-            await anext(aiter(peer.open("fs.undoing", {"job": job, "pid": pid, "bytes": whole}).events()))
+            await anext(aiter(peer.open("fs.undoing", {"job": group, "pid": pid, "bytes": whole}).events()))
             yield
             if peer.is_lost:
                 raise Unreachable("the mount process has ended while the job's files went back", "try again")

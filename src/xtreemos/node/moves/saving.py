@@ -203,7 +203,7 @@ class Saver:
         await asyncio.to_thread(self._lay_out, running, image, whose, others)
         if image.moment:
             self.note_moment(running, image.moment)
-            await self.moments.follow(whose, image.moment, running.job, running.attempt)
+            await self.moments.follow(whose, image.moment, running.container)
         if image.locks:
             await self._locks.inherit(whose, image.locks, running.job, running.attempt)
         try:

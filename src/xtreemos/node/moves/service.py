@@ -54,7 +54,7 @@ class MoveService:
 
     def ended(self, running: Running) -> None:
         """An attempt is over here."""
-        self.saver.moments.forget(running.job, running.attempt)
+        self.saver.moments.forget(running.container)
         self._keeping.ended(running)
 
     async def take_arrival(self, caller: Caller, job: str, attempt: int, word: str) -> None:

@@ -26,7 +26,7 @@ def folder_beside(control: Path) -> Path:
 
 
 def job_of(thread: int) -> str:
-    """Return the name of the control group of a thread's job, JOB.ATTEMPT; "" if it is in none, or gone."""
+    """Return the name of the control group of a thread's job, JOB.ATTEMPT or that of a spare sandbox; "" if it is in none, or gone."""
     try:
         with open(f"/proc/{thread}/cgroup", "rb", buffering=0) as file:
             found = _GROUP.search(file.read().decode(errors="replace"))
@@ -36,7 +36,7 @@ def job_of(thread: int) -> str:
 
 
 class Roll(Generic[T]):
-    """Entries of one kind, by JOB.ATTEMPT."""
+    """Entries of one kind, by what `job_of` says."""
 
     def __init__(self, folder: Path, suffix: str, kind: type[T]) -> None:
         self._folder, self._suffix = folder, suffix
