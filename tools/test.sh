@@ -5,7 +5,10 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit 1
 export NO_MKDOCS_2_WARNING=1
 unset PYTHONDONTWRITEBYTECODE # to rewrite the assertions of all tests costs ten seconds in each of three processes
 failed=() names=() outputs=$(mktemp -d)
-trap 'rm -rf "$outputs"' EXIT
+# A user has room for five sessions in the kernel's keyring, and here the nodes of several labs share one kernel.
+quota=/proc/sys/kernel/keys/maxbytes
+[ -w $quota ] && quota_was=$(<$quota) && echo $((quota_was + 200000)) >$quota
+trap 'rm -rf "$outputs"; [ -z "$quota_was" ] || echo "$quota_was" >$quota' EXIT
 
 start() { # start NAME COMMAND...
 	names+=("$1")

@@ -89,6 +89,8 @@ def _remove(name: str) -> None:
     pids = groups.held_pids(name)
     groups.kill_and_remove(name)  # takes the namespaces along, and with them every network and mount of the nodes
     _wait_reaped(pids)
+    if states := list(store.lab_dir(name).glob("nodes/*/state")):
+        subprocess.run([sys.executable, "-m", "xtreemos.lab.keys", *states], env={**os.environ, "PYTHONPATH": str(modules())}, check=True)
     _unmount_below(store.lab_dir(name))
     store.remove(name)
 
