@@ -60,7 +60,7 @@ def test_a_mount_as_root_is_closed_while_its_owner_is_logged_out(grid, volume):
 
 
 def test_a_second_log_in_prolongs_the_session_or_is_refused_in_a_line_and_leaves_no_process(grid):
-    agents = "pgrep -f '[a]em.agent .*--user bob'"
+    agents = "pgrep -u bob -f '[a]em.agent --grid'"
     grid.out("true", user="bob")
     before = grid.out(agents, user=None)
     passwords = json.loads((LABS / grid.name / "users.json").read_text())

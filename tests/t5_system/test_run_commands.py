@@ -156,7 +156,7 @@ def test_attach_brings_back_a_job_whose_session_s_agent_died(grid, held):
     try:
         job = shell.begin("stty -echo; echo READY; while read line; do echo got $line; done; exit 6")
         shell.expect_exact("READY\r\n")
-        grid.out("pkill -KILL -f '[a]em.agent .*--user bob'", user=None)
+        grid.out("pkill -KILL -u bob -f '[a]em.agent --grid'", user=None)
         second = Shell(grid, user="bob")
         try:
             second.sendline(f"xos attach {job}")
@@ -185,7 +185,7 @@ def test_an_old_terminal_that_comes_back_takes_nothing_from_who_attached_since(g
     try:
         job = old.begin("stty -echo; echo READY; while read line; do echo got $line; done; exit 6")
         old.expect_exact("READY\r\n")
-        grid.out("pkill -KILL -f '[a]em.agent .*--user bob'", user=None)
+        grid.out("pkill -KILL -u bob -f '[a]em.agent --grid'", user=None)
         old.expect_exact("waiting 30 s for it to come back")
         grid.out("pkill -STOP -f 'JOB=[$]XOS_JOB'", user=None)
         old.expect_exact("Stopped")

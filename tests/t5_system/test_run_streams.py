@@ -27,7 +27,7 @@ def resident_mib(grid, node, pid):
 
 
 def agent_pid(grid):
-    return int(grid.out("pgrep -f '[a]em.agent .*--user alice'", user=None).split()[0])
+    return int(grid.out("pgrep -u alice -f '[a]em.agent --grid'", user=None).split()[0])
 
 
 def test_with_n_standard_input_is_left_to_the_next_reader(grid):

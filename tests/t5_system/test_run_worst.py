@@ -137,7 +137,7 @@ def test_a_piped_program_calls_its_killed_agent_back_and_goes_on(grid):
     script = "xos run --node n2 -- sh -c 'echo READY; cat; exit 3' | cat; echo ${PIPESTATUS[0]}"
     with subprocess.Popen(grid.inside("n1", "bash", "-c", script, user="bob"), env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         assert process.stdout.readline() == b"READY\n"
-        grid.out("pkill -KILL -f '[a]em.agent .*--user (bob|-)'", user=None)
+        grid.out("pkill -KILL -u bob -f '[a]em.agent --grid'", user=None)
         assert process.communicate(b"more\n", timeout=60)[0] == b"more\n3\n"
 
 

@@ -47,6 +47,13 @@ def test_others_connect_only_if_it_is_shared_and_cannot_take_its_name(grid):
     assert b"is the name of a node" in grid.sh(f"xos sub --name n2 {WEB}").stderr
 
 
+def test_a_log_out_on_another_machine_takes_no_service_from_this_session(grid):
+    grid.out(f"xos sub --node n1 --name wiki {WEB}; r -- true")
+    grid.sh("xos logout", node="n2")
+    grid.out("r -- true; xos logout", node="n2")
+    assert grid.out(f"r -- {GET} wiki:8080") == "n1\n"
+
+
 def test_a_port_that_the_program_never_opens_is_said(grid):
     done = grid.sh(f"xos sub --name mute --port 80 -- sleep 1000; r -- {GET} mute")
     assert b"of service mute has not opened port 80" in done.stderr

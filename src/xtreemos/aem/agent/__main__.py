@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import fcntl
 import functools
 import json
 import logging
@@ -355,7 +356,9 @@ async def run(args: argparse.Namespace, secret: str) -> None:
     os.dup2(log_fd, 2)
     with contextlib.suppress(KeyringFailed):  # without keyrings the session lives as long as this process
         possess_user_keyring()
+    turn = os.open(directory / f"agent-{args.vo}.log", os.O_RDONLY | os.O_CLOEXEC)
     try:
+        fcntl.flock(turn, fcntl.LOCK_EX)  # a log-in may come while a program calls the dead agent back: the later one finds the other
         grid = load_grid(args.grid)
         entry = grid.entry(args.vo)
         try:
@@ -391,6 +394,8 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         log.exception("the agent could not start")
         _answer({"error": InternalError(f"the agent could not start: {type(error).__name__}", f"see {directory}").to_wire()})
         return
+    finally:
+        os.close(turn)
     _answer({**agent.whoami(), "home_problem": agent.home_problem})
     await agent.main()
 

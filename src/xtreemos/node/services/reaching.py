@@ -19,6 +19,7 @@ from pathlib import Path
 from xtreemos.aem.agent.dialing import Dialer
 from xtreemos.aem.agent.nodes import NodePool, gather
 from xtreemos.errors import XosError
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import jobnet
 from xtreemos.foundation.cancelling import Tasks
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 HOSTS = Path("/etc/hosts")
 CONNECTIONS_MAX = 250
 EACH_MAX = 100  # of one user
+IDLE_SESSIONS_MAX = 64  # of one user, whose tickets are kept though they run nothing here
 SO_ORIGINAL_DST = 80
 IP_FREEBIND = 15
 
@@ -55,7 +57,8 @@ class Reaching:
         self._written: dict[str, int] = {}
         """By VO: of when the machine's own file was, that is in its file."""
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
-        self._tickets: dict[tuple[str, str], bytes] = {}
+        self._tickets: dict[tuple[str, str], dict[str, bytes]] = {}
+        """By VO and user, then by session, the newest last: each ends with its session."""
         self._joined = Tasks()
         self._open = collections.Counter[tuple[str, str]]()
 
@@ -102,10 +105,18 @@ class Reaching:
         async def keep(call: ServerCall) -> object:
             answer = await delegate(call)
             if isinstance(ticket := call.params.get("ticket"), bytes):
-                self._tickets[call.caller.vo, call.caller.name] = ticket
+                self._keep(call.caller, ticket)
             return answer
 
         return keep
+
+    def _keep(self, caller: Caller, ticket: bytes) -> None:
+        kept = self._tickets.setdefault((caller.vo, caller.name), {})
+        kept.pop(caller.sid, None)
+        kept[caller.sid] = ticket
+        busy = {one.sid for one in self._jobs.live.values()}
+        for sid in [sid for sid in kept if sid not in busy][:-IDLE_SESSIONS_MAX]:
+            del kept[sid]
 
     async def run(self) -> None:
         """Take the connections of jobs, for ever."""
@@ -146,7 +157,8 @@ class Reaching:
 
     def _ticket(self, running: Running) -> bytes:
         if not running.detached:
-            return self._tickets.get((running.vo, running.user), b"")
+            kept = self._tickets.get((running.vo, running.user), {})
+            return kept.get(running.sid) or next(reversed(kept.values()), b"")  # another session may have attached to it
         tasks = (one for one in self._jobs.live.values() if one.array == running.job) if running.attempt == SANDBOX else iter(())
         return self._jobs.spec_of(next(tasks, running)).files
 
