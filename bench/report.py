@@ -100,15 +100,15 @@ def _against(group: str, ours: str, theirs: str) -> Callable[[dict[tuple[str, st
 
 
 GOALS = (
-    Goal("`xos run -- true` on a terminal / multiplexed ssh", _against("pty", "xos run", "ssh, multiplexed"), 2, True, "x"),
-    Goal("`xos run -- true` on a terminal / crun run", _against("pty", "xos run", "crun run"), 2, True, "x"),
+    Goal("`xos run -- true` on a terminal / multiplexed ssh", _against("pty", "xos run", "ssh, multiplexed"), 0.7, True, "x"),
+    Goal("`xos run -- true` on a terminal / crun run", _against("pty", "xos run", "crun run"), 1, True, "x"),
     Goal("`xos run -- true` on a terminal / srun --pty, tuned", _against("pty", "xos run", "srun --pty, tuned"), 1, True, "x"),
     Goal("first program after log-in", lambda medians: medians.get(("cold", "xos run, after log-in")), 0.150, True, "s"),
     Goal("jobs a second, one array / tuned Slurm", _against("batch-array", "xos sub, array", "Slurm, tuned"), 10, False, "x"),
     Goal("jobs a second, one by one / tuned Slurm", _against("batch-one", "xos sub", "Slurm, tuned"), 3, False, "x"),
-    Goal("list of 1,000 jobs", lambda medians: medians.get(("ps", "xos ps")), 0.100, True, "s"),
+    Goal("list of 1,000 jobs", lambda medians: medians.get(("ps", "xos ps")), 0.050, True, "s"),
     Goal("kill to process gone", lambda medians: medians.get(("kill", "xos kill")), 0.020, True, "s"),
-    Goal("keystroke to echo / ssh", _against("echo", "xos run", "ssh"), 1.5, True, "x"),
+    Goal("keystroke to echo / ssh", _against("echo", "xos run", "ssh"), 1.3, True, "x"),
     Goal("small messages a second", lambda medians: medians.get(("topics", "xos topics")), 300_000, False, "/s"),
     Goal("transactions a second over ten groups", lambda medians: medians.get(("transfers-ten", "xos, shared objects")), 7300, False, "/s"),
 )

@@ -73,7 +73,7 @@ class Ours:
                 driver,
                 {"op": "run", "argv": ["xos", "ps", "--all"], "lines_min": size.jobs},
                 size.slow_rounds,
-                before=batch(array, 1),
+                before=batch([*sub, "--", "true"], size.jobs),  # an array would be one line
             ),
             Entry("cold", "xos run, after log-in", driver, self._cold(true), size.cold_rounds),
             Entry("topics", "xos topics", self.far, messages(size.messages), size.pipe_rounds, amount=size.messages),

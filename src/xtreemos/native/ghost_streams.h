@@ -10,10 +10,10 @@
  */
 #include "streams.h"
 
-enum { LINES_MAX = 254, LOAN_BYTES = 65536 };
+enum { LINES_MAX = 254, LOAN_BYTES = 65536, BULK_BYTES = 16 << 20 };
 enum { ANEW = 1, INPUT_BEGINS = 2, INPUT_GOES_BACK = 4, OUTPUT_ENDS = 8 }; /* how a line begins: README.md, D */
 
-struct port { int fd; char is_open, is_terminal, is_pipe, is_socket, may_wait, is_full, is_broken; };
+struct port { int fd; char is_open, is_terminal, is_pipe, is_socket, may_wait, is_full, is_broken; uint64_t moved; };
 struct sink { struct stream stream; struct ring ring; char is_first, is_anew; };
 struct line { int fd; char output_ends, is_stuck; struct buffer in, out; struct sink sinks[3]; };
 
@@ -54,12 +54,19 @@ static struct port *port_of(int number)
         return port;
     fstat(number, &st);
     snprintf(path, sizeof path, "/proc/self/fd/%d", number);
-    *port = (struct port){-1, 1, (char)isatty(number), S_ISFIFO(st.st_mode), S_ISSOCK(st.st_mode), 0, 0, 0};
+    *port = (struct port){-1, 1, (char)isatty(number), S_ISFIFO(st.st_mode), S_ISSOCK(st.st_mode), 0, 0, 0, 0};
     if (port->is_terminal || (port->is_pipe && (fcntl(number, F_GETFL) & O_ACCMODE) != (number ? O_RDONLY : O_WRONLY)))
         port->fd = open(path, (number ? O_WRONLY : O_RDONLY) | O_NONBLOCK | O_NOCTTY | O_CLOEXEC);
     port->may_wait = port->fd < 0 && port->is_pipe; /* another user's */
     port->fd = port->fd < 0 ? number : port->fd;
     return port;
+}
+
+/* A pipe that carries much is made larger: its two sides wake each other less. Not all are, for a user has only so much room in pipes. */
+static void count_moved(struct port *port, size_t count)
+{
+    if (port->is_pipe && port->moved < BULK_BYTES && (port->moved += count) >= BULK_BYTES && fcntl(port->fd, F_GETPIPE_SZ) < CHUNK_BYTES)
+        fcntl(port->fd, F_SETPIPE_SZ, CHUNK_BYTES); /* refused: it works as it is */
 }
 
 /* Let go of it, so that a neighbour in a pipeline sees its end. The number stays taken. */
@@ -113,6 +120,7 @@ static size_t write_port(int number, const char *data, size_t count)
             output_broke(number);
         }
     }
+    count_moved(port, done);
     return port->is_broken ? count : done;
 }
 
@@ -168,7 +176,7 @@ static void read_input(void)
     if (port->is_pipe && port->fd && !is_loan_over)
         n = lend(port);
     else if ((n = port->is_socket ? recv(port->fd, place, count, MSG_DONTWAIT) : read(port->fd, place, count)) > 0)
-        input.end += (size_t)n;
+        input.end += (size_t)n, count_moved(port, (size_t)n);
     if (n > 0 || (n < 0 && (errno == EAGAIN || errno == EINTR)))
         return;
     if (n && errno != EBADF) /* opened for writing only: the program finds it empty */
