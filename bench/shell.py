@@ -28,7 +28,7 @@ PERIOD_US = 20_000
 BUILDS = {
     "one machine": "make -sj8",
     "grid shell, four": "xos shell -c 'make -sj8'",
-    "distcc, four": "DISTCC_DIR=/tmp/distcc DISTCC_FALLBACK=0 DISTCC_HOSTS='localhost/2 n2/2 n3/2 n4/2' make -sj8 CC='distcc cc'",
+    "distcc, four": "DISTCC_DIR=/tmp DISTCC_FALLBACK=0 DISTCC_HOSTS='localhost/2 n2/2 n3/2 n4/2' make -sj8 CC='distcc cc'",
 }
 
 

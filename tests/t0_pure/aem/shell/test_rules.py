@@ -29,7 +29,7 @@ def decide(line: str, path: str = "", cwd: str = f"{HOME}/src") -> Near | Far:
 
 
 @pytest.mark.parametrize(
-    "line", ["gcc -c a.c", "gcc -I/usr/include/x -I../inc -o /dev/null a.c", f"gcc {HOME}/a.c -o /xos/demo/v/a", "gcc -DX=1/2 sub/../a.c"]
+    "line", ["gcc -c a.c", "gcc -I/usr/include/x -I../inc -o /dev/null a.c", f"gcc {HOME}/a.c -o /xos/demo/v/a", "gcc -DX=1/2 sub/../a.c", "gcc -Ic/include -Lbuild/lib a.c"]
 )
 def test_a_compiler_goes_to_nodes_of_the_same_system_that_have_it(line):
     assert decide(line) == Far("it says so", "gcc", "os==x and programs=='gcc'", ("-n",))
@@ -38,7 +38,7 @@ def test_a_compiler_goes_to_nodes_of_the_same_system_that_have_it(line):
 @pytest.mark.parametrize(
     "word",
     ["/tmp/a.c", "-o/tmp/a", "-I/opt/x", "-I/usr/local/include", "--sysroot=/srv", "@/tmp/args", "/dev/fd/63", "../../bob.demo/a.c", "-I../..",
-     "-Wl,-rpath,/tmp/x", "sub/../../../a.c", "/etc/hostname", "/dev/tty", "-march=native"],
+     "-Wl,-rpath,/tmp/x", "sub/../../../a.c", "/etc/hostname", "/dev/tty", "-isystem/opt/x", "-Ia/../../..", "-march=native"],
 )  # fmt: skip
 def test_a_command_stays_if_a_word_means_something_of_this_machine(word):
     assert "this machine" in decide(f"gcc a.c {word}").why
