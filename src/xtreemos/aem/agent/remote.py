@@ -124,6 +124,8 @@ class RemoteRun:
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
         self.reads_input = not no_stdin
         self.exit: dict[str, Any] = {}
+        self.before_end: Callable[[], None] = lambda: None
+        """Is called when `exit` is known, and the ghost has not heard it yet."""
         self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
         self._placed = asyncio.Event()
@@ -360,6 +362,7 @@ class RemoteRun:
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
         self.exit = record
+        self.before_end()
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
         if self._times:

@@ -153,15 +153,15 @@ class Desk:
     def _counted(self, run: Run | Done, hello: Hello) -> Run | Done:
         """Have `time` hear what a program of a grid shell has used, before its ghost ends."""
 
-        def ended(job: RemoteRun) -> None:
-            self._view.forget(hello.pid)
-            if job.exit and self._server is not None:
+        def account(job: RemoteRun) -> None:
+            if self._server is not None:
                 with contextlib.suppress(OSError):  # a full disk: the time is not counted
                     self._folder.account(hello.pid, *_used(job))
 
         if self._server is not None and isinstance(run, RemoteRun):
-            is_ours = self.is_mine(hello) or "XOS_SHELL" in hello.environment
-            run.on_done(lambda: ended(run) if is_ours else self._view.forget(hello.pid))
+            run.on_done(lambda: self._view.forget(hello.pid))
+            if self.is_mine(hello) or "XOS_SHELL" in hello.environment:
+                run.before_end = lambda: account(run)
         return run
 
     # -- libraries -------------------------------------------------------------------------------------------------------
