@@ -124,8 +124,7 @@ class RemoteRun:
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
         self.reads_input = not no_stdin
         self.exit: dict[str, Any] = {}
-        self.before_end: Callable[[], None] = lambda: None
-        """Is called when `exit` is known, and the ghost has not heard it yet."""
+        self._exit_hooks: list[Callable[[], Any]] = []
         self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
         self._placed = asyncio.Event()
@@ -170,6 +169,10 @@ class RemoteRun:
     async def wait_placed(self) -> None:
         """Wait until it runs, or never will."""
         await self._placed.wait()
+
+    def on_exit(self, hook: Callable[[], Any]) -> None:
+        """Call `hook` when `exit` is known, before the ghost hears it."""
+        self._exit_hooks.append(hook)
 
     def on_done(self, hook: Callable[[], Any]) -> None:
         """Call `hook` when the job has ended here or was detached."""
@@ -362,7 +365,8 @@ class RemoteRun:
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
         self.exit = record
-        self.before_end()
+        for hook in self._exit_hooks:
+            hook()
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
         if self._times:

@@ -161,7 +161,7 @@ class Desk:
         if self._server is not None and isinstance(run, RemoteRun):
             run.on_done(lambda: self._view.forget(hello.pid))
             if self.is_mine(hello) or "XOS_SHELL" in hello.environment:
-                run.before_end = lambda: account(run)
+                run.on_exit(lambda: account(run))
         return run
 
     # -- libraries -------------------------------------------------------------------------------------------------------
