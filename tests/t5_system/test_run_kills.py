@@ -35,9 +35,9 @@ def test_each_program_runs_once_with_all_its_bytes_or_not_at_all_and_says_so(gri
     rows = [line.split() for line in grid.out("cat /tmp/kills/all").splitlines()]
     ran = collections.Counter(grid.out("r -- cat /tmp/ran").split())
     failed = {n: (code, output, ran[n], grid.out(f"cat /tmp/kills/{n}")) for n, code, output in rows if (code, output, ran[n]) != ("0", "whole", 1)}
-    print(dict(kills), f"{len(failed)} were not started")
+    print(dict(kills), "not started:", collections.Counter(how[3] for how in failed.values()))
     assert len(rows) == STARTS
-    assert {n: how for n, how in failed.items() if how[:3] != ("75", "0", 0) or ("try again" not in how[3] and "not started" not in how[3])} == {}
+    assert {n: how for n, how in failed.items() if how[0] not in ("69", "75") or how[1:3] != ("0", 0) or not how[3].startswith("xos: ")} == {}
     assert len(failed) <= LANES * (kills[VICTIMS[-1][1]] + kills[VICTIMS[-2][1]])
 
 

@@ -16,9 +16,10 @@ from typing import NoReturn
 import typer
 
 from xtreemos.cli import context
-from xtreemos.errors import Unreachable, XosError
+from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.foundation.tools import native
 
+RESUME_TRIES = 3
 COMMANDS = {
     "run": "Run a program on a node of the VO as if it were local.",
     "sub": "Submit a program that runs detached; prints its job id.",
@@ -84,12 +85,16 @@ def ensure_agent(argv: list[str]) -> bool:
     from xtreemos.aem.agent import core, launcher
 
     context.choose(core.named_before(argv, "--grid"), None)
-    try:
-        launcher.resume(context.grid_dir(), vo)
-    except XosError:
-        if not _is_served(link):  # else another command has started it meanwhile
-            context.fail(Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}"))
-    return True
+    for _ in range(RESUME_TRIES):
+        try:
+            launcher.resume(context.grid_dir(), vo)
+        except TryLater:  # the new one was killed, too; the session is still in the keyring
+            continue
+        except XosError:
+            if not _is_served(link):  # else another command has started it meanwhile
+                context.fail(Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}"))
+        return True
+    context.fail(TryLater(f"the agent of your session in VO {vo} does not start", f"try again, or see {launcher.log_path(vo)}"))
 
 
 def _is_served(ghosts: Path) -> bool:

@@ -31,10 +31,12 @@ class Copy:
 
         Raises PermissionError, NewerLog.
         """
+        was_away = False
         while True:
             try:
                 log = GroupLog(self._group)
-                ledger = self._begin(log)
+                ledger = self._begin(log, was_away=was_away)
+                was_away = False
                 for entry in log.follow(ledger.seq):
                     yield log, ledger, None if entry is None else ledger.apply(entry.seq, entry.data)
                     if ledger.is_due:
@@ -44,15 +46,17 @@ class Copy:
                         say(f"{self._group}: this copy came to another state than the others, and takes theirs; does a method use a clock, random numbers or a file?")
                         break
             except LogGap:
-                say(f"{self._group}: this copy was away for long, and reads the newest snapshot")
+                was_away = True
             except ConnectionError as error:
                 say(f"{error}; this copy goes on trying")
                 time.sleep(AGAIN_S)
 
-    def _begin(self, log: GroupLog) -> Ledger:
+    def _begin(self, log: GroupLog, *, was_away: bool) -> Ledger:
         begin = log.begin()
         ledger = Ledger(self._make(begin.seq), begin.seq)
         if begin.snapshot is not None:
+            if was_away:  # without one the group was removed, which is no news
+                say(f"{self._group}: this copy was away for long, and reads the newest snapshot")
             ledger.load(begin.snapshot)
         return ledger
 

@@ -9,7 +9,7 @@ import pytest
 from xtreemos.aem.agent import launcher
 from xtreemos.aem.agent.ghosts import AlreadyServed
 from xtreemos.cli import agent_commands
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 
 
 @pytest.fixture
@@ -44,3 +44,17 @@ def test_who_has_no_session_to_go_on_with_is_told_to_log_in(agent_folder, monkey
     with pytest.raises(SystemExit):
         agent_commands.ensure_agent(["xos", "run", "true"])
     assert "your session in VO demo ended with its agent; log in again" in capsys.readouterr().err
+
+
+def test_an_agent_that_is_killed_as_it_starts_is_started_again_and_nobody_is_told_to_log_in(agent_folder, monkeypatch, capsys):
+    tried = []
+
+    def resume(_grid, vo):
+        tried.append(vo)
+        raise TryLater("the session's agent ended before it answered")
+
+    monkeypatch.setattr(launcher, "resume", resume)
+    with pytest.raises(SystemExit) as ended:
+        agent_commands.ensure_agent(["xos", "run", "true"])
+    assert (ended.value.code, len(tried)) == (75, agent_commands.RESUME_TRIES)
+    assert "try again" in capsys.readouterr().err

@@ -192,6 +192,8 @@ class NodePool:
         there = await self.ask(None, ALL_NODES, GATHER_S)
         if node is not None and node not in {one.node for one in there}:
             return NoNode(f"no node {node} answers", f"there are {', '.join(sorted(one.node for one in there))}")
+        if not where:
+            return NoNode(f"node {node} did not answer a moment ago", "try again")
         return NoNode(f"no node matches {where!r}", f"they have {attributes.what_there_is(parse(where), [one.facts for one in there])}")
 
     async def check_fits(self, node: str, where: str) -> None:
