@@ -93,8 +93,10 @@ def ensure_agent(argv: list[str]) -> bool:
         except XosError:
             if not _is_served(link):  # else another command has started it meanwhile
                 context.fail(Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}"))
-        return True
-    context.fail(TryLater(f"the agent of your session in VO {vo} does not start", f"try again, or see {launcher.log_path(vo)}"))
+        break
+    else:
+        context.fail(TryLater(f"the agent of your session in VO {vo} does not start", f"try again, or see {launcher.log_path(vo)}"))
+    return True
 
 
 def _is_served(ghosts: Path) -> bool:
