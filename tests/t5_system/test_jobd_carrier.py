@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import select
 import signal
 import socket
 import tempfile
@@ -40,7 +41,10 @@ def signal_carrier(kit: JobKit, number: int) -> None:
     for pid in Path(f"/proc/{kit.pid}/task/{kit.pid}/children").read_text().split():
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             if Path(f"/proc/{pid}/cmdline").read_bytes().startswith(b"xos-carrier"):
-                os.kill(int(pid), number)
+                with open(os.pidfd_open(int(pid)), "rb") as process:
+                    os.kill(int(pid), number)
+                    if number == signal.SIGKILL:  # it closes its links one by one: until it is gone it may be given another
+                        select.select([process], [], [])
 
 
 @pytest.mark.parametrize("stdio", ["pipes", "pty"])
@@ -73,6 +77,7 @@ def test_a_carrier_that_is_killed_in_the_midst_of_its_work_loses_and_repeats_not
         with pytest.raises(RemoteError, match="link has ended"):
             echo(channel, is_enough=False)
         killer.join()
+        next(client.frames(client.open("hello")))  # jobd has noticed
     echo(client.open("attach", {"job": job, "offsets": {1: len(got)}}), is_enough=True)
     client.call("signal", {"job": job, "signal": 9})
     assert len(got) > KILLS * 1000
