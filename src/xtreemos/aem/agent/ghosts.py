@@ -16,6 +16,7 @@ import signal
 import socket
 import stat
 import termios
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -50,6 +51,7 @@ log = logging.getLogger(__name__)
 
 GHOSTS_MAX = 4096
 WATCH_EVERY_S = 0.2
+LOAN_END_S = 0.1  # a ghost that is stopped never hears it
 LAST_CALLS_S = 5.0  # to hand the last signals to a run that is being left
 
 
@@ -223,6 +225,7 @@ class _Ghost:
         self._terminal_fd = -1
         self._settings = wire.TerminalSettings(b"", b"")
         self._outbox: deque[tuple[bytes, Owned | None]] = deque()
+        self._may_lend = True
         self._all_told = asyncio.Event()
         self._all_told.set()
         self._calls: deque[gm.Effect] = deque()
@@ -437,17 +440,22 @@ class _Ghost:
     def _end_shared_loans(self) -> None:
         """A byte that one ghost has only lent of a pipe would be read by the other one, too."""
         others = [other for other in self._server.ghosts if other.pipe == self.pipe and other.reads_input]
-        for ghost in [*others, self] if others else ():
-            ghost.end_loan()
+        for other in others:
+            other.end_loan(waits=True)
+        if others:
+            self.end_loan(waits=False)
 
     @property
     def reads_input(self) -> bool:
         """Its program may still want some."""
         return self._machine.reads_input
 
-    def end_loan(self) -> None:
-        """Have it take what it reads."""
+    def end_loan(self, *, waits: bool) -> None:
+        """Have it take what it reads. `waits`: the first time, block until it has heard that, which no event tells; else the next ghost may be quicker."""
         self._on(InputEmptied())
+        end_s, self._may_lend = time.monotonic() + (LOAN_END_S if waits and self._may_lend else 0), False
+        while time.monotonic() < end_s and self._socket.fileno() >= 0 and any(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))):
+            time.sleep(0.001)
 
     async def _make_calls(self, run: Run) -> None:
         """Carry out calls on the run one after the other: the order of signals is kept."""
