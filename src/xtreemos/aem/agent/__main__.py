@@ -352,11 +352,12 @@ async def run(args: argparse.Namespace, secret: str) -> None:
     """Log in (or go on from the keyring, or with a session that was given), answer, serve."""
     password = "" if args.given else secret
     directory = prepare_directory()
-    log_fd = os.open(directory / f"agent-{args.vo}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+    log_path = directory / f"agent-{args.vo}.log"
+    log_fd = os.open(log_path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
     os.dup2(log_fd, 2)
     with contextlib.suppress(KeyringFailed):  # without keyrings the session lives as long as this process
         possess_user_keyring()
-    turn = os.open(directory / f"agent-{args.vo}.log", os.O_RDONLY | os.O_CLOEXEC)
+    turn = os.open(log_path, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(turn, fcntl.LOCK_EX)  # a log-in may come while a program calls the dead agent back: the later one finds the other
         grid = load_grid(args.grid)

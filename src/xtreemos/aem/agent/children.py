@@ -68,9 +68,6 @@ class JobSession(Session):
         except RemoteError as error:  # whatever it is: a job whose rights have ended is killed, any other may wait for days
             raise TryLater(error.message) from error
 
-    def keep(self, grid: Path) -> None:
-        """Keep nothing."""
-
 
 class Kin:
     """Makes children of one job, and knows its descendants."""
