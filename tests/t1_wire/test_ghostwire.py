@@ -49,6 +49,7 @@ def test_a_bad_hello_is_refused(bad):
         (b"H", wire.HelloPart(b"", last=True)),
         (b"B\2", wire.Broken(2)),
         (b"U\0", wire.InputKept(is_kept=False)),
+        (b"J", wire.LoanOver()),
         (b"Y", wire.ByTerminal()),
         (b"S\x02", wire.Signalled(2)),
         (b"W\x18\x00\x50\x00", wire.Resized(24, 80)),

@@ -109,7 +109,7 @@ def test_a_signal_by_number_is_for_the_program_of_one_task_alone(kit, client):
     client.call("signal", {"job": "one1.1", "signal": 10, "tree": False})
     until(lambda: "parent\n" in output(kit, "one1.1"))
     client.call("signal", {"job": "one1.1", "signal": 10, "tree": True})
-    until(lambda: output(kit, "one1.1").count("parent\n") == 2)
+    until(lambda: output(kit, "one1.1").count("parent\n") == 2 and "child\n" in output(kit, "one1.1"))
     assert output(kit, "one1.1").count("child\n") == 1
     assert output(kit, "one2.1").count("\n") == 2
     client.call("signal", {"job": "one1.1", "signal": 20, "tree": False})

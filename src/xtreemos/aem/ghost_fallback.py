@@ -366,6 +366,8 @@ class Ghost:
         number = int.from_bytes(body[-8:], "little")
         if tag == b"G":
             self.streams.read_from_now(number)
+        elif tag == b"J":  # nothing is ever lent here
+            self.tell(b"J")
         elif tag == b"S":
             self.streams.saved(number)
         elif tag == b"Z":

@@ -748,7 +748,7 @@ static void on_message(size_t n)
         if (held_fd >= 0 && (unsigned char)data[0] < LINES_MAX && !begin_line((unsigned char)data[0], data[1], number_at(3), held_fd))
             give_up("the program cannot go on: its standard input is used up");
         break;
-    case 'J': end_loan(LOAN_BYTES); break;
+    case 'J': end_loan(LOAN_BYTES), tell('J', NULL, 0); break;
     case 'S': needed = number_at(1) - input.shift > needed ? number_at(1) - input.shift : needed; break;
     case 'Z': stop_input(number_at(2), data[0]); break;
     case 'H': close_port(0), close_port(1); break;

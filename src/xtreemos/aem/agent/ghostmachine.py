@@ -59,6 +59,13 @@ class Launched:
     wants_tty: bool
     reads_input: bool
     replay_bytes_max: int = 0
+    is_input_shared: bool = False
+    """Other ghosts read the same pipe: this one lends nothing, and reads from `InputFree` on."""
+
+
+@dataclass(frozen=True, slots=True)
+class InputFree:
+    """No other ghost has lent anything of this one's pipe."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +97,7 @@ class GhostGone:
 
 Event = (
     wire.FromGhost | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
-    | Launched | Failed | Watched | Reniced | GhostGone
+    | Launched | InputFree | Failed | Watched | Reniced | GhostGone
 )  # fmt: skip
 
 
@@ -198,6 +205,7 @@ class GhostMachine:
         self._by_terminal = False  # the next signal is the terminal's
         self._size: tuple[int, int] | None = None
         self._broken: list[BreakOutput] = []  # as `_early`: a ghost that is taken up again tells them first
+        self._replay_bytes_max = 0
         self.reads_input = False
 
     def on(self, event: Event) -> Effects:
@@ -217,14 +225,20 @@ class GhostMachine:
             out.append(ResizeProgram(*self._size))
         if event.wants_tty:
             out.append(Tell(wire.raw_mode(True)))
-        self.reads_input = event.reads_input
-        out.append(Tell(wire.read_input(event.replay_bytes_max) if event.reads_input else wire.stop_input(0)))
+        self.reads_input, self._replay_bytes_max = event.reads_input, event.replay_bytes_max
+        if not event.reads_input:
+            out.append(Tell(wire.stop_input(0)))
+        else:
+            out.append(Tell(wire.end_loan() if event.is_input_shared else wire.read_input(event.replay_bytes_max)))
         out += [*self._broken, *self._early]
         self._early.clear()
         if self._ghost_stopped or self._stops_told:
             self._stop_is_ours = True
             out.append(SignalProgram(signal.SIGSTOP))
         return tuple(out)
+
+    def _on_input_free(self, _: InputFree) -> Effects:
+        return (Tell(wire.read_input(self._replay_bytes_max)),) if self.reads_input else ()
 
     def _on_failed(self, event: Failed) -> Effects:
         return ((Say(event.text),) if event.text else ()) + self._finish(wire.leave(event.exit_code))
@@ -320,7 +334,7 @@ class GhostMachine:
         return (NoteInput(event.is_kept),)
 
     def _on_nothing(self, _: Event) -> Effects:
-        return ()  # hello, resume and settings are the driver's; a second one changes nothing
+        return ()  # hello, resume, settings and loans are the driver's; a second one changes nothing
 
     # -- the kernel speaks -----------------------------------------------------------------------------------------------
 
@@ -357,6 +371,7 @@ class GhostMachine:
 
 _HANDLERS: dict[type, Callable[..., Effects]] = {
     Launched: GhostMachine._on_launched,  # noqa: SLF001  # the table belongs to the class
+    InputFree: GhostMachine._on_input_free,  # noqa: SLF001
     Failed: GhostMachine._on_failed,  # noqa: SLF001
     Stopped: GhostMachine._on_stopped,  # noqa: SLF001
     Continued: GhostMachine._on_continued,  # noqa: SLF001
@@ -378,6 +393,7 @@ _HANDLERS: dict[type, Callable[..., Effects]] = {
     wire.Broken: GhostMachine._on_broken,  # noqa: SLF001
     wire.InputKept: GhostMachine._on_input_kept,  # noqa: SLF001
     wire.HelloPart: GhostMachine._on_nothing,  # noqa: SLF001
+    wire.LoanOver: GhostMachine._on_nothing,  # noqa: SLF001
     wire.Resume: GhostMachine._on_nothing,  # noqa: SLF001
     wire.TerminalSettings: GhostMachine._on_nothing,  # noqa: SLF001
 }

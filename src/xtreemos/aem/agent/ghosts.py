@@ -16,7 +16,6 @@ import signal
 import socket
 import stat
 import termios
-import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from dataclasses import replace
@@ -51,7 +50,7 @@ log = logging.getLogger(__name__)
 
 GHOSTS_MAX = 4096
 WATCH_EVERY_S = 0.2
-LOAN_END_S = 0.1  # a ghost that is stopped never hears it
+LOAN_END_S = 3.0  # a ghost that is stopped does not answer
 LAST_CALLS_S = 5.0  # to hand the last signals to a run that is being left
 
 
@@ -225,7 +224,7 @@ class _Ghost:
         self._terminal_fd = -1
         self._settings = wire.TerminalSettings(b"", b"")
         self._outbox: deque[tuple[bytes, Owned | None]] = deque()
-        self._may_lend = True
+        self._lends_nothing = asyncio.Event()
         self._all_told = asyncio.Event()
         self._all_told.set()
         self._calls: deque[gm.Effect] = deque()
@@ -421,9 +420,10 @@ class _Ghost:
             return
         self._run = run
         self._child(self._make_calls(run))
-        if run.reads_input and self.pipe is not None:
-            self._end_shared_loans()
-        self._on(gm.Launched(run.token, run.wants_tty, run.reads_input, run.replay_bytes_max))
+        others = self._other_readers() if run.reads_input else []
+        self._on(gm.Launched(run.token, run.wants_tty, run.reads_input, run.replay_bytes_max, is_input_shared=bool(others)))
+        if others:
+            self._child(self._end_loans(others))
         if run.program_words:
             self._tell(wire.program(run.program_words))
         await self._follow(run)
@@ -437,25 +437,28 @@ class _Ghost:
             else:
                 self._on(event)
 
-    def _end_shared_loans(self) -> None:
-        """A byte that one ghost has only lent of a pipe would be read by the other one, too."""
-        others = [other for other in self._server.ghosts if other.pipe == self.pipe and other.reads_input]
-        for other in others:
-            other.end_loan(waits=True)
-        if others:
-            self.end_loan(waits=False)
+    def _other_readers(self) -> list[_Ghost]:
+        return [other for other in self._server.ghosts if self.pipe is not None and other.pipe == self.pipe and other.reads_input]
+
+    async def _end_loans(self, others: list[_Ghost]) -> None:
+        """A byte that another ghost has only lent of the pipe would be read by this one, too: it reads when they have taken theirs."""
+        await asyncio.gather(*(other.end_loan() for other in others))
+        self._on(gm.InputFree())
 
     @property
     def reads_input(self) -> bool:
         """Its program may still want some."""
         return self._machine.reads_input
 
-    def end_loan(self, *, waits: bool) -> None:
-        """Have it take what it reads. `waits`: the first time, block until it has heard that, which no event tells; else the next ghost may be quicker."""
+    async def end_loan(self) -> None:
+        """Have it take what it reads of its pipe, and wait until it says so."""
         self._on(InputEmptied())
-        end_s, self._may_lend = time.monotonic() + (LOAN_END_S if waits and self._may_lend else 0), False
-        while time.monotonic() < end_s and self._socket.fileno() >= 0 and any(fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4))):
-            time.sleep(0.001)
+        try:
+            async with asyncio.timeout(LOAN_END_S):
+                await self._lends_nothing.wait()
+        except TimeoutError:
+            log.info("ghost %d does not say that it lends no input; another one reads its pipe all the same", self._pid)
+            self._lends_nothing.set()
 
     async def _make_calls(self, run: Run) -> None:
         """Carry out calls on the run one after the other: the order of signals is kept."""
@@ -529,6 +532,7 @@ class _Ghost:
             asyncio.get_running_loop().remove_reader(self._socket.fileno())
             self._on(gm.GhostGone())
             self._greeted.set()
+            self._lends_nothing.set()
             self._closing.set()
             self._gone.set()
             return
@@ -548,6 +552,8 @@ class _Ghost:
             return
         if isinstance(value, wire.TerminalSettings):
             self._settings = value
+        elif isinstance(value, wire.LoanOver):
+            self._lends_nothing.set()
         self._on(value)
 
     def _tell(self, message: bytes, end: Owned | None = None) -> None:

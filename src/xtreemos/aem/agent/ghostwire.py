@@ -61,6 +61,11 @@ class InputKept:
 
 
 @dataclass(frozen=True, slots=True)
+class LoanOver:
+    """The answer to `J`: the ghost has taken from its pipe all that its program got."""
+
+
+@dataclass(frozen=True, slots=True)
 class Signalled:
     """The ghost received this signal."""
 
@@ -104,7 +109,7 @@ class Resume:
     raw_allowed: bool
 
 
-FromGhost = HelloPart | Broken | InputKept | ByTerminal | Signalled | Resized | WokenUp | TerminalSettings | Resume
+FromGhost = HelloPart | Broken | InputKept | LoanOver | ByTerminal | Signalled | Resized | WokenUp | TerminalSettings | Resume
 
 
 def decode(message: bytes) -> FromGhost:
@@ -120,8 +125,8 @@ def decode(message: bytes) -> FromGhost:
         return Broken(body[0])
     if tag == b"U" and body in {b"\0", b"\1"}:
         return InputKept(body == b"\1")
-    if tag == b"Y" and not body:
-        return ByTerminal()
+    if message in {b"J", b"Y"}:
+        return LoanOver() if tag == b"J" else ByTerminal()
     if tag == b"S" and len(body) == 1 and 1 <= body[0] <= SIGNAL_MAX:
         return Signalled(body[0])
     if tag == b"W" and len(body) == _SIZE.size:
@@ -222,7 +227,7 @@ def handed() -> bytes:
 
 
 def end_loan() -> bytes:
-    """`J`: take what is lent of a pipe, and lend no more."""
+    """`J`: take what is lent of a pipe, lend no more, and say so."""
     return b"J"
 
 

@@ -129,6 +129,15 @@ def test_the_ghost_hears_how_much_input_was_read_when_the_program_stops_reading_
     assert one.on(Ended({"code": 0, "stdin_consumed": 3}))[:2] == (gm.Tell(wire.stop_input(3, is_last=True)), gm.Tell(wire.leave(0)))
 
 
+def test_a_ghost_that_shares_its_pipe_reads_when_the_others_lend_nothing_unless_its_program_wants_no_more():
+    shared = gm.Launched("tok", wants_tty=False, reads_input=True, replay_bytes_max=9, is_input_shared=True)
+    one, other = gm.GhostMachine(), gm.GhostMachine()
+    assert one.on(shared) == other.on(shared) == (gm.Tell(b"Atok"), gm.Tell(wire.end_loan()))
+    assert one.on(gm.InputFree()) == (gm.Tell(wire.read_input(9)),)
+    other.on(InputRefused())
+    assert other.on(gm.InputFree()) == ()
+
+
 def test_a_program_without_code_or_signal_failed():
     assert gm.last_word({}) == wire.leave(1)
 
@@ -136,7 +145,7 @@ def test_a_program_without_code_or_signal_failed():
 EVENTS = st.sampled_from([
     Stopped(TSTP), Stopped(STOP), Continued(), Ended({"code": 3}), Message("hello"), LAUNCHED, gm.Failed(75, "no"), InputEmptied(), InputRefused(), Handed(),
     Ending(), gm.Watched(True), gm.Watched(False), gm.Reniced(3), gm.GhostGone(), wire.ByTerminal(), wire.Signalled(2), wire.Signalled(TSTP), wire.Signalled(10),
-    wire.WokenUp(True), wire.WokenUp(False), wire.Resized(1, 2), wire.Broken(1), wire.InputKept(False), wire.TerminalSettings(b"", b""),
+    wire.WokenUp(True), wire.WokenUp(False), wire.Resized(1, 2), wire.Broken(1), wire.InputKept(False), wire.TerminalSettings(b"", b""), wire.LoanOver(), gm.InputFree(),
 ])  # fmt: skip
 
 
