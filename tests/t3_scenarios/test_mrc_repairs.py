@@ -160,6 +160,22 @@ def test_a_file_waits_for_a_server_that_was_silent_for_a_moment(tmp_path, monkey
     with_osds(tmp_path, use, "n1", "n2")
 
 
+def test_files_with_a_copy_on_a_silent_server_are_counted_until_it_is_heard_again(tmp_path, monkeypatch):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            for name in "abc":
+                await world.write(name, b"x")
+            repairing, silent = world.server.repairing, {"n2"}
+            monkeypatch.setattr(repairing._beats, "silent", lambda for_s=0: set() if for_s else set(silent))
+            await until(lambda: repairing._alone)
+            told = await world.lacking()
+            assert (told.alone, told.lacking) == (3, 0)
+            silent.clear()
+            await until(lambda: not repairing._alone)
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
 @pytest.mark.log_warnings("is damaged|this object server is")
 def test_a_server_that_was_made_anew_gets_its_copies_back(tmp_path, monkeypatch):
     monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda there_s, made_s: there_s <= made_s)

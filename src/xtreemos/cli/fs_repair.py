@@ -16,11 +16,13 @@ def lines(rows: list[dict[str, Any]]) -> list[str]:
     found = []
     if one_left:
         found.append(f"{_files(one_left)} one copy left" + (f", being copied{left}" if is_copying else ""))
+    if alone := copying.get("alone"):  # a mount process of an earlier version does not say this, nor `moving`
+        found.append(f"{_files(alone)} one copy left; copying begins when the other's machine was silent for five minutes")
     if others > 0:
         found.append(f"{_files(others)} to be copied{left if not one_left and is_copying else ''}")
     if stuck:
         found.append(f"{_files(stuck)} no object server to go to: there are too few with room")
-    if moving := copying.get("moving"):  # a mount process of an earlier version does not say it
+    if moving := copying.get("moving"):
         found.append(f"{_files(moving)} a copy that moves to an emptier machine")
     return found + [f"{row['node']} is being emptied: {_files(row['to_move'])} data there still" for row in rows if row["to_move"]]
 

@@ -129,6 +129,8 @@ class Lacking(Message, frozen=True, array_like=True):
     """Rows (OSD that is being emptied, how many files still have data there); none of what was not counted yet."""
     moving: int = 0
     """Copies that are about to move to emptier object servers."""
+    alone: int = 0
+    """Files of which one copy can be read, and that get no other yet: its object server is silent, but may come back."""
 
 
 def together(found: Iterable[Lacking]) -> Lacking:
@@ -144,4 +146,5 @@ def together(found: Iterable[Lacking]) -> Lacking:
         left_s=-1 if any(row.left_s < 0 for row in rows) else max((row.left_s for row in rows), default=0),
         leaving=tuple((osd, sum(table[osd] for table in leaving)) for osd in sorted(known)),
         moving=sum(row.moving for row in rows),
+        alone=sum(row.alone for row in rows),
     )

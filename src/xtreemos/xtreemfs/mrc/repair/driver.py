@@ -25,7 +25,7 @@ from xtreemos.xtreemfs.mrc.placing import Beats
 from xtreemos.xtreemfs.mrc.repair.balance import Balance, Move
 from xtreemos.xtreemfs.mrc.repair.copier import Copier, Done
 from xtreemos.xtreemfs.mrc.repair.missing import Missing
-from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, Fleet, Row, Wanted, lack_of, wished
+from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, Fleet, Row, Wanted, is_alone, lack_of, wished
 from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 
 log = logging.getLogger(__name__)
@@ -68,6 +68,8 @@ class Repairing:
         """Files that could not be copied -> when they are looked at again, and how long that was after the last time."""
         self._stuck: dict[int, Row] = {}
         """Files for which no object server has room."""
+        self._alone = 0
+        """Files whose other copies were silent at the last look."""
         self._moves: list[Move] = []
         """For balance, one at a time; the next one last."""
         self._is_moving = False
@@ -128,7 +130,7 @@ class Repairing:
     def _turn(self) -> None:
         fleet, now_s = self._fleet_now(), time.monotonic()
         known = (
-            frozenset(fleet.lost), frozenset((osd, record.since) for osd, record in fleet.records.items() if fleet.counts(osd)),
+            frozenset(fleet.silent), frozenset(fleet.lost), frozenset((osd, record.since) for osd, record in fleet.records.items() if fleet.counts(osd)),
             frozenset(osd for osd, record in fleet.records.items() if fleet.is_heard(osd) and record.has_room),
             tuple((volume.id, volume.policy.copies) for volume in self._core.volumes.values()),
         )  # fmt: skip
@@ -198,7 +200,7 @@ class Repairing:
 
     async def _look(self) -> None:
         """Look at all files of all volumes, some at a time."""
-        began_s, fleet, count = time.monotonic(), self._fleet_now(), 0
+        began_s, fleet, count, alone = time.monotonic(), self._fleet_now(), 0, 0
         self._look_at_s = began_s + LOOK_S
         self._stuck.clear()
         self._wanted.count_anew()
@@ -215,6 +217,7 @@ class Repairing:
                             leaving[osd] += 1
                         self._missing.note(inode, layout, fleet)
                         self._judge(ino, fleet)
+                        alone += is_alone(layout, wished(inode, volume.policy), fleet)
                         if inode.ctime_ns < settled_ns:
                             balance.offer(ino, layout, inode.blocks * 512, volume.policy.spread)
                     count += 1
@@ -225,7 +228,7 @@ class Repairing:
             await self._give_up_missing(fleet, all_told=True)
         finally:
             self._looking = False
-        self._leaving, self._moves = leaving, balance.moves[::-1]
+        self._leaving, self._moves, self._alone = leaving, balance.moves[::-1], alone
         took_s = time.monotonic() - began_s
         self._look_at_s = time.monotonic() + max(LEAVING_LOOK_S if any(leaving.values()) else LOOK_S, LOOK_PART * took_s)
         self._rest_until_s = time.monotonic() + REST_PART * took_s
@@ -321,4 +324,5 @@ class Repairing:
             cost = self._wanted.cost_bytes() + sum(row.size + FILE_COST_BYTES for row in self._running.values())
             left_s = 1 + int(cost * (time.monotonic() - self._began_s) / self._done_bytes)
         one_left = self._wanted.one_left() + sum(row.left <= 1 for row in beside)
-        return Lacking(one_left, waiting + len(self._stuck), len(self._stuck), self._copier.made, left_s, tuple(self._leaving.items()), len(self._moves))
+        stuck = len(self._stuck)
+        return Lacking(one_left, waiting + stuck, stuck, self._copier.made, left_s, tuple(self._leaving.items()), len(self._moves), self._alone)

@@ -72,6 +72,13 @@ def lack_of(layout: Layout, wish: int, fleet: Fleet) -> Lack | None:
     return Lack(len(read) if wish > 1 else COPIES_MAX, more, instead)
 
 
+def is_alone(layout: Layout, wish: int, fleet: Fleet) -> bool:
+    """Tell whether one copy of a file can be read, and the others are waited for: their servers are silent, but not given up."""
+    if not fleet.silent or wish < 2 or len(layout.replicas) < 2:
+        return False
+    return sum(all(map(fleet.is_heard, replica.osds)) for replica in layout.replicas) == 1 and lack_of(layout, wish, fleet) is None
+
+
 class Row(NamedTuple):
     """A file that lacks a copy, has `left`, and is `size` bytes long."""
 
