@@ -5,6 +5,7 @@ The file: three `struct stream` (native/streams.h), which the carrier writes; jo
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import os
 import struct
@@ -16,7 +17,7 @@ from xtreemos.foundation.frames import WINDOW_BYTES
 from xtreemos.foundation.jobd import unread
 from xtreemos.foundation.jobd.carrier import Carrier
 from xtreemos.foundation.jobd.loop import Loop
-from xtreemos.foundation.jobd.model import STDERR, STDIN, STDOUT, NotSaved, OffsetGone, Saved
+from xtreemos.foundation.jobd.model import STDERR, STDIN, STDOUT, NotSaved, OffsetGone, Saved, StartFailed
 
 PAGE_BYTES = 4096
 RING_BYTES = 2 * WINDOW_BYTES
@@ -152,6 +153,11 @@ class Carried:
 
     def _close_input(self) -> None:
         self._read_bytes = self.read_by_job()
+        if self._read_bytes is None and not self._is_terminal and self._input_pipe() >= 0:
+            self._wish(_DROPPED + STDIN)
+            with contextlib.suppress(StartFailed):  # a carrier that is lost writes no more either, and its last step is mended
+                self._carrier.settle(self._number)
+            self._read_bytes = self.read_by_job()
         self._close(STDIN)
         if self._rest >= 0:
             os.close(self._rest)
@@ -161,10 +167,11 @@ class Carried:
         return self._fds.get(STDIN, self._rest)
 
     def read_by_job(self) -> int | None:
-        """How many bytes of input the job took out of its pipe; None for a terminal. Right once nobody reads any more."""
+        """How many bytes of input the job took out of its pipe; None for a terminal, and while the carrier has put more there than it has noted."""
         if self._is_terminal or self._input_pipe() < 0:
             return self._read_bytes
-        return self.streams()[STDIN].base - _waiting(self._input_pipe())
+        before, waiting, after = self.streams()[STDIN], _waiting(self._input_pipe()), self.streams()[STDIN]
+        return None if before.is_staging or after.is_staging or before.base != after.base else after.base - waiting
 
     # -- who is attached -----------------------------------------------------------------------------------------------------
 
