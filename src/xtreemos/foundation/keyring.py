@@ -106,4 +106,9 @@ def possess_user_keyring() -> None:
     Log-ins through PAM come with such a link; containers, `su` without PAM and daemons do not.
     """
     join_new_session()
+    link_user_keyring()
+
+
+def link_user_keyring() -> None:
+    """Put the user's keyring into this process's session keyring, whose owner pays for the link."""
     _keyctl("reach the user's keyring", _LINK, USER_KEYRING, SESSION_KEYRING)

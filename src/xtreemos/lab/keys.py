@@ -18,7 +18,7 @@ OWNERS = Path("/proc/key-users")
 
 def _revoke_own(places: set[str]) -> None:
     """`places`: how the names of the keys end, see `aem.agent.session.keyring_names`."""
-    keyring.possess_user_keyring()
+    keyring.link_user_keyring()
     for serial, place in re.findall(r"^(\w+) I--Q.* xos:session:[^:]+:(\d+:\d+): ", Path("/proc/keys").read_text(errors="replace"), re.MULTILINE):
         if place in places:
             keyring.revoke(int(serial, 16))
@@ -32,6 +32,7 @@ def main(folders: list[str]) -> None:
         if uid < FIRST_GRID_UID:
             continue
         if not os.fork():
+            keyring.join_new_session()  # as root: the user's room may be full
             os.setuid(uid)
             _revoke_own(places)
             return
