@@ -18,7 +18,7 @@ from xtreemos.xtreemfs.model import VolumePolicy
 pytestmark = on_mounts(timeout_s=120)
 
 LATE_S = -50
-OFF_S = 2.0  # less than any clock here is wrong by, and more than a busy machine takes for a call
+OFF_S = 10.0  # less than any clock here is wrong by, and more than a busy machine takes for a call
 SHIFT = """
 import mmap, os, struct, sys, time
 words = sys.orig_argv

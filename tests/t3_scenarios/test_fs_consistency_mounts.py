@@ -264,9 +264,9 @@ def test_who_gets_a_lock_that_a_program_of_its_node_has_lost_sees_nothing_of_wha
         read = pool.submit(read_locked)
         here.resume()
         wait_for(lambda: status_of(grid)["locks"], "the lock for who waits for it")
+        told = time.monotonic()  # beforehand: the reader may go on before the write returns here
         with pytest.raises(OSError, match="Input/output"):
             os.pwrite(loser, b"bad", 0)
-        told = time.monotonic()
         seen, at = read.result(30)
         assert seen == b"new"
         assert at > told

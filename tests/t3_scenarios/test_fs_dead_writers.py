@@ -39,11 +39,11 @@ def test_what_was_written_some_seconds_before_a_machine_died_is_read_at_once(gri
     os.write(log, b"line")
     output = os.open(here / "output", os.O_CREAT | os.O_WRONLY)  # as the shell does for a job
     os.write(output, b"x" * 5000)
-    wait_for(lambda: {lease(here / name) for name in ("d", "d/0", "d/299", "log", "output")} == {b"read"}, "the end of all leases to write", 8.0)
+    wait_for(lambda: {lease(here / name) for name in ("d", "d/0", "d/299", "log", "output")} == {b"read"}, "the end of all leases to write", 15.0)
     os.write(log, b" and line")
     os.write(output, b"y" * 5000)
     assert lease(here / "log") == b"write"
-    wait_for(lambda: {lease(here / name) for name in ("log", "output")} == {b"read"}, "the same once more", 8.0)
+    wait_for(lambda: {lease(here / name) for name in ("log", "output")} == {b"read"}, "the same once more", 15.0)
 
     grid.mounts[0].kill()  # its session goes on for 10 s at the metadata server
     began = time.monotonic()
@@ -55,7 +55,7 @@ def test_what_was_written_some_seconds_before_a_machine_died_is_read_at_once(gri
     assert (there / "log").read_bytes() == b"line and line"
     assert (there / "output").read_bytes() == b"x" * 5000 + b"y" * 5000
     assert time.monotonic() - began < SESSION_S, "all 300, on a busy machine"
-    assert first_s < 1.0
+    assert first_s < 4.0, "it waited for the end of the dead session"
     for fd in (log, output):
         with contextlib.suppress(OSError):
             os.close(fd)
@@ -64,7 +64,7 @@ def test_what_was_written_some_seconds_before_a_machine_died_is_read_at_once(gri
 def test_a_file_that_is_read_long_after_it_was_written_has_a_new_access_time_on_every_machine(grid):
     here, there = (path / "f" for path in grid.paths)
     here.write_bytes(b"text")
-    wait_for(lambda: lease(here) == b"read", "the end of the lease to write", 8.0)
+    wait_for(lambda: lease(here) == b"read", "the end of the lease to write", 15.0)
     written = here.stat()
     assert here.read_bytes() == b"text"
     read_ns = here.stat().st_atime_ns

@@ -101,7 +101,7 @@ def test_readers_see_whole_versions_in_order(grid, newest, anew, count):
     end = time.monotonic() + SECONDS
     readers = start_readers((here, here, there, there), newest, end, "anew" if anew else "in place", "tells" if count == 1 else "")
     number = 0
-    while time.monotonic() < end:
+    while time.monotonic() < end or number < 2:
         number += 1
         fd = os.open(here, os.O_RDWR | (os.O_TRUNC if anew else 0))
         os.write(fd, b"%08d" % number * count)
@@ -109,7 +109,6 @@ def test_readers_see_whole_versions_in_order(grid, newest, anew, count):
         with newest.open("r+b") as file:
             file.write(b"%08d" % number)
     assert [reader.communicate()[1] for reader in readers] == [""] * 4
-    assert number > 1
 
 
 def test_nobody_sees_zeros_while_the_machine_has_no_time_for_who_truncates(grid, newest):

@@ -525,7 +525,7 @@ def test_all_who_share_a_lock_and_want_it_alone_get_it_in_turn(two, background):
     assert [program.wait(10) for program in programs] == [0, 0, 0]
 
 
-def test_who_gives_up_waiting_for_a_lock_alone_does_not_share_it_any_more(two, background):
+def test_who_gives_up_waiting_for_a_lock_alone_does_not_share_it_any_more(grid, two, background):
     here, there = two
     (here / "l").touch()
     code = """
@@ -533,12 +533,16 @@ import signal
 signal.signal(signal.SIGALRM, lambda *_: sys.exit(print("gave up", flush=True) or sys.stdin.read()))
 f = open(a[0], "rb+")
 fcntl.flock(f, fcntl.LOCK_SH)
-signal.setitimer(signal.ITIMER_REAL, 0.2)
+print("shares", flush=True)
 fcntl.flock(f, fcntl.LOCK_EX)
 """
     with (there / "l").open("rb+") as theirs:
         fcntl.flock(theirs, fcntl.LOCK_SH)
-        assert background(code, here / "l").stdout.readline() == "gave up\n"
+        waiter = background(code, here / "l")
+        assert waiter.stdout.readline() == "shares\n"
+        wait_for(lambda: grid.mounts[0].ask("fs.status")["lock_waits"], "it waits")
+        waiter.send_signal(signal.SIGALRM)
+        assert waiter.stdout.readline() == "gave up\n"
         assert flocked(theirs, fcntl.LOCK_EX)
 
 
@@ -634,10 +638,10 @@ def test_a_file_that_one_osd_lets_grow_and_another_does_not_is_as_long_as_it_was
     with (two[0] / "f").open("wb", buffering=0) as file:
         file.write(b"the only one of its kind")
         os.fsync(file.fileno())
-        (number,) = [path.stem for path in grid.folder.rglob("*.00") if path.read_bytes()[:99] == b"the only one of its kind"]
+        number = f"{os.fstat(file.fileno()).st_ino:016x}"
         with files_of_at_most(grid.osds[:1], 1 << 20), pytest.raises(OSError, match="File too large"):
             os.posix_fallocate(file.fileno(), 0, 8 << 20)
-    assert sum(path.stat().st_size for path in grid.folder.rglob(f"{number}.0?")) == 24
+    assert sum(path.stat().st_size for path in grid.folder.glob(f"disk-*/columns/*/{number}.0?")) == 24
 
 
 def test_a_write_where_no_object_server_can_have_bytes_is_refused_at_once(grid, two, tmp_path):
@@ -963,10 +967,15 @@ def test_a_file_that_was_renamed_by_a_change_that_nobody_answered_is_not_written
     here, there = two
     (here / "new").write_bytes(b"whole")
     assert os.listdir(here) == ["new"]  # so that the names are known here
+
+    def renames():
+        return sum(count for name, count in grid.mounts[0].ask("fs.status")["requests"].items() if name.startswith("RENAME"))
+
+    before = renames()
     grid.mrc.pause()
     try:
         mover = background("os.rename(a[0], a[1])", here / "new", here / "file")
-        wait_for(lambda: "request_wait" in Path(f"/proc/{mover.pid}/wchan").read_text(), "the rename is asked for")
+        wait_for(lambda: renames() > before, "the rename is asked for")
         grid.mounts[0].ask("fs.status")  # now it is on its way to the MRC
         mover.kill()
         mover.wait()
@@ -1221,8 +1230,12 @@ def test_a_mount_forgets_files_that_only_the_kernel_remembers(grid):
     mounted = grid.add_mount("--inodes", "200")
     there = mounted.path / "many"
     with (there / "f0").open("rb") as kept:
-        assert sum(entry.stat().st_size for entry in os.scandir(there)) == 2890
-        assert mounted.ask("fs.status")["inodes"] > 1000
+
+        def knows_all():
+            assert sum(entry.stat().st_size for entry in os.scandir(there)) == 2890
+            return mounted.ask("fs.status")["inodes"] > 1000
+
+        wait_for(knows_all, "a look at all files between two tidyings")
         wait_for(lambda: mounted.ask("fs.status")["inodes"] <= 200, "files are forgotten")
         assert kept.read() == b"0"
     assert [(there / f"f{number}").read_bytes() for number in (0, 1, 999)] == [b"0", b"1", b"999"]

@@ -30,6 +30,7 @@ from xtreemos.xtreemfs.fuse import acl
 pytestmark = pytest.mark.root
 
 LIBC = ctypes.CDLL(None, use_errno=True)
+MS_REMOUNT = 32
 AT_FDCWD, AT_SYMLINK_FOLLOW, AT_EMPTY_PATH = -100, 0x400, 0x1000
 NOREPLACE, EXCHANGE, WHITEOUT = 1, 2, 4
 PUNCH_HOLE, KEEP_SIZE, ZERO_RANGE = 2, 1, 16
@@ -616,8 +617,13 @@ def test_poll_waits_until_the_file_system_says_so(fs):
 # the kernel's bookkeeping
 
 
+def forget_unused(mount):
+    """Have the kernel drop the names and inodes that it only caches, of this mount alone: tests beside this one count on theirs."""
+    assert LIBC.mount(None, os.fsencode(mount), None, ctypes.c_ulong(MS_REMOUNT), None) == 0, os.strerror(ctypes.get_errno())
+
+
 def test_nothing_is_left_of_files_that_are_gone(served, fs):
-    Path("/proc/sys/vm/drop_caches").write_text("2")
+    forget_unused(served.path)
     before = served.statistics()["nodes"]
     for number in range(200):
         path = fs / f"f{number}"
@@ -626,7 +632,7 @@ def test_nothing_is_left_of_files_that_are_gone(served, fs):
         path.unlink()
     for number in range(200):
         (fs / f"g{number}").unlink()
-    Path("/proc/sys/vm/drop_caches").write_text("2")
+    forget_unused(served.path)
 
     def is_clean():
         found = served.statistics()

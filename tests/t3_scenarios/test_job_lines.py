@@ -11,6 +11,7 @@ from types import SimpleNamespace
 import pytest
 
 from kits.nodejobs import USER, VO, NodeKit, until
+from kits.virtualtime import run_virtual
 from xtreemos.aem.agent import core, logs, nodes
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.logs import Log, copy_log, copy_logs, follow_log
@@ -172,14 +173,14 @@ def test_a_program_that_may_run_elsewhere_is_killed_when_its_agent_has_left_and_
         time.sleep(1.1)  # noqa: ASYNC251  # it stands still
         back_s = boot_clock_s()
         await until(lambda: (KEY, 9) in kit.jobd.signals)
-        killed_after_s = boot_clock_s() - back_s
+        away_s = back_s - kit.jobs.live[KEY].left_s
         kit.jobd.tell(KEY, state="exited", exit={"code": None, "signal": 9})
         await until(lambda: kit.jobs.live[KEY].exit)
         reaping.cancel()
         again = await kit.as_user()
         with pytest.raises(RemoteError, match=f"ended while nobody followed it .{REASON_FENCED}") as told:
             await again.call("job.attach", {"job": JOB, "describe": True})
-        return killed_after_s < 0.9, told.value.exit_code, await again.call("job.attach", {"job": JOB})
+        return away_s > orphans.FENCE_S, told.value.exit_code, await again.call("job.attach", {"job": JOB})
 
     assert run(kit, work) == (True, 75, {"exit": {"code": None, "signal": 9, "reason": REASON_FENCED}})
 
@@ -245,12 +246,13 @@ def test_who_reads_the_output_of_a_node_that_is_away_waits_no_longer_than_it_say
         said.append(text)
 
     async def work():
-        began_s = time.monotonic()
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=loop.time))
         with pytest.raises(Unreachable, match="node n1 does not answer"):
             await copy_log(SimpleNamespace(open=silent), Log(ROW, JOB), [1], write=None, say=say)
-        return time.monotonic() - began_s
+        return loop.time()
 
-    assert asyncio.run(work()) < 0.59
+    assert run_virtual(work()) == pytest.approx(0.5)
     assert said == ["no contact with node n1; waiting up to 0.5 s"]
 
 

@@ -20,6 +20,7 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.lease.model import Claim
 from xtreemos.xtreemfs.model import Level, MrcRecord, make_ino, volume_of
+from xtreemos.xtreemfs.mrc import fencing
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.protocol import Grant, Held, Recall
 from xtreemos.xtreemfs.protocol_copies import Judged, SetCopies, Strike, Struck, Wish
@@ -62,7 +63,10 @@ def test_only_who_writes_a_file_has_its_copies_struck_out(tmp_path):
 
 @pytest.mark.log_warnings("cannot be fenced")
 @pytest.mark.parametrize(("second", "left"), [("same", 2), ("other", 1), ("away", 1)])
-def test_when_a_writer_is_gone_copies_that_may_differ_are_struck_out_before_others_get_the_file(tmp_path, second, left):
+def test_when_a_writer_is_gone_copies_that_may_differ_are_struck_out_before_others_get_the_file(tmp_path, monkeypatch, second, left):
+    if second != "away":
+        monkeypatch.setattr(fencing, "SILENT_S", 20.0)  # so that a standstill is not taken for that wait
+
     async def work(grid):
         a, _b, made = await written(grid)
         first, other = (grid.osds[replica.osds[0]] for replica in made.layout.replicas)
@@ -73,7 +77,7 @@ def test_when_a_writer_is_gone_copies_that_may_differ_are_struck_out_before_othe
         began = time.monotonic()
         grant = await (await grid.client(copies=True, dead=(a.id,))).acquire(made.attr.ino, 1, "r")
         assert (grant.layout.replicas, grant.attr.size) == (made.layout.replicas[:left], 500)
-        assert (time.monotonic() - began > 1.9) == (second == "away")
+        assert (time.monotonic() - began > fencing.SILENT_S - 0.1) == (second == "away")
 
     run(tmp_path, work)
 

@@ -144,7 +144,7 @@ def test_a_file_that_is_written_all_the_time_gets_a_copy_with_every_byte(tmp_pat
 
 
 def test_a_file_waits_for_a_server_that_was_silent_for_a_moment(tmp_path, monkeypatch):
-    monkeypatch.setattr(core, "SHUN_S", 1.0)
+    monkeypatch.setattr(core, "SHUN_S", 600.0)
     monkeypatch.setattr(driver, "LATER_S", 0.2)
 
     async def use(osds):
@@ -154,6 +154,7 @@ def test_a_file_waits_for_a_server_that_was_silent_for_a_moment(tmp_path, monkey
             await world.client.call("mrc.setcopies", SetCopies(world.client.who, "vol", 2))
             await until(lambda: world.server.repairing._stuck)
             assert (await world.lacking()).stuck == 1
+            world.server.core._shunned = {osd: end_s - core.SHUN_S for osd, end_s in world.server.core._shunned.items()}  # the moment is over
             await until(lambda: len(world.at(ino)) == 2)
             assert (await world.lacking()).lacking == 0
 

@@ -219,7 +219,9 @@ def test_a_change_of_a_name_recalls_that_name_only(tmp_path):
     run(tmp_path, work)
 
 
-def test_a_listing_that_settles_has_the_sizes_of_files_that_others_write(tmp_path):
+def test_a_listing_that_settles_has_the_sizes_of_files_that_others_write(tmp_path, monkeypatch):
+    monkeypatch.setattr("xtreemos.xtreemfs.mrc.methods.names.LIST_SETTLE_S", 30.0)
+
     async def work(grid):
         a, root = await world(grid)
         b = await grid.client(b"local:alice")
@@ -298,10 +300,12 @@ def test_unlinking_an_open_file_keeps_it_until_the_last_close(tmp_path):
 
 
 @pytest.mark.parametrize("replaced", [False, True])
-def test_who_had_a_file_until_it_was_removed_may_open_it_a_moment_later(tmp_path, replaced):
+def test_who_had_a_file_until_it_was_removed_may_open_it_a_moment_later(tmp_path, monkeypatch, replaced):
     async def work(grid):
         a, root = await world(grid)
         b = await grid.client(b"local:alice")
+        clock, began_s = mrc_leases.now_s, mrc_leases.now_s()
+        monkeypatch.setattr(mrc_leases, "now_s", lambda: min(clock(), began_s + 0.5))  # a moment, however long it takes
         ino = (await a.create(root, "f")).entry.attr.ino
         if replaced:
             await b.create(root, "g")
@@ -310,6 +314,7 @@ def test_who_had_a_file_until_it_was_removed_may_open_it_a_moment_later(tmp_path
             await b.unlink(root, "f")
         await asyncio.sleep(0.4)  # two ticks of the server
         assert (await a.acquire(ino)).attr.nlink == 0
+        monkeypatch.setattr(mrc_leases, "now_s", clock)
         await a.call("mrc.release", protocol.Release(ino, 0))
         await until(lambda: grid.osds["n1"].deleted == {ino})
 

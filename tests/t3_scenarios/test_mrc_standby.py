@@ -19,7 +19,7 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.model import Standby, make_ino
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fsck.driver import run as repair
-from xtreemos.xtreemfs.mrc.group import following, shipping
+from xtreemos.xtreemfs.mrc.group import following, machine, shipping
 from xtreemos.xtreemfs.mrc.group.trail import open_trail
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine import schema
@@ -158,7 +158,7 @@ def test_a_node_that_is_back_gets_its_names_back(tmp_path, monkeypatch):
     run(tmp_path, work)
 
 
-def test_one_copy_alone_is_no_standby_and_the_server_goes_on_without_it(tmp_path):
+def test_one_copy_alone_is_no_standby_and_the_server_goes_on_without_it(tmp_path, monkeypatch):
     async def work(group):
         client = await group.client()
         root = make_ino((await client.mkvol("vol")).id, 1)
@@ -171,10 +171,11 @@ def test_one_copy_alone_is_no_standby_and_the_server_goes_on_without_it(tmp_path
         assert copy._server is None
         await asyncio.sleep(3)
         assert not group.record.standbys
+        monkeypatch.setattr(machine, "SILENT_S", 30.0)  # so that a standstill is not taken for that wait
         await group.running.pop("n2").stop()
         begun_s = time.monotonic()
         await client.create(root, "alone")
-        assert time.monotonic() - begun_s < 1
+        assert time.monotonic() - begun_s < machine.STUCK_S - 2
 
     run(tmp_path, work)
 

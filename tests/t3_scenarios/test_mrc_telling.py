@@ -20,7 +20,6 @@ pytestmark = pytest.mark.log_warnings("DIR was not told of volume")
 @pytest.fixture(autouse=True)
 def _again_soon(monkeypatch):
     monkeypatch.setattr(server, "TELL_S", 0.05)
-    monkeypatch.setattr(directory, "MAKE_S", 0.2)
 
 
 class Away:
@@ -90,7 +89,10 @@ def test_a_volume_that_is_removed_as_the_directory_goes_away_is_said_to_be_and_s
 
 
 @pytest.mark.parametrize("silent", [False, True])
-def test_a_volume_that_is_made_while_the_directory_is_away_is_said_to_be_and_appears(tmp_path, silent):
+def test_a_volume_that_is_made_while_the_directory_is_away_is_said_to_be_and_appears(tmp_path, monkeypatch, silent):
+    if silent:
+        monkeypatch.setattr(directory, "MAKE_S", 0.2)
+
     async def work(grid):
         a, away = await grid.client(), Away(grid, silent=silent)
         for _again in range(2):

@@ -104,7 +104,7 @@ def test_a_write_without_the_right_is_refused_audited_and_leaves_nothing(tmp_pat
 def test_an_osd_says_once_that_its_clock_and_an_mrcs_differ_by_more_than_a_minute(tmp_path, caplog):
     async def use(osds):
         for _again in range(3):
-            with pytest.raises(RemoteError, match="session ended 90 s ago"):
+            with pytest.raises(RemoteError, match=r"session ended 9\d s ago"):
                 await raw(osds, "osd.write", write_of(rights(session_ms=-90_000)))
         (line,) = [text for text in caplog.messages if "session ended" in text]
         assert "the MRC on n1" in line

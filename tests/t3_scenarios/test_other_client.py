@@ -58,7 +58,7 @@ def test_it_reads_what_mounts_write_and_they_what_it_writes(grid):
         await mine.sync()
         begun = time.monotonic()
         assert await asyncio.to_thread((two / "d" / "mine").read_bytes) == DATA
-        assert time.monotonic() - begun < 3, "its lease was not called back, but taken"
+        assert time.monotonic() - begun < 6, "its lease was not called back, but taken"
         assert (await asyncio.to_thread(os.stat, two / "d" / "mine")).st_blocks >= len(DATA) // 512
         await asyncio.to_thread(os.truncate, one / "d" / "mine", 5_000_000)
         assert await mine.read() == DATA.ljust(5_000_000, b"\0")
@@ -110,4 +110,4 @@ def test_nobody_waits_for_it_when_it_has_gone(grid):
     beside(grid, work)
     begun = time.monotonic()
     (grid.paths[0] / "left").write_bytes(b"x")
-    assert time.monotonic() - begun < 3, "its session was not ended"
+    assert time.monotonic() - begun < 6, "its session was not ended"

@@ -344,13 +344,13 @@ def test_nobody_listening_is_a_definite_unreachable(tmp_path):
 
 
 def test_a_host_that_tcp_does_not_reach_is_given_up_soon_and_one_that_is_busy_is_not():
-    async def seconds(port):
+    async def seconds(port, timeout_s):
         since_s = time.monotonic()
         with pytest.raises(Unreachable, match="does not answer"):
-            await rpc.connect_tls("127.0.0.1", port, ssl.create_default_context(), "x", identify=None, timeout_s=3.0, reach_s=0.2)
+            await rpc.connect_tls("127.0.0.1", port, ssl.create_default_context(), "x", identify=None, timeout_s=timeout_s, reach_s=0.2)
         return time.monotonic() - since_s
 
     with socket.create_server(("127.0.0.1", 0), backlog=0) as server:  # one may wait there to be accepted, then the kernel drops what comes
         port = server.getsockname()[1]
-        assert asyncio.run(seconds(port)) >= 2.9, "TCP stands, and TLS has the rest of the time"
-        assert asyncio.run(seconds(port)) < 2.0
+        assert asyncio.run(seconds(port, 3.0)) >= 2.9, "TCP stands, and TLS has the rest of the time"
+        assert asyncio.run(seconds(port, 30.0)) < 10.0

@@ -1,6 +1,7 @@
 """What a peer may cost that means ill, or hangs: memory, time and connections of a listener are bounded, and others are served."""
 
 import asyncio
+import gc
 import os
 import struct
 
@@ -170,6 +171,7 @@ def test_descriptors_that_belong_to_no_call_do_not_pile_up(tmp_path, monkeypatch
     async def work(server, connect):
         peer = await connect()
         await until(lambda: server.peers)
+        gc.collect()  # else what earlier tests left may be closed meanwhile
         before = len(os.listdir("/proc/self/fd"))
         with open("/dev/null") as null:
             first = peer.open("wait")

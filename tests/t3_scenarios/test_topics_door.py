@@ -281,8 +281,15 @@ async def test_programs_leave_a_server_that_freezes_or_dies(grid, path):
 
 def doors():
     """Processes of this test that are doors."""
-    children = [int(pid) for path in Path("/proc/self/task").glob("*/children") for pid in path.read_text().split()]
-    return [pid for pid in children if b"xtreemos.infra.door" in Path(f"/proc/{pid}/cmdline").read_bytes()]
+
+    def read(path):
+        try:
+            return Path(path).read_bytes()
+        except (FileNotFoundError, ProcessLookupError):
+            return b""  # the thread or the process has just ended
+
+    children = [int(pid) for task in os.listdir("/proc/self/task") for pid in read(f"/proc/self/task/{task}/children").split()]
+    return [pid for pid in children if b"xtreemos.infra.door" in read(f"/proc/{pid}/cmdline")]
 
 
 @pytest.mark.log_warnings("the door to topics ended at once")
