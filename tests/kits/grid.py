@@ -45,6 +45,11 @@ def until(condition, what: str = "", timeout_s: float = WAIT_S):
     return value
 
 
+def becomes(name: str) -> str:
+    """A line of shell that waits until what was last put into the background is that program, or has ended."""
+    return f"while read name < /proc/$!/comm && [ $name != {name} ]; do :; done"
+
+
 def wait_foreground(grid: Grid, node: str, end: str) -> None:
     """Wait until typed keys go to the program whose command ends with `end`.
 
@@ -118,7 +123,7 @@ class Shell(pexpect.spawn):
         self.expect(r"JOB=(j[a-z2-7]{12})\s")
         job = self.match[1]  # type: ignore[index]  # expect() matched
         if end:
-            self.do("")
+            self.sync()  # the shell's prompt may come before or after what the job says
         return job
 
     def end(self) -> None:

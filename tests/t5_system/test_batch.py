@@ -51,7 +51,8 @@ def test_a_job_of_slurm_s_waits_for_another(batch):
 def test_a_cancelled_job_ends_also_if_it_would_not(batch, grid):
     (job,) = batch("slurm", """sbatch --parsable --wrap 'trap "" TERM; touch begun; while :; do sleep 1; done'""")
     until(lambda: grid.home("n1", "batch/begun").exists(), "the job runs")
-    assert grid.out(f"xos batch scancel {job}; xos batch squeue -h -t all -j {job} -o '%i %T'").split() == [job, "CANCELLED"]
+    grid.out(f"xos batch scancel {job}")
+    until(lambda: grid.out(f"xos batch squeue -h -t all -j {job} -o '%i %T'").split() == [job, "CANCELLED"], "it has ended")
 
 
 def test_pbs_and_grid_engine_run_in_their_own_way(batch):
@@ -83,6 +84,8 @@ def test_libdrmaa_runs_waits_and_terminates(batch):
     print(call("init", None), call("init", None))
     print(wait(run(b"sh", b"-c", b"exit 3")))
     job = run(b"sleep", b"60")
+    while call("job_ps", job, ctypes.byref(number)) == 0 and number.value != 0x20:  # until it runs: before, no signal ends it
+        pass
     print(wait(job, 0)[0], call("control", job, 4), wait(job), wait(job)[0], text.value.startswith(b"there is no job"))
     print(call("exit"), call("exit"))
     """

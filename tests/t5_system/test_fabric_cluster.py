@@ -284,7 +284,7 @@ def test_a_new_server_begins_from_a_snapshot_that_has_all_writes(run):
         group, newest = (await stream_info(fabric, "KV_vo"))["cluster"]["raft_group"], 0
         while newest <= 50:  # the new leader writes it a moment after its election
             snapshots = [path for server in grid.servers for path in server.config.store_dir.rglob(f"{group}/snapshots/snap.*[0-9]")]
-            newest = max(int(path.name.rpartition(".")[2]) for path in snapshots)
+            newest = max((int(path.name.rpartition(".")[2]) for path in snapshots), default=0)
             await asyncio.sleep(0.05)
 
     run(claim, 30)

@@ -478,9 +478,10 @@ def test_revocation_drops_the_live_client_and_a_later_token_is_taken(run):
 
 def test_an_expiring_token_is_replaced_without_anybody_noticing(run):
     async def claim(grid):
-        lives = iter([2, 60, 60, 60])
+        life_s = 2
         settings = grid.settings("node", "n8")
-        fabric = await Fabric.connect(settings, lambda: grid.credentials("node", "n8", life_s=next(lives)))
+        fabric = await Fabric.connect(settings, lambda: grid.credentials("node", "n8", life_s=life_s))
+        life_s = 60  # only now: the first try may fail, and a later one is to have a short token too
         try:
 
             async def handler(message):
@@ -488,7 +489,7 @@ def test_an_expiring_token_is_replaced_without_anybody_noticing(run):
 
             await fabric.subscribe("node.n8.>", handler)
             async for state in fabric.states():
-                if state.connected and state.links == 2:
+                if state.connected and state.links >= 2:
                     break
             assert await grid.service.request(subjects.node("n8", "x"), b"") == b"here"
         finally:

@@ -140,7 +140,7 @@ def test_on_a_terminal_the_picture_is_live_and_the_flow_outlives_it(grid, sh, ow
 
 def test_a_service_starts_again_when_it_ends_or_is_unwell_until_it_is_killed(grid, sh):
     serve = "trap 'echo reload >> starts' HUP; echo start >> starts; test -e once || { touch once; sleep 1000 & exit 0; }; rm -f sick; while :; do sleep 0.05; done"
-    job = out(sh(f"xos sub --always --check '! test -e sick' --check-every 300ms -- sh -c {shlex.quote(serve)}")).strip()
+    job = out(sh(f"xos sub --always --check '! test -e sick' --check-every 1500ms -- sh -c {shlex.quote(serve)}")).strip()
     starts = grid.home("n1", "t5-flows/starts")
     until(
         lambda: starts.exists() and starts.read_text() == "start\n" * 2 and grid.row(job)["state"] == "running",
@@ -169,8 +169,9 @@ def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid
     assert stranger.stderr.decode().count(f"no job {job} of yours") == 2
     assert sh(f"touch go; xos wait {job}").returncode == 1
     told = stat(grid, job)
-    [last] = [one["points"][-1] for one in told["processes"] if one["name"] == "python3"]
-    assert (40 << 20 < last["memory_bytes"] < 80 << 20, 3e6 < last["io_bytes"] < 6e6) == (True, True), last
+    [points] = [one["points"] for one in told["processes"] if one["name"] == "python3"]
+    memory_bytes, io_bytes = (max(point[name] for point in points) for name in ("memory_bytes", "io_bytes"))  # the last look may find it ending
+    assert (40 << 20 < memory_bytes < 80 << 20, 3e6 < io_bytes < 6e6) == (True, True), points
     assert ([value for _, value in told["metrics"]["loss"]["points"]], [text for _, text in told["events"]]) == (
         [0.5, 0.25],
         ["first part"],

@@ -29,7 +29,7 @@ def test_a_program_does_not_start_where_its_working_folder_does_not_answer_and_a
         killed, job = (own_shell.do(f"xos sub --node n2 -- {what}").split()[-1] for what in ("sleep 999", "pwd"))
         said = own_shell.do("xos run --node n2 -- pwd </dev/null; echo rc=$?")
         own_shell.do(f"xos kill {killed}")
-        assert " killed " in own_shell.do(f"xos ps -a | grep {killed}")
+        until(lambda: " killed " in own_shell.do(f"xos ps -a | grep {killed}"), "it ends while its folder is still away")
     assert said.split()[-1] == "rc=75", said
     assert "t5-away cannot be entered" in said, said
     assert own_shell.do(f"xos wait {job}; xos logs {job}; cd; rmdir t5-away", 60).split()[-1] == "/home/alice.demo/t5-away"

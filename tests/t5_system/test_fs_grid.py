@@ -288,8 +288,8 @@ def test_a_log_out_ends_the_sessions_ticket_and_a_detached_job_works_on(grid):
 
     first = until(count, "the job's file is to be read")
     until(lambda: count() > first, "the job works on")
-    assert int(grid.out("cat ~/t5-n; touch ~/t5-stop", user="bob")) > 0
-    grid.out(f"xos wait {job}; rm ~/t5-stop ~/t5-n", user="bob")
+    assert int(until(lambda: grid.out("cat ~/t5-n", user="bob"), "he reads it after his next log-in")) > 0
+    grid.out(f"touch ~/t5-stop; xos wait {job}; rm ~/t5-stop ~/t5-n", user="bob")
 
 
 def test_a_suspended_users_files_are_closed_at_once_on_every_node(grid):
@@ -306,8 +306,7 @@ def test_a_suspended_users_files_are_closed_at_once_on_every_node(grid):
             errors = open_file.communicate(timeout=60)[1].split("\n")
             assert float(errors[-2]) - began < 4  # at once: whoever looks for himself finds it out after 5 s
             assert "Permission denied" in errors[0]
-            refused = as_uid(grid, "n2", "bob", "ls /xos/demo/home-bob")
-            assert b"Permission denied" in refused.stderr
+            until(lambda: b"Permission denied" in as_uid(grid, "n2", "bob", "ls /xos/demo/home-bob").stderr, "n2 refuses him too", began + 4 - time.time())
             assert any(row["what"] == "mrc.actor" and "bob acts no more" in row["why"] for row in audited(grid))
         finally:
             open_file.kill()

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import json
 import os
+import time
 
 import pytest
 
 from kits.grid import LABS, until
+from xtreemos.vo.model import SESSION_S_MAX
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 
@@ -36,7 +38,7 @@ except PermissionError:
 
 
 def test_every_file_that_was_closed_before_a_log_out_is_there_after_it(grid, volume):
-    said = grid.out(f"cd {VOLUME}; (python3 -c '{MAKE}' | tail -n 1) & sleep 1; xos logout >&2; wait", user="bob")
+    said = grid.out(f"cd {VOLUME}; (python3 -c '{MAKE}' | tail -n 1) & until [ -e 500 ]; do sleep 0.05; done; xos logout >&2; wait", user="bob")
     last = int(said)
     assert last > 100
     sizes = grid.out(f"cd {VOLUME}; stat -c '%n %s' $(seq 0 {last}) | grep -c ' 4$'", user="bob", node="n2")
@@ -69,6 +71,7 @@ def test_a_second_log_in_prolongs_the_session_or_is_refused_in_a_line_and_leaves
         return grid.sh(f"xos login {user}@demo --password-stdin", user="bob", stdin=passwords[user].encode() + b"\n")
 
     mine = json.loads(grid.out("xos whoami --json", user="bob"))
+    until(lambda: int(time.time()) + SESSION_S_MAX > mine["ends_at"], "the next second")
     assert log_in("bob").stdout.startswith(b"still logged in as bob@demo; the session renews itself until 2")
     later = json.loads(grid.out("xos whoami --json", user="bob"))
     assert later["sid"] == mine["sid"]

@@ -117,6 +117,8 @@ def test_a_killed_worker_s_calls_are_made_by_others(program):
         """
 def work(x):
     time.sleep(0.01)
+    while x >= 250 and not os.path.exists("t5-killed"):  # else all may be done before the kill arrives
+        time.sleep(0.05)
     return x, os.environ["XOS_JOB"]
 with Grid(2) as grid:
     results, killed = [], None
@@ -125,6 +127,8 @@ with Grid(2) as grid:
         if x == 50:
             killed = job
             subprocess.run(["xos", "kill", "-9", job], check=True)
+            open("t5-killed", "w").close()
+    os.remove("t5-killed")
     print(results == list(range(300)))
 """,
         error="ended: killed by SIGKILL",

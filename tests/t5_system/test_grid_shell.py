@@ -85,7 +85,8 @@ def test_ps_and_its_like_show_far_programs_with_their_children_and_kill_reaches_
         far --node n2 python3 -c 'import subprocess; ballast = b"x" * (60 << 20); print("code", subprocess.run(["sleep", "4711"]).returncode, flush=True)' >out &
         job=$(xos sub --node n2 -- sleep 4712)
         until child=$(pgrep -P $! -x sleep) && detached=$(pgrep -fx 'sleep 4712'); do :; done
-        echo $(ps -o comm=,state=,user= -p $!) $(($(ps -o rss= -p $!) > 60000)); ps -o args= --ppid $!
+        until seen=$(ps -o comm=,state=,user= -p $! | grep ' S '); do :; done
+        echo $seen $(($(ps -o rss= -p $!) > 60000)); ps -o args= --ppid $!
         top -bn1 -w200 | grep -c "^ *$child alice .* sleep"; pstree -A $!
         kill -STOP $child; until [ $(ps -o state= -p $child) = T ]; do :; done; kill -KILL $child; wait; cat out; rm out
         pkill -fx 'sleep 4712'; xos wait $job; echo $?; kill $child 2>&1 | grep -c 'No such process'

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from kits.grid import LABS
+from kits.grid import LABS, until
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 
@@ -23,6 +23,7 @@ def accept(grid, token: str) -> str:
 
 def test_who_only_lost_a_token_loses_no_programs(grid):
     job = grid.out("xos sub --node n2 -- sleep 1000", user="bob").strip()
+    until(lambda: [row["state"] for row in json.loads(grid.out("xos ps --json", user="bob")) if row["job"] == job] == ["running"], "it runs")
     said = grid.out("xos vo invite bob --again")
     assert "works on with the old password" in said
     rows = json.loads(grid.out("xos ps --json", user="bob"))

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kits.grid import becomes
 from kits.jobd import JobdClient, JobKit, collect, in_background
 from xtreemos.errors import RemoteError
 from xtreemos.foundation.frames import WINDOW_BYTES, Kind
@@ -346,10 +347,10 @@ def test_stop_and_continue_reach_the_whole_tree_and_are_reported(kit, client):
     assert collect(client, channel).exit["signal"] == 15
 
 
-CHILD = f"""{PY} -c 'import os, signal
+CHILD = f"""{PY} -c 'import os, signal, time
 for n in (10, 2): signal.signal(n, lambda n, _: os.write(1, b"child %d\\n" % n))
 os.write(1, b"child ready\\n")
-while 1: signal.pause()'"""
+while 1: time.sleep(0.05)'"""
 PARENT = f"exec 2>/dev/null; trap 'echo parent 10' USR1; trap 'echo parent 2' INT; {{ {CHILD}; }} & sleep 0.1; while :; do wait; done"
 
 
@@ -414,7 +415,7 @@ def test_a_job_goes_on_as_long_as_something_has_its_output_open(run_whole):
 
 
 def test_what_is_left_without_the_output_is_ended_and_told(run_whole):
-    outcome, wrote = run_whole("setsid sleep 1234 > /dev/null 2>&1 & exec sleep 0.1")
+    outcome, wrote = run_whole(f"setsid sleep 1234 > /dev/null 2>&1 & {becomes('sleep')}")
     assert (outcome.exit["code"], wrote, left_of(outcome)) == (0, b"", [(1, ["sleep"], True)])
 
 
@@ -422,7 +423,7 @@ def test_what_ends_by_itself_and_helpers_of_tools_are_no_news(run_whole, kit):
     helper = kit.home / "ssh-agent"
     helper.write_bytes(Path("/usr/bin/sleep").read_bytes())
     helper.chmod(0o755)
-    outcome, _ = run_whole("exec > /dev/null 2>&1; (trap '' HUP; exec ~/ssh-agent 1234) & sleep 0.05 & exec true")
+    outcome, _ = run_whole(f"exec > /dev/null 2>&1; (trap '' HUP; exec ~/ssh-agent 1234) & {becomes('ssh-agent')}; sleep 0.05 & {becomes('sleep')}")
     assert (outcome.exit["code"], left_of(outcome)) == (0, [])
 
 
@@ -459,9 +460,10 @@ def test_nothing_outlives_a_program_that_was_killed_or_asked_to_end(kit, client,
 
 
 def test_a_detached_job_lives_as_long_as_its_processes_and_says_what_they_are(kit, client):
-    daemon = "import os, time\nif os.fork(): os._exit(4)\nos.setsid(); os.closerange(0, 9)\ntime.sleep(3); open('made', 'w')"
+    daemon = "import os, time\nif os.fork(): os._exit(4)\nos.setsid(); os.closerange(0, 9)\nwhile not os.path.exists('seen'): time.sleep(0.05)\nopen('made', 'w')"
     job = kit.start(client, [PY, "-c", daemon], stdio="spool", spec={"outlives": True})
     until(lambda: state_of(client, job)["left"] == ["python3"])
+    (kit.home / "seen").touch()
     until(lambda: state_of(client, job)["state"] == "exited")
     assert (state_of(client, job)["exit"]["code"], (kit.home / "made").exists()) == (4, True)
 

@@ -129,6 +129,13 @@ async def ended(client, jobs):
     return {view["job"]: view async for view in client.wait_jobs(jobs)}
 
 
+async def leading(managers):
+    """The task of the manager that leads; after a standstill none does for a moment."""
+    while not (tasks := [task for driver, task in managers if driver.leads]):
+        await asyncio.sleep(0.01)
+    return tasks[0]
+
+
 def test_jobs_end_once_while_daemons_and_the_leader_die(tmp_path, record_property):
     async def work(grid, client, nodes, managers):
         begun = time.monotonic()
@@ -142,8 +149,7 @@ def test_jobs_end_once_while_daemons_and_the_leader_die(tmp_path, record_propert
         submitting = asyncio.create_task(submit())
         while len(jobs) < 100:
             await asyncio.sleep(0.01)
-        leader = next(pair for pair in managers if pair[0].leads)
-        leader[1].cancel()
+        (await leading(managers)).cancel()
         await nodes[0].crash()
         await nodes[0].start(grid)
         await submitting
@@ -198,7 +204,7 @@ def test_who_waits_for_a_job_is_told_of_its_end_by_a_new_manager(tmp_path):
             await asyncio.sleep(0.05)
         waiting = asyncio.create_task(ended(client, [job]))
         await asyncio.sleep(0.5)
-        next(task for driver, task in managers if driver.leads).cancel()
+        (await leading(managers)).cancel()
         while not any(driver.leads for driver, task in managers if not task.cancelled()):
             await asyncio.sleep(0.05)
         await nodes[0]._signal(job, 1, 9, True)

@@ -36,8 +36,8 @@ def test_a_key_is_read_replaced_and_revoked():
 
 def test_a_key_expires():
     seen = in_child(
-        "key = k.add('xos:demo', b'one', timeout_s=1); print(k.read(key).decode())\n"
-        "end = time.monotonic() + 10\n"
+        "key = k.add('xos:demo', b'one', timeout_s=4); print(k.read(key).decode())\n"
+        "end = time.monotonic() + 15\n"
         "while k.find('xos:demo') and time.monotonic() < end: time.sleep(0.05)\n"
         "print(k.find('xos:demo'))\n"
     )

@@ -17,6 +17,7 @@ import pexpect
 import pytest
 
 from kits.checkout import PYTHON, SRC, openly
+from xtreemos.lab.groups import trees
 
 ROOT = Path(__file__).parents[2]
 NAME = f"t5-{os.getpid()}"
@@ -69,7 +70,7 @@ class Shell:
 
 def leftovers(name):
     """What a lab could leave on the host."""
-    groups = [str(path) for path in Path("/sys/fs/cgroup").glob(f"**/xtreemos-lab.{name}")]
+    groups = [folder for folder, _, _ in os.walk("/sys/fs/cgroup") if folder.endswith(f"/xtreemos-lab.{name}")]  # `glob` fails at a group that another lab just removes
     mounts = [line for line in Path("/proc/self/mountinfo").read_text().splitlines() if name in line]
     named = subprocess.run(["ip", "netns"], capture_output=True, text=True, check=True).stdout
     return groups + mounts + [line for line in named.splitlines() if name in line]
@@ -319,7 +320,7 @@ def test_terminal_is_one_of_the_node(terminal):
     assert terminal.match[1] == terminal.match[2]
     terminal.setwinsize(44, 111)
     terminal.expect("ready> ")
-    terminal.sendline("stty size")
+    terminal.sendline("while stty size | grep -q '^33 '; do sleep 0.05; done; stty size")  # the signal and the keys go different ways
     terminal.expect("44 111")
 
 
@@ -378,7 +379,7 @@ def test_down_removes_a_lab_that_crashed_half_way(tmp_path):
     process = subprocess.Popen(
         [*shell.words, "lab", "up", "--bare", "--nodes", "20", "--name", other], env=shell.env, stdout=subprocess.DEVNULL
     )
-    group = next(Path("/sys/fs/cgroup").glob("**/cgroup.controllers")).parent / f"xtreemos-lab.{other}" / "n5"
+    group = trees()[0].root / f"xtreemos-lab.{other}" / "n5"
     end = time.monotonic() + 20
     while not group.exists():
         assert time.monotonic() < end
@@ -414,7 +415,7 @@ def test_one_unkindness_comes_alone_and_a_small_disk_outlives_a_power_cut(tmp_pa
 def test_up_replaces_a_lab_that_died_with_all_its_processes(tmp_path):
     shell, name = Shell(tmp_path), f"dead-{os.getpid()}"
     shell("up", "--bare", "--nodes", "1", "--name", name)
-    group = next(Path("/sys/fs/cgroup").glob("**/cgroup.controllers")).parent / f"xtreemos-lab.{name}"
+    group = trees()[0].root / f"xtreemos-lab.{name}"
     (group / "cgroup.kill").write_text("1")  # as when a machine's session ends, or the machine was restarted
     deadline = time.monotonic() + 10
     while "populated 0" not in (group / "cgroup.events").read_text():

@@ -141,12 +141,16 @@ def test_what_a_service_keeps_outlives_it_and_the_supervisor(bench):
     bench.list.write_text(json.dumps([row]))
     bench.start()
 
+    killed = set()
+
     def kill_service(times):
         wait_until(lambda: bench.said("a").split() == [str(number) for number in range(times)])
-        os.kill(bench.pid("a"), signal.SIGKILL)
+        pid = wait_until(lambda: (pid := bench.pid("a")) not in killed and pid)  # it may speak before it is listed
+        os.kill(pid, signal.SIGKILL)
+        killed.add(pid)
 
     kill_service(1)
-    wait_until(lambda: bench.said("a").split() == ["0", "1"])
+    wait_until(lambda: bench.said("a").split() == ["0", "1"] and bench.pid("a") not in killed)
     bench.process.kill()
     bench.process.wait()
     bench.start()
@@ -199,7 +203,7 @@ def test_a_killed_service_that_the_kernel_holds_is_followed_by_the_next(bench, t
         os.kill(held, signal.SIGKILL)
         wait_until(lambda: bench.said("a") == "held\nnext\n")
         assert os.path.exists(f"/proc/{held}"), "else this test shows nothing"
-        assert bench.pid("a") != held
+        wait_until(lambda: bench.pid("a") != held)
     finally:
         subprocess.run(["umount", "-f", "-l", str(folder)], check=True)
     wait_until(lambda: not os.path.exists(f"/proc/{held}"))

@@ -23,7 +23,7 @@ xos run --node $there -- sh -c 'kill -TERM $$'; [ $? = 143 ] || fail a signal
 job=$(xos sub --node $there -- sh -c 'echo out; exit 4'); xos wait $job; [ $? = 4 ] || fail a detached job
 [ "$(xos logs $job)" = out ] || fail its output
 job=$(xos sub --node $there -- sleep 1000)
-xos ps | grep $job | grep -q $there || fail ps
+timeout 20 sh -c "until xos ps | grep $job | grep running | grep -q $there; do sleep 0.05; done" || fail ps
 xos kill $job; xos wait $job; [ $? = 143 ] || fail kill
 rm -f to from; echo $here >to
 [ "$(xos run --node $there -- sh -c 'cat to; hostname >from')" = $here ] || fail a file written here

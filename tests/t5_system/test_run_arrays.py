@@ -80,6 +80,7 @@ def test_the_history_has_foreground_programs_with_what_they_used(grid):
 def test_a_job_of_a_node_without_power_is_away_and_its_user_reads_what_became_of_it(grid):
     jobs = grid.out("for i in 1 2; do xos sub --node n2 -- sh -c 'echo begun; exec sleep 300'; done").split()
     until(lambda: all(grid.row(job).get("state") == "running" for job in jobs), "the jobs run")
+    until(lambda: grid.out(f"xos logs {jobs[0]}") == "begun\n", "the first has said so")
     grid.lab("kill", "n2")
     try:
         away = until(lambda: (row := grid.row(jobs[0])).get("state") == "away" and row, "it shows as away")

@@ -140,11 +140,14 @@ def test_nothing_is_taken_from_what_the_calling_shell_reads_itself(grid):
 def test_a_caller_that_never_writes_to_the_pipe_it_made_is_not_waited_for(grid):
     """So do programs in Java and JavaScript; one that writes is heard."""
     ask = """
-import subprocess
+import os, subprocess
 mute = subprocess.Popen(["xos", "sub", "--", "cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 print(mute.stdout.readline().decode(), end="")
 assert b"nothing came on standard input" in mute.stderr.read()
-print(subprocess.run(["xos", "sub", "--", "cat"], input=b"heard", stdout=subprocess.PIPE).stdout.decode())
+out, into = os.pipe()
+os.write(into, b"heard")  # beforehand: a caller has only a second for it
+os.close(into)
+print(subprocess.run(["xos", "sub", "--", "cat"], stdin=out, stdout=subprocess.PIPE).stdout.decode())
 """
     assert grid.out(f"{SHOW} for j in $(python3 - <<'EOF'\n{ask}\nEOF\n); do show $j; done") == "heard"
 

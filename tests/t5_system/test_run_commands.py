@@ -68,7 +68,7 @@ def test_ps_a_shows_administrators_everybodys_jobs_and_others_their_own(grid):
 def test_plain_ps_shows_the_ghost_under_the_program_s_command_line(grid, shell):
     shell.begin("sleep 301", end="&")
     assert shell.do("ps -o args= -p $!").startswith("sh -c echo JOB=")
-    assert shell.do("ps -o stat= -p $!").strip().startswith("S")
+    until(lambda: shell.do("ps -o stat= -p $!").strip().startswith("S"), "the ghost sleeps")
     shell.do("kill -STOP %1")
     until(lambda: shell.do("ps -o stat= -p $!").strip().startswith("T"))
     shell.do("kill -9 %1; wait %1")

@@ -10,7 +10,7 @@ import signal
 import pytest
 
 from kits.ghost import core_files
-from kits.grid import until
+from kits.grid import becomes, until
 
 CODES = (0, 1, 2, 3, 64, 125, 126, 127, 128, 129, 200, 255)
 SIGNALS = ("HUP", "INT", "QUIT", "ABRT", "KILL", "SEGV", "USR1", "PIPE", "ALRM", "TERM", "USR2")
@@ -42,7 +42,7 @@ def test_what_a_program_leaves_behind_may_finish_its_output_as_in_a_local_pipeli
 
 
 def test_what_has_only_the_terminal_is_ended_with_its_program_and_a_person_is_told(grid, shell):
-    assert shell.do("r -- sh -c 'sleep 1241 & exit 3'") == "xos: ended 1 process that the program left behind: sleep\n"
+    assert shell.do(f"r -- sh -c 'sleep 1241 & {becomes('sleep')}; exit 3'") == "xos: ended 1 process that the program left behind: sleep\n"
     assert shell.code() == 3
     assert "xos: ended 1 process" in shell.do("r -- sh -c 'sleep 1243 &' < /dev/null")  # with pipes there, and a terminal here
     done = grid.sh("r -- sh -c 'setsid sleep 1242 > /dev/null 2>&1 &'")

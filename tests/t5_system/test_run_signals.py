@@ -9,7 +9,7 @@ import pytest
 from kits.grid import until
 
 CATCHER = """
-import os, signal, sys
+import os, signal, sys, time
 names = ["TERM", "INT", "HUP", "USR1", "USR2", "WINCH", "CONT"]
 child = os.fork()
 who = "parent" if child else "child"
@@ -17,7 +17,7 @@ for name in names:
     signal.signal(getattr(signal, "SIG" + name), lambda number, _: os.write(1, f"{who} {signal.Signals(number).name}\\n".encode()))
 os.write(1, f"{who} ready\\n".encode())
 while True:
-    signal.pause()
+    time.sleep(0.05)  # Python would not handle a signal that comes just before a pause() until the next one
 """
 GHOST = "^sh -c .*"
 
@@ -41,7 +41,10 @@ class Caught:
         grid.home("n1", "caught").unlink(missing_ok=True)
         self.file = grid.home("n1", "caught") if options else None
         self.shell, self.seen = shell, ""
-        shell.do(f"r {options} -- python3 -u catcher.py > caught < /dev/null &" if options else "r -- python3 -u catcher.py &")
+        if options:
+            shell.do(f"r {options} -- python3 -u catcher.py > caught < /dev/null &")
+        else:
+            shell.sendline("r -- python3 -u catcher.py &")  # who waits for the prompt may read past what the program says
         self.wait("parent ready", "child ready")
 
     def wait(self, *lines):
@@ -87,12 +90,15 @@ def test_a_typed_key_reaches_the_whole_group_also_without_a_far_terminal(grid, s
 
 def test_a_pool_of_workers_survives_the_signal_at_which_its_program_saves(grid):
     program = (
-        "import multiprocessing as m, os, signal\n"
-        "signal.signal(signal.SIGUSR1, lambda *_: os.write(1, b'saved\\n'))\n"
+        "import multiprocessing as m, os, signal, time\n"
+        "saved = []\n"
+        "signal.signal(signal.SIGUSR1, lambda *_: saved.append(os.write(1, b'saved\\n')))\n"
         "def work(n): return n * n\n"
         "if __name__ == '__main__':\n"
         "    with m.Pool(2) as pool:\n"
-        "        os.write(1, b'ready\\n'); signal.pause(); print(pool.map(work, range(3)))\n"
+        "        os.write(1, b'ready\\n')\n"
+        "        while not saved: time.sleep(0.05)\n"
+        "        print(pool.map(work, range(3)))\n"
     )
     grid.home("n2", "pool.py").write_text(program)
     done = grid.out("r -- python3 pool.py > out & until grep -q ready out; do sleep 0.05; done; kill -USR1 $!; wait $!; cat out")
@@ -169,7 +175,8 @@ def test_renice_of_the_ghost_reaches_the_program(grid, shell):
 
 
 def test_xos_kill_sends_any_signal_by_job(grid, shell):
-    job = shell.begin('trap "echo got it" USR1; while :; do read line; done')  # no vfork, in which nothing stops
+    job = shell.begin('trap "echo got it" USR1; echo READY; while :; do read line; done')  # no vfork, in which nothing stops
+    shell.expect_exact("READY\r\n")
     assert grid.sh(f"xos kill -USR1 {job}").returncode == 0
     shell.expect_exact("got it\r\n")
     assert grid.sh(f"xos kill -s STOP {job}").returncode == 0

@@ -92,7 +92,8 @@ def test_a_typed_signal_ends_the_program(shell, sane, key, code):
 
 
 def test_ctrl_c_can_be_caught_by_the_program(shell, sane):
-    shell.begin('trap "echo caught; exit 9" INT; while :; do sleep 0.05; done')
+    shell.begin('trap "echo caught; exit 9" INT; echo READY; while :; do sleep 0.05; done')
+    shell.expect_exact("READY")
     shell.send("\x03")
     assert "caught" in shell.answer()
     assert shell.code() == 9
@@ -122,7 +123,9 @@ def test_ctrl_z_fg_and_bg_act_on_program_and_ghost(shell, sane):
 
 
 def test_ctrl_z_stops_a_pipeline_of_both_sides_and_fg_goes_on(shell, sane):
-    program = 'import sys, time; print("READY", file=sys.stderr); time.sleep(1); print("through")'  # a shell may just wait in vfork, where nothing stops
+    program = (  # a shell may just wait in vfork, where nothing stops
+        'import signal as s, sys; s.pthread_sigmask(s.SIG_BLOCK, [s.SIGCONT]); print("READY", file=sys.stderr); s.sigwait([s.SIGCONT]); print("through")'
+    )
     shell.sendline(f"r -- python3 -c '{program}' | cat")
     shell.expect_exact("READY\r\n")
     shell.send("\x1a")
@@ -224,7 +227,8 @@ def test_less_pages_and_follows_the_size(shell, sane):
 def test_htop_draws_and_quits(shell, sane):
     screen = Screen(shell)
     shell.sendline("r htop")
-    lines = screen.shows("F10")
+    screen.shows("F10")
+    lines = screen.shows("CPU%")
     assert any("PID" in line and "CPU%" in line for line in lines)
     shell.send("q")
     shell.expect_exact(PROMPT)

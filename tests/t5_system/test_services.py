@@ -33,7 +33,8 @@ def test_a_name_works_in_jobs_that_run_already_and_on_a_port_that_is_the_users_a
     """
     assert grid.out(script).split() == ["n2", "detached", "n2"]
     assert grid.sh(f"{GET} 127.0.0.1:18080", user="bob").stdout == b""
-    assert grid.out(f"kill $(cat port); until ! {GET} 127.0.0.1:18080; do :; done >/dev/null 2>&1; xos services | tail -1").split() == ["wiki", "8080", "alice", "owner", "n2"]
+    grid.out(f"kill $(cat port); until ! {GET} 127.0.0.1:18080; do :; done >/dev/null 2>&1")
+    until(lambda: grid.out("xos services | tail -1").split() == ["wiki", "8080", "alice", "owner", "n2"], "n2 answers in time")
 
 
 def test_others_connect_only_if_it_is_shared_and_cannot_take_its_name(grid):

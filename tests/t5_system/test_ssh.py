@@ -103,7 +103,7 @@ def test_a_tmux_whose_server_is_a_detached_job_stays_between_sessions(grid, conf
     tmux = "tmux -S ~/t5-tmux"
     job = grid.out(f"xos sub --node n2 -- {tmux} -D").strip()
     try:
-        until(lambda: grid.sh(f"ssh {config} n2 '{tmux} new -d -s work'").returncode == 0, "the server")
+        until(lambda: grid.sh(f"ssh {config} n2 '{tmux} -N new -d -s work'").returncode == 0, "the server")  # -N: it starts none itself
         assert grid.out(f"ssh {config} n2 '{tmux} ls'").startswith("work: 1 windows")
     finally:
         grid.out(f"xos kill {job}; rm -f ~/t5-tmux")

@@ -57,7 +57,8 @@ def test_a_tree_is_listed_and_killed_whole_and_orphans_go_to_who_adopts(grid):
     grid.out("cat >middle.sh", stdin=b"xos sub -n -- sleep 1001; xos run -n -- sleep 1002")
     top = grid.out("xos sub --adopt -- sh -c 'xos sub -n -- sh middle.sh; xos wait; echo all ended' top").strip()
     other = grid.out("xos sub -- sleep 1003").strip()
-    rows = until(lambda: (rows := tree(grid, top)) and "1002" in rows and rows, "the tree is there")
+    until(lambda: [row["state"] for row in tree(grid, top).values()] == ["running"] * 4, "the tree is there")
+    rows = tree(grid, top)
     middle = rows["middle.sh"]["job"]
     assert {name: row["parent"] for name, row in rows.items()} == {"top": None, "middle.sh": top, "1001": middle, "1002": middle}
     assert rows["1002"]["ancestors"] == [top, middle]
@@ -88,7 +89,7 @@ def test_a_job_has_neither_its_users_other_jobs_nor_their_commands(grid):
     )
     assert done.stdout.split() == b"1 1 1 1 1 77 77 77 77 2 69 []".split(), done
     assert re.search(rb"needs the Python of XtreemOS|not logged in", done.stderr.splitlines()[-1])  # by where the checkout lies
-    assert grid.row(other)["state"] == "running"
+    until(lambda: grid.row(other)["state"] == "running", "the other job runs")
 
 
 def test_the_door_of_jobs_is_not_for_other_processes_whatever_their_environment_says(grid):
