@@ -619,7 +619,8 @@ def test_poll_waits_until_the_file_system_says_so(fs):
 
 def forget_unused(mount):
     """Have the kernel drop the names and inodes that it only caches, of this mount alone: tests beside this one count on theirs."""
-    assert LIBC.mount(None, os.fsencode(mount), None, ctypes.c_ulong(MS_REMOUNT), None) == 0, os.strerror(ctypes.get_errno())
+    kept = os.statvfs(mount).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)  # mount(2) has the same bits for them
+    assert LIBC.mount(None, os.fsencode(mount), None, ctypes.c_ulong(MS_REMOUNT | kept), None) == 0, os.strerror(ctypes.get_errno())
 
 
 def test_nothing_is_left_of_files_that_are_gone(served, fs):
