@@ -21,6 +21,7 @@ nav:
       - Programs: use/programs.md
       - The grid shell: use/shell.md
       - Parallel jobs and services: use/network.md
+      - Reservations: use/reservations.md
       - Flows: use/flows.md
       - Programs that move: use/moving.md
       - Jobs that start jobs: use/trees.md

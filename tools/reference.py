@@ -21,12 +21,13 @@ import typer.main
 import reference_wire
 import xtreemos
 from xtreemos.aem import options
+from xtreemos.aem.agent import reserving
 from xtreemos.errors import RemoteError, XosError
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGES = ROOT / "docs" / "reference"
 NOT_HERE = ("radical.adaptor", "psij_xos", "jupyter.provisioner")  # need packages that are none of ours, and have no errors of their own
-AGENT_PARSED = ("run", "sub")  # by argparse, in aem/options.py
+AGENT_PARSED = ("run", "sub", "reserve")  # by argparse
 FROM_CODE = "<!-- Written by tools/reference.py out of the code; change it there. -->\n"
 
 SETTINGS = {
@@ -81,7 +82,7 @@ def _agent_command(words: str) -> str:
     if name not in AGENT_PARSED:
         return ""
     os.environ["COLUMNS"] = "100"  # argparse wraps by it; pages must not depend on who writes them
-    text = options._parser(name).format_help().strip()  # noqa: SLF001  # one public door would exist for us alone
+    text = (reserving.parser() if name == "reserve" else options._parser(name)).format_help().strip()  # noqa: SLF001  # one public door would exist for us alone
     text = re.sub(r"(--?[\w-]+) (\S+), (--?[\w-]+) \2", r"\1, \3 \2", text)  # before Python 3.13 each name has the value behind it
     return f"## `{words}`\n\n```\n{text}\n```\n\n"
 

@@ -18,6 +18,7 @@ _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _SID = re.compile(r"[0-9a-f]{32}")
 _JOB = re.compile(r"j[a-z2-7]{12}")
 _CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
+_RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 ARRAY_TASKS_MAX = 10_000
@@ -82,6 +83,11 @@ def check_checkpoint(text: str) -> str:
     return _check("checkpoint", _CHECKPOINT, text, "see `xos checkpoint`")
 
 
+def check_reservation(text: str) -> str:
+    """Return `text` if it is the id of a reservation; raise BadName otherwise."""
+    return _check("reservation", _RESERVATION, text, "see `xos reserve`")
+
+
 def check_sid(text: str) -> str:
     """Return `text` if it is a session id; raise BadName otherwise."""
     return _check("session id", _SID, text, "")
@@ -103,6 +109,11 @@ def unix_name(user: str, vo: str) -> str:
 def job_id(random_bytes: bytes) -> str:
     """Make a job id of 60 bits out of 8 random bytes."""
     return "j" + base64.b32encode(random_bytes).decode().lower()[:12]
+
+
+def reservation_id(random_bytes: bytes) -> str:
+    """Make the id of a reservation out of 8 random bytes."""
+    return "r" + job_id(random_bytes)[1:]
 
 
 def array_id(random_bytes: bytes) -> str:

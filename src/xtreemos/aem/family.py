@@ -57,6 +57,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
         wall_s=_least(wish.wall_s, left_s),
         where=wish.where if own.where in (None, wish.where) else both(wish.where, f"({own.where})"),
+        reservation=wish.reservation or own.reservation,
         nice=max(wish.nice, own.nice),
         rlimits=wish.rlimits
         | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},

@@ -23,6 +23,7 @@ from xtreemos.names import (
     check_checkpoint,
     check_job,
     check_node,
+    check_reservation,
     check_service,
     check_user,
     check_vo,
@@ -175,6 +176,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     adopts: bool = False
     into: str = ""
     """The job beside whose processes it runs."""
+    reservation: str = ""
+    """In which it runs; `where` asks for its nodes (`holds.within`)."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -209,6 +212,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec("only a detached job waits for others, and only one with retry is kept alive")
         if self.service:
             check_service(self.service)
+        if self.reservation:
+            check_reservation(self.reservation)
         if self.resume:
             check_checkpoint(self.resume)
         if not 1 <= self.count <= ARRAY_TASKS_MAX:

@@ -25,6 +25,7 @@ from xtreemos.aem.contact import Contact
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.family import lent_to
 from xtreemos.aem.groupcommit import GroupCommit
+from xtreemos.aem.holds import Book
 from xtreemos.aem.jobspec import BadSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.model import (
@@ -92,6 +93,7 @@ class Hooks:
     wall_at: Callable[[], float]
     told_time: Callable[[float, float], None] = lambda _now_at, _clock_s: None
     has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
+    book: Callable[[], Book | None] = lambda: None
 
 
 @dataclass(slots=True, eq=False)
@@ -512,6 +514,7 @@ class NodeJobs:
             live=[Live(job, number, held.started_at) for (job, number), held in self._held.items()],
             ended=ended,
             ahead=self._ahead,
+            book=self._hooks.book(),
         )
 
     # ---- leases

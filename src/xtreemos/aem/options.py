@@ -15,7 +15,7 @@ from xtreemos.aem.course import CHECK_S
 from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, both
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
-from xtreemos.names import ARRAY_TASKS_MAX, check_service
+from xtreemos.names import ARRAY_TASKS_MAX, check_reservation, check_service
 
 OPTIONS_KEPT = 32
 COPIES_MAX = 100
@@ -123,6 +123,7 @@ class RunOptions:
     into: str | None = None
     part: bool = False
     """It is one more part of the parallel job `into`."""
+    reservation: str = ""
 
 
 def _add_service(parser: argparse.ArgumentParser) -> None:
@@ -167,6 +168,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         "--on", type=_query_text, metavar="EXPR", help="only nodes that match, for example 'cpus>=8 and arch==x86_64'"
     )
     parser.add_argument("--node", metavar="NAME", help="this node and no other")
+    parser.add_argument("--reservation", metavar="ID", help="in what `xos reserve` holds for you; it ends with that")
     parser.add_argument("--vo", metavar="VO", help="the VO, if you are logged in to several")
     parser.add_argument(
         "--env", "-e", type=_variable, action="append", default=[], metavar="NAME[=VALUE]", help="set a variable; may be repeated"
@@ -351,5 +353,6 @@ def parse(name: str, words: list[str]) -> RunOptions:
         adopt=found.adopt,
         into=getattr(found, "into", None),
         part=getattr(found, "part", False),
+        reservation="" if found.reservation is None else check_reservation(found.reservation),
     )
     return replace(chosen, **_service(found))

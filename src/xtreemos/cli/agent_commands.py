@@ -29,6 +29,7 @@ COMMANDS = {
     "logs": "Show what detached jobs wrote; -f goes on until they have ended.",
     "stat": "Show what a job used over time, where it ran and why, and what it told by `xos event`.",
     "flow": "Run the steps of a TOML file, each when those that it needs are done; again, it goes on at what failed.",
+    "reserve": "Hold cores and memory for your jobs, now or later; list what you hold; give it back.",
     "attach": "Connect this terminal to a running job.",
     "migrate": "Move a running job to another node: xos migrate JOB [NODE].",
     "checkpoint": "Save a running job, which goes on; without a job, list your checkpoints.",

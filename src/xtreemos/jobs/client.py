@@ -57,6 +57,7 @@ class Jobs:
             "--time": wanted.wall_s and f"{wanted.wall_s:g}s",
             "--on": wanted.where,
             "--node": wanted.node,
+            "--reservation": wanted.reservation,
             "--after": ",".join(wanted.after),
             "--retry": wanted.retry and str(wanted.retry),
         }

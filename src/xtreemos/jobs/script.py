@@ -81,6 +81,8 @@ class Wanted:
     wall_s: float | None = None
     where: str | None = None
     node: str | None = None
+    reservation: str | None = None
+    """The id of one that you hold."""
     retry: int = 0
     after: Sequence[str] = ()
     """What it waits for, each as for `xos sub --after`."""

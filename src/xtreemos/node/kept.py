@@ -41,6 +41,7 @@ def _looks(paths: NodePaths) -> Iterator[Callable[[], object]]:
     """Return a look at each file; none changes it, or disturbs who has it open."""
     yield partial(load_node, paths)
     yield partial(load_grid, paths.dir)
+    yield partial(_look_at_json, paths.private / "reservations.json")
     yield partial(_look_at_database, paths.private / "jobs.sqlite", nodestore.VERSION_QUERY, nodestore.SCHEMA_VERSION)
     yield partial(_look_at_database, paths.private / "accounts.sqlite", accounts.FORMAT_QUERY, accounts.FORMAT)
     for folder in sorted([*paths.private.glob("fs/*/mrc"), *paths.private.glob("fs/*/standby/*")]):
@@ -53,6 +54,10 @@ def _look_at_database(path: Path, query: str, known: int) -> None:
     with contextlib.closing(sqlite3.connect(f"file:{path}?mode=ro", uri=True)) as db:
         for (held,) in db.execute(query):
             formats.refuse_newer(path, int(held), known)
+
+
+def _look_at_json(path: Path) -> None:
+    formats.from_json(path, path.read_bytes(), msgspec.defstruct("Anything", []))
 
 
 def _look_at_names(folder: Path) -> None:

@@ -24,6 +24,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem import holds
 from xtreemos.aem.contact import ContactFile
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.jobspec import JobSpec
@@ -72,6 +73,7 @@ from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import Nets, open_pool
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.refusals import NodeLeaves
+from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
@@ -141,6 +143,7 @@ class Xosd:
             give_net=self._give_net,
             allowed=self._allowed,
         )
+        self.reservations = Reservations(self.jobs, allowed=self._may_reserve, changed=self._wake_detached)
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.displays = Displays(self.jobs)
         self.parts = Parts(self.jobs, self.vos, lambda: self.config)
@@ -195,6 +198,7 @@ class Xosd:
             adopt_net=lambda key: None if self.nets is None else self.nets.adopt(key),
             open_display=self.displays.open,
             decided=self._note_program,
+            confine=self.reservations.confine,
             origin_of=self.moves.checkpoints.origin_of,
             prepare_part=self.parts.prepare,
             ended=self._ended,
@@ -224,6 +228,7 @@ class Xosd:
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
         network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
         network |= {"serves": self.nets is not None}
+        own[holds.FACT] = list(self.reservations.labels(vo))
         return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(), "trees": True}
 
     def _is_shut(self, vo: str) -> bool:
@@ -238,11 +243,18 @@ class Xosd:
         is_off = vo in self.vos and self.vos[vo].clock_off_s != 0
         return vo in self.leaving or (self._is_shut(vo) and not self._relays(vo)) or is_off or wishes.is_paused(self.paths)
 
-    def _allowed(self, spec: JobSpec) -> None:
-        if spec.vo in self.leaving:
-            raise NodeLeaves(f"node {self.config.name} is leaving VO {spec.vo}", "use another node")
+    def _check_open(self, vo: str) -> None:
+        if vo in self.leaving:
+            raise NodeLeaves(f"node {self.config.name} is leaving VO {vo}", "use another node")
         if wishes.is_paused(self.paths):
             raise NodeLeaves(f"the owner of node {self.config.name} has paused it", "use another node")
+
+    def _may_reserve(self, hold: holds.Hold) -> None:
+        self._check_open(hold.vo)
+        self.policy.check_hold(hold)
+
+    def _allowed(self, spec: JobSpec) -> None:
+        self._check_open(spec.vo)
         self.policy.check_run(spec)
         self.serving.check(spec)
 
@@ -326,6 +338,7 @@ class Xosd:
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
         self.spawn(self.scratch.tidy(), "disks for /tmp")
+        self.spawn(self.reservations.withdraw_for_ever(self.policy.withdraws), "reservations")
         self.spawn(self.arrays.tidy(), "sandboxes of arrays")
         self.spawn(self.home_rule.look_for_ever(self.vos), "homes and rules")
         if self.grows:  # programs and their agents go on meanwhile
@@ -509,6 +522,7 @@ class Xosd:
             wall_at=time.time,
             told_time=runtime.hear_time,
             has_arrived=lambda job, attempt, word: self.jobs.arrival(runtime.vo, job, attempt, word) is not None,
+            book=lambda: self.reservations.book(runtime.vo),
         )
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         contact = ContactFile(self.paths.private / f"contact-{runtime.vo}", boot)
@@ -538,7 +552,7 @@ class Xosd:
             if submission.arrives:
                 running = self.jobs.arrival(spec.vo, spec.job, attempt, submission.arrives) or self.jobs.find(spec.job, spec.vo, spec.user, attempt)
                 await self.jobs.go(running)
-            elif submission.array and may_share(spec):
+            elif submission.array and may_share(self.jobs.confined(spec, attempt)):
                 running = await self.arrays.launch(spec, submission.array, attempt=attempt, sid=sid)
             else:
                 running = await self.jobs.start(spec, attempt=attempt, sid=sid)
@@ -570,7 +584,7 @@ class Xosd:
             "ssh": self.ssh.port(runtime.vo),
             "relays": self._relays(runtime.vo),
         }
-        return queries.answer(message.data, self.facts(runtime.vo), me, members=len(runtime.nodes))
+        return queries.answer(message.data, self.facts(runtime.vo), me, members=len(runtime.nodes), is_reserved=self.reservations.is_taken(runtime.vo))
 
     # -- methods ---------------------------------------------------------------------------------------------------------
 
@@ -601,7 +615,7 @@ class Xosd:
             "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),
         }
-        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving)
+        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving, self.reservations)
         return self.trees.methods(table | {name: handler for room in rooms for name, handler in room.methods().items()} | own)
 
     def _cda(self, name: str) -> Handler:

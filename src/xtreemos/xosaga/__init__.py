@@ -1,4 +1,4 @@
-"""XOSAGA: what SAGA has no words for, since only this system has it. VOs, machines that answer about themselves, why something was refused.
+"""XOSAGA: what SAGA has no words for, since only this system has it. VOs, reservations, machines that answer about themselves, why something was refused.
 
     from xtreemos import xosaga
 
@@ -6,17 +6,19 @@
         print(node.name, node.free)
 
 Each function is one command of `xos`, with its rights and errors (`xtreemos.errors.XosError`). `vo` is the VO, for who is logged in to several.
-Topics, shared and replicated objects and overlays are here under their own names. The grid has no reservations.
+Topics, shared and replicated objects and overlays are here under their own names.
 """
 
 from __future__ import annotations
+
+import time
 
 from xtreemos import durable, oss, overlay
 from xtreemos.errors import NotFound, XosError
 from xtreemos.jobs.client import Jobs
 from xtreemos.replicated import replicated
 from xtreemos.topics import Message, Topic, publish, publish_now, topic
-from xtreemos.xosaga.model import Decision, Identity, Member, Node
+from xtreemos.xosaga.model import Decision, Identity, Member, Node, Reservation
 
 __all__ = [
     "Decision",
@@ -24,10 +26,12 @@ __all__ = [
     "Member",
     "Message",
     "Node",
+    "Reservation",
     "Topic",
     "XosError",
     "audit",
     "durable",
+    "give_back",
     "members",
     "nodes",
     "oss",
@@ -35,6 +39,8 @@ __all__ = [
     "publish",
     "publish_now",
     "replicated",
+    "reservations",
+    "reserve",
     "restart",
     "topic",
     "vos",
@@ -65,6 +71,38 @@ def nodes(where: str = "", vo: str | None = None) -> list[Node]:
         UsageError: `where` is none.
     """
     return [Node.of(row) for row in Jobs(vo).ask("nodes", *(["--where", where] if where else []))]
+
+
+def reserve(
+    seconds: float, *, cpus: float = 1, memory_bytes: int = 0, nodes: int = 1, where: str = "", begins_at: float | None = None, vo: str | None = None
+) -> Reservation:
+    """Hold cores and memory on each of some nodes, or on none. Jobs run in it by `Wanted(reservation=...)`, or `--reservation`.
+
+    Args:
+        seconds: for how long.
+        cpus: cores on each node.
+        memory_bytes: on each node; 0: none is held.
+        nodes: how many.
+        where: an expression that they match.
+        begins_at: seconds since 1970; None, or a time that is past: now.
+        vo: the VO.
+
+    Raises:
+        XosError: too few nodes have room (`retry` is true), owners refuse, or it is beyond a limit.
+    """
+    words = [f"--time={seconds:.3f}", f"--cpus={cpus}", f"--memory={memory_bytes}", f"--nodes={nodes}", *([f"--on={where}"] if where else [])]
+    ahead = [] if begins_at is None else [f"--at={max(0.0, begins_at - time.time()):.3f}"]
+    return Reservation.of(Jobs(vo).ask("reserve", *words, *ahead))
+
+
+def reservations(vo: str | None = None) -> list[Reservation]:
+    """Return your reservations that have not ended, the earliest first."""
+    return [Reservation.of(row) for row in Jobs(vo).ask("reserve")]
+
+
+def give_back(reservation: str, vo: str | None = None) -> None:
+    """End a reservation by its id. Jobs that run in it go on until it would have ended."""
+    Jobs(vo).ask("reserve", "--end", reservation)
 
 
 def why(job: str, vo: str | None = None) -> str:

@@ -62,6 +62,25 @@ class Node:
 
 
 @dataclass(frozen=True, slots=True)
+class Reservation:
+    """Cores and memory that are held on each of `nodes`. Times are seconds since 1970."""
+
+    id: str
+    cpus: float
+    memory_bytes: int
+    begins_at: float
+    ends_at: float
+    nodes: tuple[str, ...]
+    missing: tuple[str, ...]
+    """Those of its nodes that do not answer, or have withdrawn it."""
+
+    @classmethod
+    def of(cls, row: Mapping[str, Any]) -> Self:
+        """Read a row of `xos reserve`."""
+        return cls(row["id"], row["cpus"], row["memory_bytes"], row["begins_at"], row["ends_at"], tuple(row["nodes"]), tuple(row["missing"]))
+
+
+@dataclass(frozen=True, slots=True)
 class Decision:
     """What a machine decided for a VO: who asked for what, and why it was so."""
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, fields
 
 import msgspec
 
+from xtreemos.aem import holds
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.named import ids_of, resolve
 from xtreemos.aem.agent.tables import has_ended, has_failed
@@ -91,7 +92,7 @@ def _once_more(spec: JobSpec, job: str, arrays: dict[str, str], chosen: RunOptio
     else:
         new = job_id(os.urandom(8))
     asked = {name: value for name in CHANGES if (value := getattr(chosen, name))}
-    return msgspec.structs.replace(spec, job=new, submitted_at=time.time(), files=b"", **asked)
+    return msgspec.structs.replace(holds.outside(spec), job=new, submitted_at=time.time(), files=b"", **asked)
 
 
 def _following(spec: JobSpec, anew: dict[str, JobSpec]) -> JobSpec:

@@ -559,6 +559,9 @@ class Commands:
             await out.write(nodes_table(nodes))
         return 0
 
+    async def _reserve(self, words: list[str], _hello: Hello, out: Out) -> int:
+        return await self.core.reserving.command(words, out.write)
+
     async def _ssh_config(self, words: list[str], _hello: Hello, out: Out) -> int:
         text = "Print what makes plain ssh, scp and sftp work with this session: xos ssh-config > ~/.ssh/config.d/VO"
         _parser("ssh-config", text, as_json=False).parse_args(words)

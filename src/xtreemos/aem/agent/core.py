@@ -31,6 +31,7 @@ from xtreemos.aem.agent.parallel import ParallelRun, add_part
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.reserving import Reserving
 from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost
@@ -63,7 +64,7 @@ ELSEWHERE = frozenset(
     }
 )
 COMMANDS: tuple[str, ...] = ("run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config", "migrate", "checkpoint", "restart", "services", "forward", "open")
-COMMANDS += ("stat", "flow", "notebook")
+COMMANDS += ("stat", "flow", "notebook", "reserve")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
@@ -81,6 +82,7 @@ class AgentCore:
         self.user = user
         self.pool = pool
         self.lines = Lines(pool, carrier)
+        self.reserving = Reserving(pool, vo, user)
         self.local = local
         self._vouch = vouch
         self._command: Command | None = None
@@ -124,6 +126,7 @@ class AgentCore:
             spec = await trees.beside(spec, chosen, self.pool)
         if chosen.where:
             await self.pool.check_query(chosen.where)
+        await self.reserving.check(spec)
         if chosen.nodes:
             return ParallelRun(spec, chosen, self.pool, self.place, self.follow, self.own)
         placement: Placement | None
@@ -146,6 +149,7 @@ class AgentCore:
         """Refuse at once what no node could ever match because of a slip of the pen."""
         if spec.where:
             await self.pool.check_query(spec.where)
+        await self.reserving.check(spec)
 
     def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, resumed: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""

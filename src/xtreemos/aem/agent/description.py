@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 
+from xtreemos.aem import holds
 from xtreemos.aem.agent.ports import Hello
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize, both, carried_env, carried_limits
 from xtreemos.aem.options import RunOptions
@@ -22,7 +23,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         env["XOS_INDEX"] = "0"  # of more tasks than one each gets its own
     terminal = bool(hello.tty and hello.tty.raw_allowed) if chosen.force_tty is None else chosen.force_tty
     size = Winsize(hello.tty.rows, hello.tty.cols) if hello.tty else Winsize(24, 80)
-    where = both(chosen.where, chosen.needs) if chosen.needs else chosen.where
+    where = holds.within(both(chosen.where, chosen.needs) if chosen.needs else chosen.where, user, chosen.reservation)
     kept = chosen.keep_s is not None
     return JobSpec(
         job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
@@ -54,6 +55,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         keep_s=chosen.keep_s,
         drop_connections=chosen.drop_connections,
         adopts=chosen.adopt,
+        reservation=chosen.reservation,
     )
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem import options
+from xtreemos.aem import holds, options
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool
@@ -160,6 +160,7 @@ class Moving:
 
 def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) -> JobSpec:
     """Return the job that goes on from a checkpoint of `saved`. A node that does not know checkpoints would run it from its beginning."""
+    saved = holds.outside(saved)
     return msgspec.structs.replace(
         saved,
         job=job_id(os.urandom(8)),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from xtreemos.aem.holds import RESERVED
 from xtreemos.errors import TryLater, XosError
 
 FULL = frozenset({"node-full"})
@@ -65,6 +66,8 @@ class Patience:
         if self._said or now_s - self._begun_s <= SAY_AFTER_S or {error.code for _node, error in self.refusals} == NO_FOLDER:
             return None
         self._said = True
+        if not self.some_were_there and (held := [error.message for _node, error in self.refusals if RESERVED in error.message]):
+            return f"xos: {held[0]}; waiting (Ctrl-C gives up)"
         if not self.some_were_there:
             return f"xos: all {len(self.refusals)} matching nodes are full; waiting (Ctrl-C gives up)"
         nodes = ", ".join(node for node, error in self.refusals if error.code in AWAY)

@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from xtreemos.aem import documents, jsdl
+from xtreemos.aem import documents, holds, jsdl
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.detached import Detached
@@ -127,7 +127,7 @@ def notices(targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: st
         raise UsageError(f"--notify may be given {NOTICES_MAX} times")
     return [
         JobSpec(
-            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=NOTICE, detached=True, retry=3, where=like.where, submitted_at=time.time(),
+            job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=NOTICE, detached=True, retry=3, where=holds.outside(like).where, submitted_at=time.time(),
             env={name: like.env[name] for name in _FOR_NOTICES if name in like.env}, wall_s=NOTICE_S, memory_bytes=NOTICE_BYTES,
             input=Input(data=json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),

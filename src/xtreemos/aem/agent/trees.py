@@ -111,8 +111,8 @@ def _depth(row: Row) -> int:
 
 async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> JobSpec:
     """Return the job that runs beside the one that `--into` names. Raises as `host_of`."""
-    if chosen.node or chosen.where or spec.retry:
-        raise UsageError("--into says where the program runs", "leave --node, --on, --retry and --keep away")
+    if chosen.node or chosen.where or spec.retry or spec.reservation:
+        raise UsageError("--into says where the program runs", "leave --node, --on, --reservation, --retry and --keep away")
     job, node = await host_of(str(chosen.into), spec.user, pool)
     return msgspec.structs.replace(spec, into=job, node=node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new")
 

@@ -315,11 +315,11 @@ class Machine:
             node.former[node.store] = self._now_s + FORMER_S
             for job in [job for job in node.jobs.values() if job.row.store != report.store]:
                 self._lose(job, f"node {node.name} was set up anew and forgot it")
-        if (node.capacity, node.draining) != (report.capacity, report.draining) or not was_fresh:
+        if (node.capacity, node.draining, node.book) != (report.capacity, report.draining, report.book) or not was_fresh:
             self._dirty = True
         node.store, node.clock_id, node.clock_s = report.store, report.clock_id, report.clock_s
         node.last_s, node.reported = self._now_s, True
-        node.capacity, node.draining = report.capacity, report.draining
+        node.capacity, node.draining, node.book = report.capacity, report.draining, report.book
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
         if report.facts is not None:
             node.facts, node.facts_id, node.matched = report.facts, report.facts_id, {}

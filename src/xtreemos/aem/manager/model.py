@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem.course import FlowStep
+from xtreemos.aem.holds import Book
 from xtreemos.aem.jobspec import Ancestor
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.foundation.words import readable
@@ -246,6 +247,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     ended: list[Ended] = []
     ahead: tuple[int, float] | None = None
     """The fence of a manager, and by how many seconds the node's clock was ahead of that manager's; None: not compared yet."""
+    book: Book | None = None
+    """If it has reservations."""
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):

@@ -13,6 +13,9 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
+import msgspec
+
+from xtreemos.aem import holds
 from xtreemos.aem.course import Course
 from xtreemos.aem.family import lent_to
 from xtreemos.aem.jobspec import JobSpec
@@ -35,10 +38,17 @@ class Need:
     """How many ancestors it has."""
     service: str = ""
     """Of which it is a copy."""
+    reservation: str = ""
+    wall_s: float | None = field(default=None, compare=False)
+    """Not compared: children have each their own, and would each get a line."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Need:
-        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors), spec.service)
+        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors), spec.service, spec.reservation, spec.wall_s)
+
+    def use(self, job: str, now_at: float) -> holds.Use:
+        """Return it as a node's book would have it."""
+        return holds.Use(job, self.cpus, self.memory_bytes, self.wall_s and now_at + self.wall_s, self.reservation, self.depth)
 
     def describe(self) -> str:
         """Say it as a user would write it."""
@@ -101,6 +111,7 @@ class NodeView:
     reported: bool = False
     capacity: Capacity = field(default_factory=Capacity)
     draining: bool = False
+    book: holds.Book | None = None
     ahead_s: float | None = None
     """By how much its clock is ahead of ours, as it says."""
     facts_id: int = -1
@@ -146,6 +157,17 @@ class NodeView:
             and self.memory_used + (need.memory_bytes or 0) <= self.capacity.memory_bytes
         ) or self._has_lent_room(need)
 
+    def why_reserved(self, job: Job) -> str:
+        """Say why reservations there keep a job out; "" if they do not. What is placed there and does not run yet counts as the node will count it."""
+        if (book := self.book) is None or not holds.is_concerned(book, job.need.use(job.row.job, book.now_at)):
+            return ""
+        running = {one.job for one in book.uses}
+        for coming in (one for name, one in self.jobs.items() if name not in running):
+            if not isinstance(use := holds.grant(book, coming.need.use(coming.row.job, book.now_at)), str):
+                book = msgspec.structs.replace(book, uses=(*book.uses, use))
+        given = holds.grant(book, job.need.use(job.row.job, book.now_at))
+        return f"it {given}" if isinstance(given, str) else ""
+
     def _has_lent_room(self, need: Need) -> bool:
         """Whether drivers there have room for a deeper job. Those of their own depth do not count: they may wait for these very drivers' slots."""
         lent = lent_to(need.depth, self.capacity.drivers)
@@ -171,6 +193,8 @@ def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) 
             refused.append(f"{node.name}: {why}")
         elif not node.has_room(need):
             full += 1
+        elif why := node.why_reserved(job):
+            refused.append(f"{node.name}: {why}")
         else:
             among += 1
             best = node if best is None or node.rank(need) > best.rank(need) else best
@@ -182,6 +206,8 @@ def _why_none(need: Need, full: int, refused: list[str]) -> str:
         return f"waiting: all {full} nodes that match are full" if full > 1 else "waiting: the only node that matches is full"
     if refused:
         return f"waiting: refused by {'; '.join(refused[:3])}"
+    if need.reservation:
+        return f"waiting: no node that fits has reservation {need.reservation}; it may have ended"
     if need.node is not None:
         return f"waiting: node {need.node} is not here, or is too small"
     return f"waiting: no node matches {need.describe()}"

@@ -75,6 +75,8 @@ class Host:
     prepare_part: Callable[[Part, str | None], Awaitable[None]] = _no_parts
     decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
     """Told of each program in the foreground that is taken, or refused with an error."""
+    confine: Callable[[JobSpec], JobSpec] = lambda spec: spec
+    """Gives a job the limits that reservations leave it; raises if it cannot start now."""
     origin_of: Callable[[JobSpec], Origin | None] = lambda _spec: None
     """Where a job comes from that goes on instead of starting."""
     entered: Callable[[], None] = lambda: None

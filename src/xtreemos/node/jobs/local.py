@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import math
 import signal
 import time
 from collections import deque
@@ -22,6 +23,7 @@ import msgspec
 
 from xtreemos.aem.family import lent_to
 from xtreemos.aem.groupcommit import GroupCommit
+from xtreemos.aem.holds import Use
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, short_name
 from xtreemos.aem.manager.signed import peek_spec
@@ -32,7 +34,7 @@ from xtreemos.foundation import sandbox
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats, cgroup_path
-from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, NoSpare, Restore
+from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
@@ -308,8 +310,13 @@ class LocalJobs:
                 f"node {self.node} has {int(facts['memory']) >> 20} MiB of memory, {spec.memory_bytes >> 20} are wanted"
             )
         self.allowed(spec)
+        self.host.confine(spec)
         if self.free <= 0 and not spec.detached and self.running_count >= self.slots + self._spare(spec):
             raise NodeFull(f"node {self.node} is full ({self.slots} jobs)", "wait, or ask for another node")
+
+    def confined(self, spec: JobSpec, attempt: int) -> JobSpec:
+        """Return what a job is if it is entered now, with no wait in between; raises as `Host.confine`. What is here already stays as it is."""
+        return spec if attempt == SANDBOX or f"{spec.job}.{attempt}" in self.live else self.host.confine(spec)
 
     def _spare(self, spec: JobSpec) -> int:
         """How many slots a job may have beyond those that all have."""
@@ -402,7 +409,7 @@ class LocalJobs:
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
             has_display=spec.display, part=spec.part, service=spec.service,
-            ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into,
+            ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
         )  # fmt: skip
         self.live[running.key] = running
         self.host.entered()
@@ -424,7 +431,9 @@ class LocalJobs:
         """Make the sandbox and hand the recorded attempt to jobd. `stdio` "tasks" makes the sandbox of an array (see `arrays`)."""
         await self._make_way(spec, attempt)
         origin = origin or self.host.origin_of(spec)
+        asked, spec = spec, self.confined(spec, attempt)
         running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
+        running.notes.extend(_said_of_limits(self.node, asked, spec))
         uid = self.accounts.uid_for(spec.user, spec.vo)
         home: asyncio.Future[Path] | None = None
         try:
@@ -445,7 +454,7 @@ class LocalJobs:
             if origin is None:
                 await self._hand_over(running, params, fds, follow=follow)
             else:
-                await self._restore(running, params, origin)
+                await self._restore(running, params, origin, asked.wall_s)
         except RemoteError as error:
             if error.code == "job-exists" and spec.detached:
                 return await self.adopt(running)
@@ -465,10 +474,12 @@ class LocalJobs:
         running.begins_as("running")
         return running
 
-    async def _restore(self, running: Running, params: dict[str, Any], origin: Origin) -> None:
+    async def _restore(self, running: Running, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives."""
         try:
             async with origin.prepared(running) as restore:
+                if restore is not None and running.use.reservation:  # jobd counts the time that it has run before
+                    params = {**params, "wall_s": min(asked_s or math.inf, params["wall_s"] + _ran_s(restore))}
                 if restore is not None and running.keep_s is not None:
                     running.remembers()
                     params = {**params, "meta": meta_of(running)}
@@ -727,6 +738,22 @@ class LocalJobs:
             stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.group_of(running))
             row |= {"cpu_s": max(0.0, stats.cpu_s - running.cpu_before_s), "memory_bytes": stats.memory_bytes, "pids": stats.pids}
         return row | ({"reason": f"left: {running.left}"} if running.left else {})
+
+
+def _ran_s(restore: Restore) -> float:
+    """Return how long a saved job has run. Raises OSError, CannotRestore."""
+    try:
+        return msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved).past.ran_s
+    except msgspec.DecodeError as error:
+        raise CannotRestore("the saved job does not say how long it has run") from error
+
+
+def _said_of_limits(node: str, asked: JobSpec, given: JobSpec) -> list[str]:
+    """Return the line for a user whose program gets limits because of the reservations of others, if it does."""
+    if asked.reservation or (asked.cpus, asked.memory_bytes) == (given.cpus, given.memory_bytes):
+        return []
+    memory = f" --memory {given.memory_bytes >> 20}M" if given.memory_bytes else ""
+    return [f"a part of node {node} is reserved; the program runs with --cpus {given.cpus:g}{memory}"]
 
 
 def _offer(spec: JobSpec, attempt: int) -> Offer:

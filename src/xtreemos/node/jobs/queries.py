@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem import holds
 from xtreemos.foundation import attributes, programs, query
 
 MORE: dict[str, Callable[[], object]] = {"programs": programs.installed, "loads": os.getloadavg}
@@ -21,10 +22,10 @@ def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bo
     return asked.matches({**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
-def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int) -> bytes | None:
+def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False) -> bytes | None:
     """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match.
 
-    A question with `all` is answered also then, without a candidate. `more` names facts of MORE.
+    A question with `all` is answered also then, without a candidate. `more` names facts of MORE. A node that `is_reserved` has room only for who asks for a reservation.
     """
     asked = msgspec.msgpack.decode(question)
     found: dict[str, Any] = {"members": max(1, members)}
@@ -32,6 +33,8 @@ def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, 
         is_match = matches(asked.get("where"), facts)
     except query.BadQuery:
         return None
+    if is_reserved and f"{holds.FACT}==" not in (asked.get("where") or ""):
+        me = {**me, "free": 0}
     if is_match:
         found["candidate"] = {**me, "facts": {**facts, **{name: tell() for name, tell in MORE.items() if name in (asked.get("more") or ())}}}
     elif not asked.get("all"):

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from xtreemos.aem.family import ancestors_in
+from xtreemos.aem.holds import Use
 from xtreemos.aem.jobspec import Ancestor, Part
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
@@ -78,6 +79,8 @@ class Running:
     cpu_before_s: float = 0.0
     borrows_net: bool = False
     """Its network is that sandbox's, and not for it to give back."""
+    use: Use = field(default_factory=Use)
+    """Its limits, which reservations count."""
 
     @property
     def container(self) -> str:
@@ -205,6 +208,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
+        "use": msgspec.to_builtins(running.use),
     }  # fmt: skip
 
 
@@ -239,6 +243,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         into=str(meta.get("into", "")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
+        use=msgspec.convert(meta.get("use") or (), Use),
     )
     found.started.set()
     return found

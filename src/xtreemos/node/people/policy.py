@@ -6,11 +6,13 @@ opens a machine; it is read again when it changed. The user's own set is asked i
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, Literal, Protocol
 
+from xtreemos.aem.holds import Hold
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.words import readable
@@ -20,6 +22,8 @@ from xtreemos.vo.admission import Admission
 from xtreemos.vo.model import PublicUser
 
 FILE = "policy.cedar"
+RESERVE = "reserve"
+"""The program as which rules see a reservation: an action of its own would escape all rules that were written about `run`."""
 SshAction = Literal["login", "forward"]
 When = tuple[int, int]
 """Weekday, from 1 for Monday, and hour by this machine's clock."""
@@ -28,8 +32,17 @@ WEEK: tuple[When, ...] = tuple((day, hour) for day in range(1, 8) for hour in ra
 
 def _now() -> When:
     time.tzset()  # the owner may have changed the time zone
-    local = time.localtime()
+    return _when(time.time())
+
+
+def _when(at: float) -> When:
+    local = time.localtime(at)
     return local.tm_wday + 1, local.tm_hour
+
+
+def hours_of(begins_at: float, ends_at: float) -> list[When]:
+    """Return each hour of the week that a span touches."""
+    return list(dict.fromkeys(map(_when, [*range(int(begins_at), int(ends_at), 3600), max(begins_at, ends_at - 1)])))
 
 
 class Ruled(Protocol):
@@ -37,6 +50,7 @@ class Ruled(Protocol):
 
     users: dict[str, PublicUser]
     admission: Admission
+    synced: asyncio.Event
 
     @property
     def rules(self) -> str:
@@ -59,6 +73,8 @@ class NodePolicy:
         self._vos = vos
         self._seen: tuple[int, int] | None = None
         self._site: Any = None
+        self._judged: dict[Hold, object] = {}
+        """What each reservation was allowed by: a week has many hours to ask about."""
 
     def version(self) -> tuple[int, int] | None:
         """Return what is another thing when the owner has changed his rules."""
@@ -88,6 +104,31 @@ class NodePolicy:
             memory_bytes=spec.memory_bytes or 0,
             wall_s=int(spec.wall_s or 0),
         )
+
+    def check_hold(self, hold: Hold) -> None:
+        """Refuse a reservation unless a program of its size might start at each of its hours that are to come; errors as of `check_run`."""
+        size: dict[str, Any] = {"cpus": int(hold.cpus), "memory_bytes": hold.memory_bytes, "wall_s": round(hold.ends_at - hold.begins_at)}
+        time.tzset()
+        for when in hours_of(max(hold.begins_at, time.time()), hold.ends_at):
+            self._check(user=hold.user, vo=hold.vo, when=when, action="run", program=RESERVE, **size)
+
+    def withdraws(self, hold: Hold) -> bool:
+        """Tell whether a reservation has to end: its user is no member any more, or rules have changed and refuse it. A slip of the pen ends none."""
+        found = self._vos.get(hold.vo)
+        if found is None or not found.synced.is_set():
+            return hold.vo not in self._config().vos
+        member = found.users.get(hold.user)
+        if member is None or member.state != "active":
+            return True
+        judged_by = (self.version(), found.rules, member)
+        if self._judged.get(hold) == judged_by or self.trouble():
+            return False
+        try:
+            self.check_hold(hold)
+        except OwnerRefuses:
+            return True
+        self._judged = {one: by for one, by in self._judged.items() if one.ends_at > time.time()} | {hold: judged_by}
+        return False
 
     def check_ssh(self, action: SshAction, user: str, vo: str, address: str = "") -> None:
         """Refuse a log-in by ssh from `address`, or its port forwarding; errors as of `check_run`."""

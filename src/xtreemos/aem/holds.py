@@ -1,0 +1,248 @@
+"""Reservations: what a node holds for whom and when, and what that leaves to a job. Pure: the time is in the `Book`.
+
+Each node keeps its own book and has the last word. It shows the book to the VO's manager, which asks the same functions, and so does not send
+what would be refused.
+
+Without a reservation in its way a job is not counted at all: nodes take more jobs than they have cores. With one, sums must hold, and they only do if
+every job has limits. So one that names none is given them (`grant`), and the kernel keeps them.
+
+Nothing is killed to make room. A job without a time limit is taken to last ASSUMED_S more: else a minute that is reserved next week would close a node today.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.aem.jobspec import CPUS_MAX, PARTS_MAX, JobSpec, both
+from xtreemos.errors import UsageError
+from xtreemos.foundation.clocks import span
+from xtreemos.names import check_node, check_reservation
+
+ASSUMED_S: Final = 3600.0
+LASTS_S_MAX: Final = 7 * 86400.0
+AHEAD_S_MAX: Final = 30 * 86400.0
+EACH_MAX: Final = 8
+"""Reservations of one user on one node."""
+HOLDS_MAX: Final = 64
+"""Of all users on one node: each report to a manager has them all."""
+CPUS_MIN: Final = 0.01
+MEMORY_BYTES_MIN: Final = 16 << 20
+"""No control group is given less."""
+FACT: Final = "reservations"
+"""The attribute by which nodes say whose reservations they have, see `label`."""
+RESERVED: Final = "is reserved"
+"""In the line of a refusal. Its code is that of a full node, for which agents of all versions wait."""
+_ROUNDING: Final = 1e-9
+
+
+class BadReservation(UsageError):
+    """A reservation is beyond a limit that the text names, or lacks something. Nothing is held."""
+
+    code = "bad-reservation"
+
+
+class Hold(msgspec.Struct, frozen=True, kw_only=True):
+    """A reservation, as each of its `nodes` has it: so many cores and bytes on each (0: no memory), between two times in seconds since 1970."""
+
+    id: str
+    vo: str
+    user: str
+    cpus: float
+    memory_bytes: int = 0
+    begins_at: float
+    ends_at: float
+    nodes: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        check_reservation(self.id)
+        for node in self.nodes:
+            check_node(node)
+        if not CPUS_MIN <= self.cpus <= CPUS_MAX:
+            raise BadReservation(f"--cpus {self.cpus:g} is not between {CPUS_MIN:g} and {CPUS_MAX:g}")
+        if self.memory_bytes and self.memory_bytes < MEMORY_BYTES_MIN:
+            raise BadReservation(f"--memory is below {MEMORY_BYTES_MIN >> 20}M", "write for example --memory 2G")
+        if not 0 < self.ends_at - self.begins_at <= LASTS_S_MAX:
+            raise BadReservation(f"a reservation lasts some time, and at most {span(LASTS_S_MAX)}", "write for example --time 2h")
+        if len(self.nodes) > PARTS_MAX:
+            raise BadReservation(f"a reservation has at most {PARTS_MAX} nodes")
+
+    def check_time(self, now_at: float) -> None:
+        """Raise BadReservation if it is over, or too far ahead."""
+        if self.ends_at <= now_at or self.begins_at > now_at + AHEAD_S_MAX:
+            raise BadReservation(f"a reservation begins between now and {span(AHEAD_S_MAX)} ahead")
+
+
+class Use(msgspec.Struct, frozen=True, array_like=True):
+    """What a job may use; None is no limit. `depth`: how many ancestors it has."""
+
+    job: str = ""
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    ends_at: float | None = None
+    reservation: str = ""
+    depth: int = 0
+
+    @classmethod
+    def of(cls, spec: JobSpec, now_at: float) -> Use:
+        """Return what a job asks for that starts now."""
+        ends_at = None if spec.wall_s is None else now_at + spec.wall_s
+        return cls(spec.job, spec.cpus, spec.memory_bytes, ends_at, spec.reservation, len(spec.ancestors))
+
+
+class Book(msgspec.Struct, frozen=True, array_like=True):
+    """A node at one moment: what it has, reservations that have not ended, and the jobs that run."""
+
+    now_at: float
+    cpus: float
+    memory_bytes: int
+    slots: int
+    holds: tuple[Hold, ...] = ()
+    uses: tuple[Use, ...] = ()
+
+
+class _Amount(NamedTuple):
+    cpus: float
+    memory_bytes: int
+
+
+def label(user: str, reservation: str) -> str:
+    """Return the word of a reservation in the attribute FACT."""
+    return f"{user}/{reservation}"
+
+
+def query(user: str, reservation: str) -> str:
+    """Return what only the nodes of a user's reservation match. So managers and nodes of an earlier version put no job of it elsewhere."""
+    return f"{FACT}=={label(user, reservation)}"
+
+
+def within(where: str | None, user: str, reservation: str) -> str | None:
+    """Return the query of a job that names a reservation, or none ("")."""
+    return both(where, query(user, reservation)) if reservation else where
+
+
+def outside(spec: JobSpec) -> JobSpec:
+    """Return a job without its reservation, which may be over when it runs again."""
+    if not spec.reservation:
+        return spec
+    where = (spec.where or "").replace(query(spec.user, spec.reservation), "cpus")  # which every node has
+    return msgspec.structs.replace(spec, reservation="", where=where)
+
+
+def why_too_small(hold: Hold, spec: JobSpec) -> str:
+    """Say what a job wants more of than its reservation has on a node; "" if nothing."""
+    if (spec.cpus or 0) > hold.cpus:
+        return f"reservation {hold.id} has {hold.cpus:g} cores on a node, {spec.cpus:g} are wanted"
+    if hold.memory_bytes and (wanted := spec.memory_bytes or 0) > hold.memory_bytes:
+        return f"reservation {hold.id} has {hold.memory_bytes >> 20}M of memory on a node, {wanted >> 20}M are wanted"
+    return ""
+
+
+def why_not_held(book: Book, hold: Hold) -> str:
+    """Say why a node has no room for one more reservation; "" if it has."""
+    if len(book.holds) >= HOLDS_MAX:
+        return f"it has {HOLDS_MAX} reservations"
+    for at in _beginnings(book, max(book.now_at, hold.begins_at), hold.ends_at):
+        cpus, memory_bytes = _left(book, at)
+        if hold.cpus > cpus + _ROUNDING:
+            return f"{cpus:g} of its {book.cpus:g} cores are free then, not {hold.cpus:g}"
+        if hold.memory_bytes > memory_bytes:
+            return f"{memory_bytes >> 20}M of its memory are free then"
+    return ""
+
+
+def is_concerned(book: Book, wish: Use) -> bool:
+    """Tell whether a job names a reservation, or would meet one."""
+    return bool(wish.reservation) or any(one.begins_at < _end_at(book, wish) for one in book.holds)
+
+
+def grant(book: Book, wish: Use) -> Use | str:
+    """Return the limits with which a job may start now, or why it has to wait, as words behind the node's name."""
+    if not is_concerned(book, wish):
+        return wish
+    book = msgspec.structs.replace(book, uses=tuple(one for one in book.uses if one.job != wish.job))
+    if not wish.reservation:
+        return _grant_outside(book, wish)
+    hold = next((one for one in book.holds if one.id == wish.reservation), None)
+    return _grant_inside(book, hold, wish) if hold is not None else f"has no reservation {wish.reservation}"
+
+
+def _grant_inside(book: Book, hold: Hold, wish: Use) -> Use | str:
+    if book.now_at < hold.begins_at:
+        return f"{RESERVED} for it from a later time on"
+    wish = msgspec.structs.replace(wish, ends_at=min(wish.ends_at or math.inf, hold.ends_at))
+    moments = _moments(book, wish)
+    given = _with_limits(wish, hold.cpus, hold.memory_bytes or _unheld_bytes(book, moments))
+    # Shallower jobs lend what they have, as they do their slots (`family.lent_to`): they may wait for this very one.
+    taken = _sum([given, *(one for one in book.uses if one.reservation == hold.id and one.depth >= wish.depth)])
+    if taken.cpus > hold.cpus + _ROUNDING or 0 < hold.memory_bytes < taken.memory_bytes:
+        return f"{RESERVED} for it, but {hold.id} has no room left there"
+    if not hold.memory_bytes and any(_lacks_memory(book, at, given) for at in moments):
+        return f"{RESERVED} for it, but its memory for others"
+    return given
+
+
+def _grant_outside(book: Book, wish: Use) -> Use | str:
+    moments = _moments(book, wish)
+    given = _with_limits(wish, max(CPUS_MIN, book.cpus - max(_held(book, at).cpus for at in moments)), _unheld_bytes(book, moments))
+    for at in moments:
+        held = _held(book, at).cpus
+        lacks_slot = len(_outside(book, at)) + 1 > book.slots * (1 - held / book.cpus) + _ROUNDING
+        if held and (lacks_slot or _left(book, at).cpus + _ROUNDING < _sum([given]).cpus or _lacks_memory(book, at, given)):
+            return RESERVED if at == book.now_at else f"{RESERVED} soon, and takes jobs whose --time ends before"
+    return given
+
+
+def _with_limits(wish: Use, cpus: float, memory_bytes: int | None) -> Use:
+    """Give a job that names no limits one of `cpus`, and its cores' share of `memory_bytes`."""
+    own = wish.cpus or min(1.0, cpus)
+    share = None if memory_bytes is None else max(MEMORY_BYTES_MIN, int(memory_bytes * min(1.0, own / cpus)))
+    return msgspec.structs.replace(wish, cpus=own, memory_bytes=wish.memory_bytes or share)
+
+
+def _lacks_memory(book: Book, at: float, given: Use) -> bool:
+    return _held(book, at).memory_bytes > 0 and _left(book, at).memory_bytes < (given.memory_bytes or 0)
+
+
+def _unheld_bytes(book: Book, moments: list[float]) -> int | None:
+    """Return the memory that is held at none of these moments; None if that is all."""
+    most = max(_held(book, at).memory_bytes for at in moments)
+    return book.memory_bytes - most if most else None
+
+
+def _moments(book: Book, use: Use) -> list[float]:
+    return _beginnings(book, book.now_at, _end_at(book, use))
+
+
+def _beginnings(book: Book, from_at: float, until_at: float) -> list[float]:
+    """Return the moments of a span at which more is held than before: if there is room at these, there is at all."""
+    return sorted({from_at, *(one.begins_at for one in book.holds if from_at < one.begins_at < until_at)})
+
+
+def _end_at(book: Book, use: Use) -> float:
+    return use.ends_at or book.now_at + ASSUMED_S
+
+
+def _held(book: Book, at: float) -> _Amount:
+    return _sum(one for one in book.holds if one.begins_at <= at < one.ends_at)
+
+
+def _outside(book: Book, at: float, *, of_memory: bool = False) -> list[Use]:
+    """Return the jobs that may run at that time and whose cores, or memory, no reservation has. One that is past its limit still runs now."""
+    held = {one.id for one in book.holds if one.memory_bytes or not of_memory}
+    return [one for one in book.uses if one.reservation not in held and (at == book.now_at or at < _end_at(book, one))]
+
+
+def _left(book: Book, at: float) -> _Amount:
+    """Return what neither reservations nor other jobs have at that time."""
+    held, cpus, memory_bytes = _held(book, at), _sum(_outside(book, at)).cpus, _sum(_outside(book, at, of_memory=True)).memory_bytes
+    return _Amount(max(0.0, book.cpus - held.cpus - cpus), max(0, book.memory_bytes - held.memory_bytes - memory_bytes))
+
+
+def _sum(parts: Iterable[Use | Hold]) -> _Amount:
+    """A job that has started without limits counts as one core."""
+    rows = list(parts)
+    return _Amount(sum(one.cpus or 1.0 for one in rows), sum(one.memory_bytes or 0 for one in rows))

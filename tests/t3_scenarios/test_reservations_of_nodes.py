@@ -1,0 +1,174 @@
+"""Reservations between an agent and nodes that have their real books and files, with a clock that the test sets."""
+
+from __future__ import annotations
+
+import asyncio
+import types
+
+import pytest
+
+from kits.nodejobs import VO, NodeKit
+from xtreemos.aem import holds
+from xtreemos.aem.agent.nodes import Candidate
+from xtreemos.aem.agent.reserving import Reserving
+from xtreemos.aem.holds import Hold
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import query
+from xtreemos.foundation.formats import NewerFormat
+from xtreemos.names import reservation_id
+from xtreemos.node.jobs import reservations as module
+from xtreemos.node.jobs.refusals import NodeFull, NotMatching, OwnerRefuses
+from xtreemos.node.jobs.reservations import NotYourReservation, Reservations
+from xtreemos.node.jobs.service import NotForYou
+
+NOW, R = 1_000_000.0, "raaaaaaaaaaaa"
+ALL = ["n1", "n2", "n3"]
+
+
+class Nodes:
+    """Three nodes of two cores. `failing`: what (node, method) raises before it is carried out."""
+
+    def __init__(self, folder):
+        self.now_at = NOW
+        self.kits = {name: NodeKit(folder / name) for name in ALL}
+        self.books, self.failing = {}, {}
+        for name in ALL:
+            self.kits[name].jobs._alive.set()
+            self.start(name)
+
+    def start(self, name):
+        self.books[name] = Reservations(self.kits[name].jobs, allowed=self.kits[name]._allowed, changed=lambda: None, now_at=lambda: self.now_at)
+
+    async def call(self, caller, node, method, params):
+        if (node, method) in self.failing:
+            raise self.failing[node, method]
+        return await self.books[node].methods()[method](types.SimpleNamespace(caller=caller, method=method, params=params))
+
+    async def ask(self, where, _wanted, _wait_s):
+        found = [Candidate(name, "", 0, facts={holds.FACT: list(book.labels(VO))}) for name, book in self.books.items()]
+        return [one for one in found if query.parse(where).matches(one.facts)]
+
+    def agent(self, user="alice"):
+        caller = Caller("user", vo=VO, name=user)
+        return Reserving(types.SimpleNamespace(ask=self.ask, call=lambda *words: self.call(caller, *words)), VO, user)
+
+    def holding(self):
+        return [name for name, book in self.books.items() if book.book(VO) is not None]
+
+
+@pytest.fixture
+def nodes(tmp_path):
+    made = Nodes(tmp_path)
+    yield made
+    for kit in made.kits.values():
+        kit.store.close()
+        kit.jobs.accounts.close()
+
+
+def wish(name=R, cpus=2.0):
+    return Hold(id=name, vo=VO, user="alice", cpus=cpus, begins_at=NOW, ends_at=NOW + 600)
+
+
+def reserve(nodes, candidates, count, **how):
+    return asyncio.run(nodes.agent().make(wish(**how), candidates, count))
+
+
+def job(user="alice", **more):
+    return JobSpec(job="jaaaaaaaaaaaa", vo=VO, user=user, argv=["true"], **more)
+
+
+def test_it_is_made_on_nodes_that_agree_outlives_their_daemons_and_ends_by_itself(nodes):
+    nodes.kits["n1"].refusal = OwnerRefuses("not here")
+    assert reserve(nodes, ALL, 2).nodes == ("n2", "n3")
+    nodes.start("n2")
+    assert [(row["id"], row["missing"]) for row in asyncio.run(nodes.agent().rows())] == [(R, [])]
+    nodes.now_at += 100
+    assert nodes.books["n2"].confine(job(reservation=R)) == job(reservation=R, cpus=1.0, wall_s=500.0)
+    with pytest.raises(NodeFull, match="is reserved"):
+        nodes.books["n2"].confine(job("bob"))
+    nodes.now_at += 500
+    assert (nodes.holding(), asyncio.run(nodes.agent().rows())) == ([], [])
+    assert nodes.books["n2"].confine(job("bob")) == job("bob")
+    with pytest.raises(NotMatching):
+        nodes.books["n2"].confine(job(reservation=R))
+
+
+@pytest.mark.parametrize("method", ["reserve.hold", "reserve.keep"])
+def test_if_one_node_fails_none_holds_anything(nodes, method):
+    nodes.failing["n3", method] = Unreachable("n3 is away")
+    with pytest.raises(XosError, match="nothing is reserved on any of 3 nodes: n3 is away"):
+        reserve(nodes, ALL, 3)
+    nodes.start("n1")
+    assert nodes.holding() == []
+
+
+def test_what_a_dead_agent_had_set_aside_lapses(nodes, monkeypatch):
+    caller = Caller("user", vo=VO, name="alice")
+    monkeypatch.setattr(module, "boot_clock_s", lambda: 0.0)
+    asyncio.run(nodes.call(caller, "n1", "reserve.hold", {"id": R, "cpus": 2, "begins_at": NOW, "ends_at": NOW + 600}))
+    with pytest.raises(XosError, match="0 of its 2 cores are free"):
+        reserve(nodes, ["n1"], 1, name="rbbbbbbbbbbbb")
+    monkeypatch.setattr(module, "boot_clock_s", lambda: module.OFFER_S)
+    assert nodes.holding() == []
+    with pytest.raises(module.NotReserved):
+        asyncio.run(nodes.call(caller, "n1", "reserve.keep", {"id": R, "nodes": ["n1"]}))
+
+
+def test_giving_back_names_the_node_that_still_has_it_and_may_be_repeated(nodes):
+    reserve(nodes, ALL, 2)
+    nodes.failing["n2", "reserve.drop"] = Unreachable("n2 is away")
+    with pytest.raises(Unreachable, match="may still be held on n2"):
+        asyncio.run(nodes.agent().give_back(R))
+    assert [row["missing"] for row in asyncio.run(nodes.agent().rows())] == [["n1"]]
+    nodes.failing.clear()
+    asyncio.run(nodes.agent().give_back(R))
+    nodes.start("n2")
+    assert nodes.holding() == []
+
+
+@pytest.mark.parametrize(("user", "vo"), [("bob", VO), ("alice", "other")])
+def test_nobody_else_sees_it_uses_it_or_gives_it_back(nodes, user, vo):
+    reserve(nodes, ALL, 1)
+    caller = Caller("user", vo=vo, name=user)
+    assert asyncio.run(nodes.call(caller, "n1", "reserve.list", {})) == {"reservations": []}
+    for method in ("reserve.drop", "reserve.keep", "reserve.hold"):
+        with pytest.raises(NotYourReservation):
+            asyncio.run(nodes.call(caller, "n1", method, {"id": R, "nodes": [], "cpus": 1, "begins_at": NOW, "ends_at": NOW + 1}))
+    with pytest.raises(NotYourReservation):
+        nodes.books["n1"].confine(JobSpec(job="jaaaaaaaaaaaa", vo=vo, user=user, argv=["true"], reservation=R))
+    assert nodes.holding() == ["n1"]
+
+
+@pytest.mark.parametrize("kind", ["anonymous", "node"])
+def test_who_is_no_member_reserves_nothing(nodes, kind):
+    for method in nodes.books["n1"].methods():
+        with pytest.raises(NotForYou):
+            asyncio.run(nodes.call(Caller(kind, vo=VO), "n1", method, {}))
+
+
+def test_a_job_that_could_never_run_in_it_is_refused_at_once(nodes):
+    reserve(nodes, ALL, 1, cpus=1.0)
+    with pytest.raises(UsageError, match="has 1 cores on a node, 2 are wanted"):
+        asyncio.run(nodes.agent().check(job(reservation=R, cpus=2.0)))
+    with pytest.raises(NotFound):
+        asyncio.run(nodes.agent("bob").check(job("bob", reservation=R)))
+
+
+def test_one_user_has_only_so_many(nodes):
+    for number in range(holds.EACH_MAX):
+        reserve(nodes, ["n1"], 1, name=reservation_id(bytes([number] * 8)), cpus=0.1)
+    with pytest.raises(XosError, match="which is the most"):
+        reserve(nodes, ["n1"], 1, name="rzzzzzzzzzzzz", cpus=0.1)
+
+
+@pytest.mark.log_warnings("its reservations are lost")
+def test_a_damaged_file_stops_no_node_and_a_newer_one_is_left_alone(nodes):
+    path = nodes.kits["n1"].paths.private / module.FILE
+    path.write_text("{")
+    nodes.start("n1")
+    assert nodes.holding() == []
+    path.write_text('{"format": 2}')
+    with pytest.raises(NewerFormat):
+        nodes.start("n1")

@@ -1,0 +1,78 @@
+"""Reservations as people use them. On a lab of its own: what other tests leave running would be in their way, and they in that of other tests."""
+
+from __future__ import annotations
+
+import json
+import os
+
+import pytest
+
+from kits.grid import Grid, until
+
+pytestmark = pytest.mark.timeout(300)
+KEPT = "/var/lib/xtreemos/node/reservations.json"
+RULES = "/var/lib/xtreemos/node/policy.cedar"
+
+
+@pytest.fixture(scope="module")
+def lab():
+    kept = os.environ.get("XOS_T5_LAB")
+    one = Grid(kept or f"t5-{os.getpid()}-reserve")
+    try:
+        if not kept:
+            one.lab("up", "--nodes", "2", "--core", "1")
+        until(lambda: len(json.loads(one.out("xos nodes --json"))) == 2, "both nodes answer")
+        yield one
+    finally:
+        if not kept:
+            one.lab("down")
+
+
+def listed(lab, user="alice"):
+    """Return what `xos reserve` lists by id; None if it failed, as it may while a daemon starts."""
+    done = lab.sh("xos reserve --json", user=user)
+    return None if done.returncode else {row["id"]: row for row in json.loads(done.stdout)}
+
+
+def missing(lab, held):
+    return (listed(lab, "bob") or {}).get(held, {}).get("missing")
+
+
+def reason(lab, job, user):
+    return json.loads(lab.out(f"xos ps --json {job}", user=user))[0].get("reason") or ""
+
+
+def test_a_whole_node_is_hers_over_the_death_of_its_daemon_until_she_gives_it_back(lab):
+    cpus = json.loads(lab.out("xos nodes --where node==n2 --json"))[0]["cpus"]
+    held = lab.out(f"xos reserve --node n2 --cpus {cpus} --time 1h").strip()
+    before = lab.pid("n2", "xosd")
+    lab.out(f"kill -9 {before}", user=None, node="n2")
+    until(lambda: lab.pid("n2", "xosd") not in (0, before) and held in (listed(lab) or ()), "the next daemon has it")
+
+    his = lab.out("xos sub --node n2 -- hostname", user="bob").strip()
+    until(lambda: "n2: it is reserved" in reason(lab, his, "bob"), "bob's job waits")
+    assert lab.out("xos run -- hostname", user="bob") == "n1\n"
+    for words in (f"run --reservation {held} -- true", f"sub --reservation {held} -- true", f"reserve --end {held}"):
+        assert f"a reservation {held} of yours" in lab.sh(f"xos {words}", user="bob").stderr.decode()
+    refused = lab.sh("xos reserve --nodes 2 --time 1h", user="bob")
+    assert (refused.returncode, listed(lab, "bob")) == (75, {})
+
+    assert lab.out(f"xos run --reservation {held} -- hostname") == "n2\n"
+    assert lab.out(f"j=$(xos sub --reservation {held} --count 3 -- hostname) && xos wait $j && xos logs $j") == "n2\n" * 3
+    until(lambda: "n2: it is reserved" in reason(lab, his, "bob"), "his still waits")
+    lab.out(f"xos reserve --end {held}")
+    assert lab.out(f"xos wait {his} && xos logs {his}", user="bob") == "n2\n"
+
+
+def test_the_owner_s_rules_and_the_vo_have_the_last_word(lab):
+    program = "from xtreemos import xosaga; import time; print(xosaga.reserve(7200, cpus=0.5, nodes=2, begins_at=time.time() + 86400).id)"
+    held = lab.out(f"python3 -c '{program}'", user="bob").strip()
+    until(lambda: missing(lab, held) == [], "both have it")
+    rule = '@why("an hour at most") forbid (principal, action, resource) when { context.program == "reserve" && context.wall_s > 3600 };'
+    lab.out(f"cat > {RULES}.new && mv {RULES}.new {RULES}", user=None, node="n2", stdin=rule.encode())
+    until(lambda: held not in lab.file("n2", KEPT).read_text() and missing(lab, held) == ["n2"], "n2 has withdrawn it")
+    refused = lab.sh("xos reserve --node n2 --time 2h", user="bob")
+    assert refused.returncode == 77
+    assert b"an hour at most" in refused.stderr
+    lab.out("xos vo suspend bob")
+    until(lambda: held not in lab.file("n1", KEPT).read_text(), "n1 has withdrawn it")
