@@ -73,6 +73,8 @@ WAITING_MAX = 100_000
 PASSING = ("User Authentication Revoked", "User Authentication Expired")
 """What a server says when it ends a link whose token is void. The door has a new one for who still may."""
 
+GAP_LINE = "the connection broke and is back; messages may be missing here"
+
 OTHERS = "$vo."
 """Topics that other VOs share with ours are `$vo.VO.TOPIC` here."""
 
@@ -126,12 +128,14 @@ class Message:
 # ---- what programs call
 
 
-def topic(pattern: str, *, where: str = "") -> Topic:
+def topic(pattern: str, *, where: str = "", on_gap: Callable[[], object] | None = None) -> Topic:
     """Listen to topics: iterate over the result, with `for` or `async for`.
 
     Args:
         pattern: `sim.temperature`, `sim.*.heat`, `sim.>`.
         where: only messages whose content fits: `value>20`, `room==hall and heat<=3`. A core node judges that if it can.
+        on_gap: called by the iteration at the very place where messages may be missing, because the connection broke or the program read too
+            slowly; also if none follows. What is published from then on is heard.
 
     Raises:
         ValueError: the pattern or filter is none.
@@ -139,7 +143,7 @@ def topic(pattern: str, *, where: str = "") -> Topic:
     if (name := urls.parse(pattern, "topics")) is not None:
         check_topic(name.path, is_pattern=True)
         pattern = name.path if name.vo == own_vo() else f"{OTHERS}{name.vo}.{name.path}"
-    return Topic(check_topic(pattern, is_pattern=True), where)
+    return Topic(check_topic(pattern, is_pattern=True), where, on_gap)
 
 
 async def publish(topic: str, *values: Value) -> None:
@@ -207,8 +211,9 @@ def check_topic(text: str, *, is_pattern: bool = False) -> str:
 class Topic:
     """A subscription, made by `topic`. It begins with the first message that is asked for, or with `open` or `with`, and ends with `close` or when it is dropped."""
 
-    def __init__(self, pattern: str, where: str = "") -> None:
+    def __init__(self, pattern: str, where: str = "", on_gap: Callable[[], object] | None = None) -> None:
         self.pattern = pattern
+        self._on_gap = on_gap
         self._reader: Source | None = None
         self._where = where.strip()
         self._fits = filter_of(where) if self._where else None
@@ -234,7 +239,7 @@ class Topic:
         return self._reader
 
     def _listen(self) -> Source:
-        return _Reader(self.pattern, self._where)
+        return _Reader(self.pattern, self._where, self._on_gap)
 
     def close(self) -> None:
         """End it. May be repeated."""
@@ -293,16 +298,23 @@ def _tell(loop: asyncio.AbstractEventLoop, more: asyncio.Event) -> None:
             raise
 
 
+_GAP = Message("$", b"")
+"""Stands among the messages where a connection broke."""
+
+
 class _Reader:
     """Reads a subscription in a thread of its own: a program that works long on one message misses none of the next, up to WAITING_MAX."""
 
-    def __init__(self, pattern: str, where: str) -> None:
+    def __init__(self, pattern: str, where: str, on_gap: Callable[[], object] | None) -> None:
         self.breaks = 0
-        self._pattern, self._where = pattern, where
+        self._pattern, self._where, self._on_gap = pattern, where, on_gap
         self._hides = pattern.startswith(("*", ">"))
         """Whether what `groups` sends is left out."""
         self._messages: deque[Message] = deque()
+        self._came: deque[Message] = deque()
+        """What the link has read, until it is handed on: the first messages of a new link come before it is known to be one."""
         self._link = self._connect(was_in=False)
+        self._hand_on()
         self._error: Exception | None = None
         self._closed = False
         self._wake: Callable[[], object] | None = None
@@ -318,10 +330,10 @@ class _Reader:
         if self._where and self._pattern[0].isalnum():  # rights go by the first word, so a sieve needs one
             link = connect(was_in=was_in, headers=True)
             try:
-                return _Sifted(link, self._pattern, self._where, self._messages)
+                return _Sifted(link, self._pattern, self._where, self._came)
             except OSError:  # whatever is in the way, we can judge the filter ourselves
                 link.close()
-        return _subscribe(self._pattern, self._messages, was_in=was_in)
+        return _subscribe(self._pattern, self._came, was_in=was_in)
 
     def next(self, fits: Callable[[Message], bool] | None) -> Message | None:
         """Return the next message that is there, None if there is none yet. Raises why there will be none any more."""
@@ -330,6 +342,10 @@ class _Reader:
             if not self._room.is_set() and len(self._messages) < WAITING_MAX // 2:
                 self._room.set()
             if message.topic[0] == "$":
+                if message is _GAP:
+                    if self._on_gap is not None:
+                        self._on_gap()
+                    continue
                 if self._hides and message.topic.startswith("$g."):
                     continue
                 if message.topic.startswith(OTHERS):
@@ -358,15 +374,22 @@ class _Reader:
                 self._link.read()
             except OSError:
                 self._renew()
+            self._hand_on()
             if self._messages or self._error is not None:
                 wake, self._wake = self._wake, None
                 if wake is not None:
                     wake()
             if len(self._messages) > WAITING_MAX:
                 self._room.clear()
-                self._room.wait()
+                if len(self._messages) > WAITING_MAX and not self._closed:  # looked at again: who took them just before has set nothing
+                    self._room.wait()
+
+    def _hand_on(self) -> None:
+        self._messages.extend(self._came)
+        self._came.clear()
 
     def _renew(self) -> None:
+        self._hand_on()
         self._link.close()
         if self._closed:
             self._error = ValueError("the subscription was closed")
@@ -374,6 +397,7 @@ class _Reader:
         try:
             self._link = self._connect(was_in=True)
             self.breaks += 1
+            self._messages.append(_GAP)
         except OSError as error:
             self._error, self._closed = error, True
 
@@ -438,6 +462,7 @@ def _subscribe(pattern: str, messages: deque[Message], *, was_in: bool) -> Link:
     end = time.monotonic() + AWAY_S
     while True:
         link = connect(was_in=was_in)
+        messages.clear()  # of a link that broke before it was confirmed: a gap would follow them
         link.messages = messages
         try:
             link.sock.sendall(b"SUB %b 1\r\n" % pattern.encode())
@@ -705,7 +730,7 @@ def command(program: str, words: list[str]) -> int:
             case ["pub", name, *values] if values:
                 publish_now(name, *map(os.fsencode, values))
             case ["topic", pattern]:
-                for message in topic(pattern):
+                for message in topic(pattern, on_gap=lambda: print(f"{program}: {GAP_LINE}", file=sys.stderr)):
                     sys.stdout.buffer.write(b"%b %b\n" % (message.topic.encode(), message.data))
                     sys.stdout.flush()
             case ["tcp", port] if port.isdigit():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -53,13 +54,13 @@ def topic(
 
     _choose_session(pattern)
     whole = as_json or any(mark in pattern for mark in "*>")
-    gap = "more waited for this subscription than is kept" if name else "the connection broke and is back"
-    with _telling_errors(), durable.topic(pattern, name, where=where) if name else topics.topic(pattern, where=where) as heard:
+    on_gap = functools.partial(fs_text.note, topics.GAP_LINE)
+    with _telling_errors(), durable.topic(pattern, name, where=where) if name else topics.topic(pattern, where=where, on_gap=on_gap) as heard:
         breaks = 0
         for message in itertools.islice(heard, count):
-            if heard.breaks != breaks:
+            if name and heard.breaks != breaks:
                 breaks = heard.breaks
-                fs_text.note(f"{gap}; messages may be missing here")
+                fs_text.note("more waited for this subscription than is kept; messages may be missing here")
             _show(message, as_json=as_json, whole=whole)
 
 
