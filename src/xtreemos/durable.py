@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from xtreemos import topics
 from xtreemos.groups.bus import Heard, lines_of
 from xtreemos.groups.calls import refusal
-from xtreemos.groups.log import ASK_AGAIN_S, ASK_S, GroupLog
+from xtreemos.groups.log import ASK_AGAIN_S, ASK_S, Copies, GroupLog
 from xtreemos.infra.kept import model
 from xtreemos.infra.log import names
 from xtreemos.topics import Message, Topic
@@ -91,6 +91,15 @@ def subscriptions(word: str) -> list[Subscription]:
     """Return the VO's subscriptions whose patterns begin with `word`, by name."""
     rows = _log(model.check_word(word)).ask("list")[0]["subscriptions"]
     return [Subscription(row["name"], row["pattern"], row["waiting"]) for row in rows]
+
+
+def copies(topic: str, *, at_least: int = 1) -> Copies:
+    """Return how many core nodes store what waits on a topic or pattern.
+
+    Raises:
+        TooFewCopies (an OSError): fewer than `at_least`. LookupError: no subscription begins with its first word.
+    """
+    return _log(model.check_word(topics.short_name(topic, "topics").partition(".")[0])).copies(at_least)
 
 
 def drop(word: str, name: str) -> None:

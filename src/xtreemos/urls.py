@@ -38,6 +38,12 @@ def parse(text: str, area: str) -> Name | None:
     return Name(found[1], area, found[3] or "")
 
 
+def on_core_nodes(text: str) -> Name | None:
+    """Understand the whole name of something that core nodes store; None if `text` is anything else."""
+    found = _NAME.fullmatch(text)
+    return Name(found[1], found[2], found[3] or "") if found and found[2] in ("services", "topics", "objects") else None
+
+
 def short(text: str, area: str, own_vo: Callable[[], str]) -> str:
     """Return what something is called in one's own VO, by its short or whole name; ValueError if it is of another VO."""
     name = parse(text, area)

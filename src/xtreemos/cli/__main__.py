@@ -112,6 +112,8 @@ def _with_paths(words: list[str]) -> list[str]:
     at = 0
     while words[at : at + 1] in (["--grid"], ["--vo"]):
         at += 2
+    if words[at : at + 2] == ["fs", "copies"] and any(map(urls.on_core_nodes, words)):
+        return words
     try:
         return [urls.file_path(word, str(GRID_FILES)) for word in words] if words[at : at + 1] == ["fs"] else words
     except ValueError as error:

@@ -9,7 +9,8 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from xtreemos.cli import context
+from xtreemos import urls
+from xtreemos.cli import context, topics
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, ask
 from xtreemos.cli.fs_stat import refused
@@ -91,7 +92,14 @@ def copies(
     """Show or set how many copies are wished for: of the files of a volume, of those made in a folder, or of one file (setting: its owner).
 
     New files follow at once; those that are there get more copies by and by, while they are used.
+
+    Of `xos://VO/objects/NAME`, `services/NAME` or durable `topics/TOPIC` it shows how many core nodes store it; with N it fails if they are fewer.
     """
+    if (stored := urls.on_core_nodes(path)) is not None:
+        if spread is not None or vo not in (None, stored.vo):
+            raise UsageError("--spread is for whole volumes, and a whole name says its VO")
+        topics.show_copies(stored, wanted, as_json=as_json)
+        return
 
     async def work() -> None:
         if "/" in path and not _is_volume(path):

@@ -15,7 +15,7 @@ import typer
 
 from xtreemos import topics, urls
 from xtreemos.cli import agent_commands, context, fs_text
-from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError
 
 app = typer.Typer(help="Durable subscriptions, and topics that are shared with other VOs.", no_args_is_help=True)
 
@@ -119,6 +119,23 @@ def shares(as_json: Json = False) -> None:
     found = _cda("topic_shares")
     lines = [(half, row["word"], row["vo"]) for half in ("given", "accepted") for row in found[half]]
     fs_text.show(found, as_json, fs_text.table(("half", "word", "other vo"), lines))
+
+
+def show_copies(name: urls.Name, at_least: int | None, *, as_json: bool) -> None:
+    """Carry out `xos fs copies` for what core nodes store: a space, a replicated object, or durable topics."""
+    from xtreemos import durable
+    from xtreemos.groups.log import GroupLog, TooFewCopies
+
+    _choose_session(str(name._replace(area="topics")))
+    with _telling_errors():
+        short = topics.short_name(str(name), name.area)
+        try:
+            found = durable.copies(short, at_least=at_least or 1) if name.area == "topics" else GroupLog(short).copies(at_least or 1)
+        except TooFewCopies as error:
+            raise TryLater(str(error)) from error
+    behind = f", of which {found.current} keep up" if found.current < found.kept else ""
+    shown = {"name": str(name), "copies": found.kept, "current": found.current}
+    fs_text.show(shown, as_json, f"{name}: {found.kept} {'copy' if found.kept == 1 else 'copies'} on core nodes{behind}")
 
 
 def _cda(method: str, **params: Any) -> Any:

@@ -219,12 +219,17 @@ async def _holder_of(fabric: Fabric, name: str, seq: int) -> set[str]:
     return {str(holder)} if holder and int(made.get("num_pending", 0)) > 0 else set()
 
 
-def is_current(info: Mapping[str, Any], copies: int) -> bool:
-    """Tell whether a stream's leader counts on `copies` servers. They may still lack messages. Pure."""
+def current_count(info: Mapping[str, Any]) -> int:
+    """Return on how many servers a stream's leader counts, itself included; 0 if it has none. They may still lack messages. Pure."""
     cluster = info.get("cluster") or {}
     others = cluster.get("replicas") or []
     good = sum(1 for one in others if one.get("current") and not one.get("offline"))
-    return bool(cluster.get("leader")) and good + 1 >= copies
+    return good + 1 if cluster.get("leader") else 0
+
+
+def is_current(info: Mapping[str, Any], copies: int) -> bool:
+    """Tell whether a stream has a leader, which counts on `copies` servers. Pure."""
+    return current_count(info) >= max(1, copies)
 
 
 # ---- writing

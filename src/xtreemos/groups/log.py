@@ -39,6 +39,17 @@ class Unanswered(ConnectionError):  # named after what happened
     """No core node had an answer in time."""
 
 
+class TooFewCopies(OSError):  # named after what happened
+    """The grid keeps fewer copies than are demanded."""
+
+
+class Copies(NamedTuple):
+    """How many core nodes store something, and how many of them keep up with it just now."""
+
+    kept: int
+    current: int
+
+
 class Entry(NamedTuple):
     """A message of a group's log."""
 
@@ -90,6 +101,17 @@ class GroupLog:
             if error["fault"] == "caller":  # for everything else another core node, or a later moment, may be better
                 raise ERRORS.get(error["code"], ConnectionError)(f"{self.group}: {why}")
         raise Unanswered(f"{self.group} cannot be reached: {why}")
+
+    def copies(self, at_least: int = 1) -> Copies:
+        """Return how many copies this log has. A grid never lowers that, so a demand that is met stays met, and is stored nowhere.
+
+        Raises:
+            TooFewCopies: fewer than `at_least` are kept. Else as `ask`.
+        """
+        facts = self.ask("copies")[0]
+        if facts["kept"] < at_least:
+            raise TooFewCopies(f"{self.group}: {at_least} copies are demanded, and the grid keeps {facts['kept']}; it keeps 3 when it has three core nodes")
+        return Copies(facts["kept"], facts["current"])
 
     def append(self, kind: str, data: bytes, *, after: int | None = None) -> int:
         """Append a message and wait until it is safe; returns its place. If an answer is lost it may be there twice.

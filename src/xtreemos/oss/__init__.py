@@ -13,6 +13,7 @@ Each process that uses a space has all its objects, kept level by the space's lo
 `machine`, by every process for itself, alike. Standard library alone: it is shown to jobs as it is.
 """
 
-from xtreemos.oss.sharing import Conflict, Shared, Space, atomic, reading, remove, space, transaction
+from xtreemos.groups.log import TooFewCopies
+from xtreemos.oss.sharing import Conflict, Shared, Space, atomic, copies, reading, remove, space, transaction
 
-__all__ = ["Conflict", "Shared", "Space", "atomic", "reading", "remove", "space", "transaction"]
+__all__ = ["Conflict", "Shared", "Space", "TooFewCopies", "atomic", "copies", "reading", "remove", "space", "transaction"]

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, ParamSpec, TypeVar
 
 from xtreemos import topics
-from xtreemos.groups.log import GroupLog
+from xtreemos.groups.log import Copies, GroupLog
 from xtreemos.infra.log import wire
 from xtreemos.oss.loose import Outbox, holding, outbox_of
 from xtreemos.oss.machine import BUSY, COUNTS, NAMES, VOID, Changes, changed
@@ -322,18 +322,27 @@ class Space:
 # ---- what programs call
 
 
-def space(name: str, *, model: str = "strict") -> Space:
+def space(name: str, *, model: str = "strict", copies: int = 1) -> Space:
     """Return the space `name`, words joined by dots or `xos://VO/objects/NAME`, with this process's copy of it level.
 
     With the model "eventual" attributes may be assigned outside of blocks. That waits for nobody; this process sees it at once, others soon.
+    `copies`: at least so many core nodes must store it.
 
-    Raises ValueError for a name that is none, PermissionError for what the VO's rules refuse, ConnectionError.
+    Raises TooFewCopies, ValueError for a name that is none, PermissionError for what the VO's rules refuse, ConnectionError.
     """
     if model not in MODELS:
         raise ValueError(f"{model!r} is none of the models {', '.join(MODELS)}")
-    found = Space(topics.short_name(name, "objects"), model)
+    group = topics.short_name(name, "objects")
+    if copies > 1:
+        GroupLog(group).copies(at_least=copies)
+    found = Space(group, model)
     found.replica()
     return found
+
+
+def copies(name: str) -> Copies:
+    """Return how many core nodes store the space `name`, or would."""
+    return GroupLog(topics.short_name(name, "objects")).copies()
 
 
 def remove(name: str) -> None:

@@ -21,7 +21,17 @@ from xtreemos.fabric.errors import ApiError, KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Bucket, bucket_config
 from xtreemos.fabric.stream import NOT_FOUND, api, copies_possible, ensure_stream, read_last, read_next, stream_info
 from xtreemos.infra.kept import model
-from xtreemos.infra.log.asking import Answer, BadLogQuestion, Place, Question, Readers, ensure_fitting, number_in, reader_in
+from xtreemos.infra.log.asking import (
+    Answer,
+    BadLogQuestion,
+    Place,
+    Question,
+    Readers,
+    copies_of,
+    ensure_fitting,
+    number_in,
+    reader_in,
+)
 
 BYTES_MAX: Final = 128 << 20
 """Of the stream of one first word."""
@@ -91,6 +101,7 @@ class KeptService:
             "done": self._done,
             "list": self._list,
             "drop": self._drop,
+            "copies": self._copies,
         }
         self.questions: dict[str, Question] = {model.PREFIX + name: one for name, one in table.items()}
 
@@ -175,6 +186,12 @@ class KeptService:
             if error.err_code not in NOT_FOUND:
                 raise
         return {}, b""
+
+    async def _copies(self, place: Place, _params: Mapping[str, Any]) -> Answer:
+        """See `copies_of`: of what waits below the word."""
+        if not _below(await self._book.read(), place.word):
+            raise NoSubscription("no durable subscription keeps these topics")
+        return await copies_of(self._fabric, subjects.kept_stream(place.word))
 
     # ---- places
 

@@ -10,7 +10,7 @@ from xtreemos.errors import UsageError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import ApiError
-from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, ensure_stream
+from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, current_count, ensure_stream, stream_info
 from xtreemos.infra.log import names
 
 STREAM_BYTES_LEAST: Final = 4 << 20
@@ -97,6 +97,13 @@ class Readers:
         except ApiError as error:
             if error.err_code not in NOT_FOUND:
                 raise
+
+
+async def copies_of(fabric: Fabric, stream: str) -> Answer:
+    """Answer `{kept, current}`: how many servers have a stream, and how many of them keep up. One that is in no cluster names no leader, but has answered."""
+    info = await stream_info(fabric, stream)
+    kept = int(info["config"]["num_replicas"])
+    return {"kept": kept, "current": current_count(info) if kept > 1 else 1}, b""
 
 
 async def ensure_fitting(fabric: Fabric, config: Mapping[str, Any], bytes_max: int, copies: int) -> dict[str, Any]:

@@ -31,7 +31,17 @@ from xtreemos.fabric.stream import (
     stream_info,
 )
 from xtreemos.infra.log import names
-from xtreemos.infra.log.asking import Answer, BadLogQuestion, Place, Question, Readers, ensure_fitting, number_in, reader_in
+from xtreemos.infra.log.asking import (
+    Answer,
+    BadLogQuestion,
+    Place,
+    Question,
+    Readers,
+    copies_of,
+    ensure_fitting,
+    number_in,
+    reader_in,
+)
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +79,7 @@ class LogService:
         self._making = asyncio.Lock()
         self._questions: dict[str, Question] = {
             "open": self._open, "part": self._part, "follow": self._follow, "more": self._more, "leave": self._leave, "trim": self._trim, "drop": self._drop,
-            **(others or {}),
+            "copies": self._copies, **(others or {}),
         }  # fmt: skip
 
     async def run(self) -> None:
@@ -171,6 +181,11 @@ class LogService:
         await self._ensure(place.shard)
         await append(self._fabric, place.subject(names.SNAPSHOT), json.dumps({"dropped": True, "parts": []}).encode())
         return await self._trim(place, params)
+
+    async def _copies(self, place: Place, _params: Mapping[str, Any]) -> Answer:
+        """See `copies_of`."""
+        await self._ensure(place.shard)
+        return await copies_of(self._fabric, place.stream)
 
     # ---- streams
 
