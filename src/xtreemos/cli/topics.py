@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import json
 import os
@@ -14,7 +15,7 @@ import typer
 
 from xtreemos import topics, urls
 from xtreemos.cli import agent_commands, context, fs_text
-from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError
 
 app = typer.Typer(help="Durable subscriptions, and topics that are shared with other VOs.", no_args_is_help=True)
 
@@ -53,13 +54,13 @@ def topic(
 
     _choose_session(pattern)
     whole = as_json or any(mark in pattern for mark in "*>")
-    gap = "more waited for this subscription than is kept" if name else "the connection broke and is back"
-    with _telling_errors(), durable.topic(pattern, name, where=where) if name else topics.topic(pattern, where=where) as heard:
+    on_gap = functools.partial(fs_text.note, topics.GAP_LINE)
+    with _telling_errors(), durable.topic(pattern, name, where=where) if name else topics.topic(pattern, where=where, on_gap=on_gap) as heard:
         breaks = 0
         for message in itertools.islice(heard, count):
-            if heard.breaks != breaks:
+            if name and heard.breaks != breaks:
                 breaks = heard.breaks
-                fs_text.note(f"{gap}; messages may be missing here")
+                fs_text.note("more waited for this subscription than is kept; messages may be missing here")
             _show(message, as_json=as_json, whole=whole)
 
 
@@ -118,6 +119,23 @@ def shares(as_json: Json = False) -> None:
     found = _cda("topic_shares")
     lines = [(half, row["word"], row["vo"]) for half in ("given", "accepted") for row in found[half]]
     fs_text.show(found, as_json, fs_text.table(("half", "word", "other vo"), lines))
+
+
+def show_copies(name: urls.Name, at_least: int | None, *, as_json: bool) -> None:
+    """Carry out `xos fs copies` for what core nodes store: a space, a replicated object, or durable topics."""
+    from xtreemos import durable
+    from xtreemos.groups.log import GroupLog, TooFewCopies
+
+    _choose_session(str(name._replace(area="topics")))
+    with _telling_errors():
+        short = topics.short_name(str(name), name.area)
+        try:
+            found = durable.copies(short, at_least=at_least or 1) if name.area == "topics" else GroupLog(short).copies(at_least or 1)
+        except TooFewCopies as error:
+            raise TryLater(str(error)) from error
+    behind = f", of which {found.current} keep up" if found.current < found.kept else ""
+    shown = {"name": str(name), "copies": found.kept, "current": found.current}
+    fs_text.show(shown, as_json, f"{name}: {found.kept} {'copy' if found.kept == 1 else 'copies'} on core nodes{behind}")
 
 
 def _cda(method: str, **params: Any) -> Any:
