@@ -992,7 +992,7 @@ static int is_fast(char **argv)
 {
     static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config",
                                         "stat", "flow",
-                                        "migrate", "checkpoint", "restart", "services", "forward", "open", "notebook"};
+                                        "migrate", "checkpoint", "restart", "services", "forward", "open", "notebook", "reserve"};
     int i = 1;
     while (argv[i] && argv[i][0] == '-') {
         int has_value = !strcmp(argv[i], "--grid") || !strcmp(argv[i], "--vo");

@@ -73,15 +73,13 @@ class Agents:
             listener.bind(str(path))
             listener.listen()
             agent = [sys.executable, "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
+            as_user = ["/usr/bin/setpriv", f"--reuid={account.uid}", f"--regid={account.uid}", "--clear-groups"]
             subprocess.run(
-                ["setsid", "--fork", str(init_path()), "--launch", "--", *agent],
+                ["setsid", "--fork", str(init_path()), "--launch", "--", *as_user, *agent],  # root makes the keyring: the user's room may be full
                 stdin=listener.fileno(),
                 stdout=written,
                 stderr=written,
                 env={"PATH": SYSTEM_PATH, "PYTHONPATH": str(modules()), "LANG": "C.UTF-8"},
                 cwd="/",
-                user=account.uid,
-                group=account.uid,
-                extra_groups=[],
                 check=True,
             )
