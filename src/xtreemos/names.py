@@ -83,6 +83,11 @@ def check_checkpoint(text: str) -> str:
     return _check("checkpoint", _CHECKPOINT, text, "see `xos checkpoint`")
 
 
+def is_reservation(text: str) -> bool:
+    """Tell whether `text` has the form of a reservation's id."""
+    return _RESERVATION.fullmatch(text) is not None
+
+
 def check_reservation(text: str) -> str:
     """Return `text` if it is the id of a reservation; raise BadName otherwise."""
     return _check("reservation", _RESERVATION, text, "see `xos reserve`")

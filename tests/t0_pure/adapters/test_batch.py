@@ -53,6 +53,8 @@ def sbatch(*options, text="#!/bin/sh\n"):
         ("-w n3 --exclude n1,n2", {"node": "n3", "where": "node!=n1 and node!=n2"}),
         ("-C big&(a|b) --gres=gpu:a100:2", {"where": "(tags==big and (tags==a or tags==b)) and gpus>=2"}),
         ("-p long -A me --qos q --comment x --mail-type ALL --no-requeue", {"where": None, "retry": 0}),
+        ("--reservation rabcdefgh2345", {"reservation": "rabcdefgh2345"}),
+        ("--reservation maintenance", {"reservation": None}),
         ("--requeue -D /data", {"retry": 3, "cwd": "/data"}),
         ("--export NONE", {"inherit": False}),
         ("--export B=1,C=x", {"inherit": False}),

@@ -16,6 +16,7 @@ from xtreemos.adapters.batch.words import BatchParser, awaited, both, clock_s, d
 from xtreemos.errors import UsageError
 from xtreemos.jobs.model import ranges
 from xtreemos.jobs.script import Wanted, Word
+from xtreemos.names import is_reservation
 
 ONE_NODE = "a job runs on one node"
 NO_PLACEHOLDER = "4294967294"  # what Slurm puts for %a in a job that is no array
@@ -67,10 +68,11 @@ def _common(parser: BatchParser) -> None:
     add("--gpus-per-node")
     add("--gpus-per-task")
     add("--gres", default="")
+    add("--reservation", default="")
     add("--export", default="ALL")
     add("--open-mode", choices=["append", "truncate"], default="truncate")
     add("-Q", "--quiet", action="store_true")
-    parser.ignore("-p --partition,-A --account,-q --qos,-M --clusters --cluster,--comment,--mail-type,--mail-user,--nice,--wckey,--priority,--reservation")
+    parser.ignore("-p --partition,-A --account,-q --qos,-M --clusters --cluster,--comment,--mail-type,--mail-user,--nice,--wckey,--priority")
     parser.ignore("-v --verbose,-k --no-kill,-O --overcommit,-s --oversubscribe --share,--no-requeue,--get-user-env,--spread-job", flag=True)
     parser.ignore("--cpu-bind --cpu_bind,--mem-bind,--hint,-m --distribution,--cores-per-socket,--sockets-per-node,--threads-per-core,--kill-on-bad-exit,--mpi")
     parser.note("--exclusive", "other jobs may run on the same node; say --mem and -c", flag=True)
@@ -171,7 +173,8 @@ def needs(chosen: argparse.Namespace) -> dict[str, Any]:
         conditions.append("(" + re.sub(r"[^&|()\s]+", r"tags==\g<0>", chosen.constraint).replace("&", " and ").replace("|", " or ") + ")")
     if gpus := _gpus(chosen):
         conditions.append(f"gpus>={gpus}")
-    return {"cpus": cpus, "memory_bytes": memory, "wall_s": time_s(chosen.time), "node": node, "where": both(conditions)}
+    held = chosen.reservation if is_reservation(chosen.reservation) else None  # any other is a name of the script's own cluster
+    return {"cpus": cpus, "memory_bytes": memory, "wall_s": time_s(chosen.time), "node": node, "where": both(conditions), "reservation": held}
 
 
 def _gpus(chosen: argparse.Namespace) -> int:
