@@ -80,7 +80,7 @@ class Input(msgspec.Struct, frozen=True):
 class Part(msgspec.Struct, frozen=True):
     """One of `count` parts of a parallel job, whose name is that of its part 0, `of`. `each`: all run the program, not only the first.
 
-    `is_late`: it was added to the running job, and ends with part 0.
+    `is_late`: it was added to the running job, and ends with part 0. `is_pinned`: its user has named its node, and not the agent.
     """
 
     of: str
@@ -88,6 +88,7 @@ class Part(msgspec.Struct, frozen=True):
     count: int
     each: bool = False
     is_late: bool = False
+    is_pinned: bool = False
 
     def __post_init__(self) -> None:
         check_job(self.of)
@@ -101,7 +102,7 @@ def without(nodes: Sequence[str], index: int) -> list[str]:
 
 
 def merged(known: Sequence[str], told: Sequence[str]) -> list[str]:
-    """Return what two lists of the nodes of a job's parts say together: parts come and go, and never change their node."""
+    """Return what two lists of the nodes of a job's parts say together of which ones there are. Moves: see `roster`."""
     return [*(ours and theirs and ours for ours, theirs in zip(known, told, strict=False)), *known[len(told) :], *told[len(known) :]]
 
 
@@ -233,6 +234,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def parent(self) -> str:
         """The job that has started it; "" if a log-in has."""
         return self.ancestors[-1].job if self.ancestors else ""
+
+    @property
+    def named_node(self) -> str | None:
+        """The node that its user has asked for."""
+        return self.node if self.part is None or self.part.is_pinned else None
 
     def tasks(self) -> list[str]:
         """Return the job ids that this describes: one, or one for each task of the array, in order."""

@@ -201,6 +201,8 @@ class Xosd:
             confine=self.reservations.confine,
             origin_of=self.moves.checkpoints.origin_of,
             prepare_part=self.parts.prepare,
+            cut_off=self.parts.cut_off,
+            goes_on=self.parts.go_on,
             ended=self._ended,
             entered=self.samples.wake,
             drivers=self.trees.drivers,

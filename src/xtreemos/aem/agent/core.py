@@ -27,7 +27,7 @@ from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
-from xtreemos.aem.agent.parallel import ParallelRun, add_part
+from xtreemos.aem.agent.parallel import ParallelRun, add_part, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
@@ -156,7 +156,7 @@ class AgentCore:
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
-            claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
+            arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
@@ -170,6 +170,10 @@ class AgentCore:
                 log.info("job %s is not followed to node %s: %s", job, other, error)
 
         self._beside.start(introduce(), f"follow {job} to {other}")
+
+    def _arrived(self, spec: JobSpec) -> None:
+        if spec.part is not None:
+            self._beside.start(tell_moves(self.pool, self.user, spec.part.of), f"tell the parts of {spec.part.of}")
 
     def _vouch_for(self, job: str, node: str) -> None:
         async def vouch() -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
 import json
 import os
 import time
 from collections.abc import Awaitable, Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
@@ -16,6 +17,7 @@ from xtreemos.aem import holds, options
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool
+from xtreemos.aem.agent.parallel import parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
@@ -24,12 +26,17 @@ from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError, XosError
 from xtreemos.foundation.jobd.model import Seen
-from xtreemos.names import check_checkpoint, check_node, job_id
+from xtreemos.names import check_checkpoint, check_job, check_node, job_id
 
 LOOK_S = 0.05
 SAY_AFTER_S = 3.0
 ASK_S = 60.0  # the volume's server may be changing its node
 NOT_HERE = "job-not-here"
+UNSETTLED = "part-unsettled"
+UNSETTLED_TRIES = 5
+UNSETTLED_AGAIN_S = 0.3
+
+T = TypeVar("T")
 
 Write = Callable[[str], Awaitable[None]]
 
@@ -63,6 +70,32 @@ async def _wait_there(pool: NodePool, job: str, node: str) -> None:
         await asyncio.sleep(LOOK_S)
 
 
+async def _settled(work: Callable[[], Awaitable[T]]) -> T:
+    """Do something with parts of a job, and again if it meets one of their connections just as that begins or ends."""
+    for _ in range(UNSETTLED_TRIES - 1):
+        try:
+            return await work()
+        except XosError as error:
+            if error.code != UNSETTLED:
+                raise
+        await asyncio.sleep(UNSETTLED_AGAIN_S)
+    return await work()
+
+
+async def _with_job(word: str, work: Callable[[], Awaitable[T]], doing: str, say: Write) -> T:
+    """Do something with a job that runs, which takes as long as the job is large."""
+    answer = asyncio.ensure_future(_settled(work))
+    try:
+        if not (await asyncio.wait([answer], timeout=SAY_AFTER_S))[0]:
+            await say(f"job {word} is being {doing}; waiting for that")
+        return await answer
+    except RemoteError as error:
+        said = f"job {word} is not {doing}, and runs on where it is: {error.message}"
+        raise error if error.code == NOT_HERE else RemoteError({**error.wire, "message": said}) from None
+    finally:
+        answer.cancel()
+
+
 class Moving:
     """The commands of one session. `row_named` finds the job that a user has named."""
 
@@ -71,35 +104,37 @@ class Moving:
         self._detached = detached
         self._row_named = row_named
 
-    async def _with_job(self, word: str, method: str, params: dict[str, Any], doing: str, say: Write) -> tuple[dict[str, Any], Any]:
-        """Make a call about a job that runs, which takes as long as the job is large. Returns its row and the answer."""
+    async def _running(self, word: str) -> dict[str, Any]:
         row = await self._row_named(word)
         if has_ended(row) or not row.get("node") or row.get("state") == "queued":
             raise NotFound(f"job {word} {'has ended' if has_ended(row) else 'does not run yet'}", "see `xos ps -a`")
-        call = await self._core.pool.open(row["node"], method, {"job": row["job"], **params})
-        answer = asyncio.ensure_future(call.result())
-        try:
-            if not (await asyncio.wait([answer], timeout=SAY_AFTER_S))[0]:
-                await say(f"job {word} is being {doing}; waiting for that")
-            return row, await answer
-        except RemoteError as error:
-            said = f"job {word} is not {doing}, and runs on where it is: {error.message}"
-            raise error if error.code == NOT_HERE else RemoteError({**error.wire, "message": said}) from None
-        finally:
-            answer.cancel()
-            call.close()
+        return row
+
+    async def _part(self, word: str, index: int) -> dict[str, Any]:
+        """Return the row of a part of a parallel job, which goes by the name of its part 0 also when that has ended."""
+        row = (await parts_running(self._core.pool, self._core.user, check_job(word))).get(index)
+        if row is None:
+            raise NotFound(f"no parallel job {word} of yours has a part p{index} that runs", "see `xos ps`")
+        return row
+
+    async def _call(self, row: dict[str, Any], method: str, params: dict[str, Any]) -> Any:
+        with contextlib.closing(await self._core.pool.open(row["node"], method, {"job": row["job"], **params})) as call:
+            return await call.result()
 
     async def migrate(self, words: list[str], write: Write, say: Write) -> int:
         """Carry out `xos migrate`."""
         parser = _parser("migrate", "Move a running job to another node. It goes on there as it was; if that fails, it runs on where it is.")
         parser.add_argument("job", metavar="JOB")
         parser.add_argument("node", metavar="NODE", nargs="?", help="without it, the best one that fits")
+        parser.add_argument("--part", type=int, metavar="N", help="of a parallel job: its part pN, and not p0")
         _add_saving(parser)
         chosen = parser.parse_args(words)
         params = {"node": chosen.node and check_node(chosen.node), "drop_connections": chosen.drop_connections}
-        row, moved = await self._with_job(chosen.job, "job.move", params, "moved", say)
+        row = await (self._running(chosen.job) if chosen.part is None else self._part(chosen.job, chosen.part))
+        called = chosen.job if chosen.part is None else f"{chosen.job} (p{chosen.part})"
+        moved = await _with_job(called, lambda: self._call(row, "job.move", params), "moved", say)
         await _wait_there(self._core.pool, row["job"], moved["node"])
-        line = f"job {chosen.job} has moved from {row['node']} to {moved['node']}: {size_text(moved['bytes'])}, a pause of {moved['pause_s']:.1f} s"
+        line = f"job {called} has moved from {row['node']} to {moved['node']}: {size_text(moved['bytes'])}, a pause of {moved['pause_s']:.1f} s"
         await write((json.dumps({"job": row["job"], "from": row["node"], **moved}, indent=1) if chosen.json else line) + "\n")
         return 0
 
@@ -115,7 +150,8 @@ class Moving:
         for name in chosen.remove:
             await self._ask("checkpoint.remove", {"id": check_checkpoint(name)})
         if chosen.job:
-            _row, made = await self._with_job(chosen.job, "job.save", {"drop_connections": chosen.drop_connections}, "saved", say)
+            row = await self._running(chosen.job)
+            made = await _with_job(chosen.job, lambda: self._call(row, "job.save", {"drop_connections": chosen.drop_connections}), "saved", say)
             await write((json.dumps(made, indent=1) if chosen.json else made["id"]) + "\n")
         elif not chosen.remove:
             rows = await self._ask("checkpoint.list", {})

@@ -8,6 +8,7 @@ import dataclasses
 import logging
 import os
 import signal
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -17,8 +18,10 @@ import msgspec
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
+from xtreemos.aem.agent.tables import has_ended
 from xtreemos.aem.jobspec import JobSpec, Part, both, without
 from xtreemos.aem.options import RunOptions
+from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.names import job_id
@@ -28,6 +31,8 @@ log = logging.getLogger(__name__)
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 TELL_S = 2.0
+TELL_AGAIN_S = 1.0
+TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 
 
@@ -218,16 +223,61 @@ async def add_part(spec: JobSpec, pool: NodePool, place: Place, own: Callable[[J
     """
     (job, first), where = host, both(spec.where, "parallel")
     node = pool.ordered(await pool.candidates(where, spec.node), frozenset())[0].node
-    nodes = (await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))["nodes"]
-    spec = own(msgspec.structs.replace(spec, where=where, node=node, part=Part(job, len(nodes) - 1, len(nodes), is_late=True)))
+    roster = roster_in(await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))
+    part = Part(job, len(roster.nodes) - 1, len(roster.nodes), is_late=True, is_pinned=spec.node is not None)
+    spec = own(msgspec.structs.replace(spec, where=where, node=node, part=part))
     try:
         placed = await place(spec, 1, frozenset(), log.info)
     except XosError:
-        await pool.call(first, "part.join", {"job": job, "nodes": without(nodes, len(nodes) - 1)}, JOIN_S)
+        await pool.call(first, "part.join", {"job": job, **roster.without(part.index).to_wire()}, JOIN_S)
         raise
     with contextlib.suppress(RemoteError):  # it has ended already
-        await pool.call(node, "part.join", {"job": spec.job, "nodes": nodes}, JOIN_S)
+        await pool.call(node, "part.join", {"job": spec.job, **roster.to_wire()}, JOIN_S)
     return spec, placed
+
+
+async def parts_running(pool: NodePool, user: str, job: str) -> dict[int, dict[str, Any]]:
+    """Return the rows of a job's parts by their numbers, as the nodes that answer have them. Raises Unreachable."""
+
+    async def rows_of(node: str) -> list[dict[str, Any]]:
+        try:
+            return list((await pool.call(node, "job.list"))["jobs"])
+        except XosError as error:
+            log.info("node %s lists no parts: %s", node, error)
+            return []
+
+    lists = await asyncio.gather(*(rows_of(one.node) for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S)))
+    rows = [row for rows in lists for row in rows if row.get("part_of") == job and not has_ended(row)]
+    return {row["part"]: row for row in sorted(rows, key=lambda row: (row["part"], row["attempt"]))}
+
+
+async def tell_moves(pool: NodePool, user: str, job: str) -> None:
+    """A part of a job has moved: tell all where all are, until each has heard.
+
+    The node that it has left tells them, too. But that may die, and of two parts that move at once neither finds the other.
+    """
+    end_s = time.monotonic() + TELL_FOR_S
+    while time.monotonic() < end_s:
+        try:
+            if await _tell_moves_once(pool, await parts_running(pool, user, job)):
+                return
+        except XosError as error:
+            log.info("the parts of %s are not found: %s", job, error)
+        await asyncio.sleep(TELL_AGAIN_S)
+
+
+async def _tell_moves_once(pool: NodePool, rows: dict[int, dict[str, Any]]) -> bool:
+    news = Roster(moves=tuple(Move(index, row["attempt"], row["node"]) for index, row in rows.items() if row["attempt"] > 1))
+
+    async def has_heard(row: dict[str, Any]) -> bool:
+        try:
+            known = roster_in(await pool.call(row["node"], "part.moved", {"job": row["job"], **news.to_wire()}, JOIN_S))
+        except XosError as error:
+            log.info("part %s hears of no move: %s", row["job"], error)
+            return error.code == "not-for-you"  # a job's agent, and a part that a log-in has added: the others pass it on
+        return rows.keys() >= set(known.living)
+
+    return all(await asyncio.gather(*map(has_heard, rows.values())))
 
 
 def is_open(one: Candidate) -> bool:

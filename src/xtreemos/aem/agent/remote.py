@@ -112,13 +112,14 @@ class RemoteRun:
         retryable: bool,
         introduce: Introduce = lambda _job, _node, _other: None,
         vouch: Callable[[str, str], None] = lambda _job, _node: None,
+        arrived: Callable[[JobSpec], None] = lambda _spec: None,
         claim: Callable[[ClientCall], Owned | None] = lambda _call: None,
         joined: bool = False,
         resumed: bool = False,
         no_stdin: bool = False,
         times: bool = False,
     ) -> None:
-        """`claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
+        """`arrived`: it runs on the node that it has moved to. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
         self.spec = spec
         self.token = spec.job
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
@@ -135,6 +136,7 @@ class RemoteRun:
         self._unwanted = unwanted
         self._introduce = introduce
         self._vouch = vouch
+        self._arrived = arrived
         self._claim = claim
         self._losses = 0
         self._times = times
@@ -338,6 +340,8 @@ class RemoteRun:
         self._signal_count = max(self._signal_count, int(said.get("signals", 0)))
         if not self._placed.is_set():  # it was joined
             self._on_placed()
+        if self.placement.arrives:
+            self._arrived(self.spec)
         if self.placement.has_descriptors:
             await self._events.put(Handed())
             return

@@ -45,7 +45,9 @@ def fold_parts(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
         first, *others = sorted(its, key=lambda row: row.get("part", 0))
         used = {name: sum(row.get(name) or 0 for row in its) for name in ("cpu_s", "memory_bytes")}
         where = ", ".join(f"p{row.get('part')} on {row['node']}" for row in (first, *others))
-        folded.append(first | used | {"node": f"{len(its)} nodes", "reason": where, "movable": True, "stays": ""} if others else first)
+        stays = next((f"; p{row.get('part')} cannot move: {row['stays']}" for row in (first, *others) if row.get("stays")), "")
+        count = len({row["node"] for row in its})
+        folded.append(first | used | {"node": f"{count} nodes" if count > 1 else first["node"], "reason": where + stays} if others else first)
     return folded
 
 

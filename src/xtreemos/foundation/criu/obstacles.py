@@ -29,8 +29,11 @@ def open_files(pids: Iterable[int]) -> set[str]:
     return found
 
 
-def obstacle(pids: Sequence[int], *, drop_connections: bool = False) -> str:
-    """Say why these processes of one job cannot move, as in "holds a GPU"; "" if nothing is seen. Blocks for some milliseconds."""
+def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: str = "") -> str:
+    """Say why these processes of one job cannot move, as in "holds a GPU"; "" if nothing is seen. Blocks for some milliseconds.
+
+    `inside`: how the addresses begin that are the same wherever the job is.
+    """
     names = open_files(pids)
     if any(GPU.match(name) for name in names):
         return "holds a GPU"
@@ -41,6 +44,7 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False) -> str:
         return ""
     net = f"/proc/{pids[0]}/net"
     far = [] if drop_connections else [*far_ends(_text(f"{net}/tcp"), sockets), *far_ends(_text(f"{net}/tcp6"), sockets)]
+    far = [end for end in far if not (inside and end.startswith(inside))]
     far += served_outside(_text(f"{net}/unix"), sockets)
     return f"talks to {far[0]}" if far else ""
 

@@ -47,6 +47,10 @@ async def _no_parts(_part: Part, _netns: str | None) -> None:
     raise OwnerRefuses("this node takes no parallel jobs")
 
 
+async def _nothing(_running: Running) -> None:
+    """It has no network but its own."""
+
+
 async def _no_binds(*_whose: object) -> tuple[Bind, ...]:
     return ()
 
@@ -73,6 +77,10 @@ class Host:
     adopt_net: Callable[[str], str | None] = lambda _key: None
     open_display: Callable[[str], object] = lambda _netns: None
     prepare_part: Callable[[Part, str | None], Awaitable[None]] = _no_parts
+    cut_off: Callable[[Running], AbstractAsyncContextManager[None]] = lambda _running: contextlib.nullcontext()
+    """Around the time in which a job is saved: see `Parts.cut_off`."""
+    goes_on: Callable[[Running], Awaitable[None]] = _nothing
+    """Told of a restored job that is to run here, before it does."""
     decided: Callable[[JobSpec, XosError | None], None] = lambda _spec, _error: None
     """Told of each program in the foreground that is taken, or refused with an error."""
     confine: Callable[[JobSpec], JobSpec] = lambda spec: spec

@@ -506,6 +506,7 @@ class LocalJobs:
     async def go(self, running: Running) -> None:
         """Let a restored job run, whose attempt is in the store."""
         running.take_over()
+        await self.host.goes_on(running)
         running.goes_on(await (await self.jobd()).call("go", {"job": running.key}, timeout_s=10))
 
     async def discard(self, running: Running) -> None:

@@ -70,6 +70,8 @@ class Running:
     """Lines for whoever follows it first."""
     arrives: str = ""
     """It is the copy of a job that moves here, and runs when its manager names this word."""
+    is_leaving: bool = False
+    """Jobd was told to end it, for it goes on elsewhere."""
     ancestors: tuple[Ancestor, ...] = ()
     again: bool = False
     """An attempt before it may have run, and it starts from the beginning."""
@@ -95,6 +97,10 @@ class Running:
     def has_moved(self) -> bool:
         """It has ended here, and goes on elsewhere."""
         return self.exit is not None and "moved" in self.exit
+
+    def leaves(self, *, after_all: bool = True) -> None:
+        """See `is_leaving`."""
+        self.is_leaving = after_all
 
     def begins_as(self, state: str) -> None:
         """Its start is over, unless jobd has told more since."""

@@ -21,7 +21,7 @@ from xtreemos.names import job_id
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import shelf, trust, volume
-from xtreemos.node.moves.model import Image
+from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
 from xtreemos.node.moves.volume import Whose
@@ -86,6 +86,8 @@ class Checkpoints:
 
     async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
         """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
+        if running.part is not None:
+            raise CannotMove("is part of a parallel job")
         spec = self._jobs.spec_of(running)
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
         whose = self._saver.whose(running.user, running.vo)

@@ -1,6 +1,6 @@
 """Jobs that move without their users' word: all of a machine that is paused or leaves, and single ones by its policy.
 
-A job that was started with `--node` stays: its user may not want other owners to see it.
+A job that was started with `--node` stays: its user may not want other owners to see it. No policy gets a part of a parallel job: all others would wait for it.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Handing:
     async def _send_away(self, running: Running) -> dict[str, Any]:
         row = {"job": running.job, "user": running.user, "node": self._jobs.node, "stays": ""}
         try:
-            if self._jobs.spec_of(running).node == self._jobs.node:
+            if self._jobs.spec_of(running).named_node == self._jobs.node:
                 return row | {"stays": "its user has asked for this machine"}
             return row | {"node": (await self._leaving.move(running))["node"]}
         except XosError as error:
@@ -123,7 +123,7 @@ class Handing:
         return self._policy[1]
 
     async def _balance(self, now_s: float) -> None:
-        settled = [one for one in self._here() if one.attempt != SANDBOX and now_s - self._since_s.get(one.key, now_s) >= SETTLED_S]
+        settled = [one for one in self._here() if one.attempt != SANDBOX and not one.part and now_s - self._since_s.get(one.key, now_s) >= SETTLED_S]
         for vo in {one.vo for one in settled}:
             facts = self._jobs.facts(vo)
             own = _site(Candidate(self._jobs.node, "", 0, self._jobs.free, facts=dict(facts)))

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, gather
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.model import MovedTo
+from xtreemos.aem.roster import Roster
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import Tasks
@@ -25,7 +26,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import members, trust
 from xtreemos.node.moves.arriving import WAITS_S
-from xtreemos.node.moves.model import Image, NotMoved
+from xtreemos.node.moves.model import Image, NotMoved, Unsettled
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -75,18 +76,19 @@ class Leaving:
         quiet = self._saver.jobs.host.quiet(running, drop=spec.drop_connections)
         async with self._saver.turn(running), quiet, self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
-            for one in [node] if node else await self._choose(pool, spec):
+            for one in [node] if node else await self._choose(pool, running, spec):
                 try:
                     return await self._move_to(pool, one, running, self._saver.describe(running, spec))
                 except (RemoteError, Unreachable) as error:
                     refusals.append((one, error))
             raise NotMoved("; ".join(_naming(one, error) for one, error in refusals), refusals[-1][1].hint if node else "")
 
-    async def _choose(self, pool: NodePool, spec: JobSpec) -> list[str]:
+    async def _choose(self, pool: NodePool, running: Running, spec: JobSpec) -> list[str]:
         found = await self.others(pool, spec.where)
         if not found:
             raise NotMoved(f"no other node fits, has room and takes running programs from node {self._node}", "see `xos trust --help`")
-        return [one.node for one in found[:TRIES_MAX]]
+        taken = (self._saver.roster(running) or Roster()).nodes  # beside another part of its job only if there is no other way
+        return sorted((one.node for one in found), key=taken.__contains__)[:TRIES_MAX]
 
     async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image) -> dict[str, Any]:
         await self._introduce(running, node)
@@ -99,6 +101,7 @@ class Leaving:
                 await _send(call, self._saver.folder(running), held.image)
                 to = MovedTo(node, str((await call.result())["store"]), str(copy["arrives"]))
                 self._check_followed(running)
+                self._check_same_parts(running, held.image)
                 await asyncio.shield(held.leave(to))
         except XosError:
             self._beside.start(self._drop(running.vo, node, copy), f"drop {running.key} at {node}")
@@ -107,6 +110,11 @@ class Leaving:
             call.close()
         log.info("%s has moved to node %s", running.key, node)
         return {"node": node, "pause_s": time.monotonic() - began_s, "bytes": held.image.size_bytes}
+
+    def _check_same_parts(self, running: Running, image: Image) -> None:
+        """Who has come or gone since the image was made tells nobody a second time."""
+        if (self._saver.roster(running) or Roster()).living != (image.roster or Roster()).living:
+            raise Unsettled("another part of its job has just begun or ended", "try again")
 
     def _check_followed(self, running: Running) -> None:
         if running.detached and not self._manager_follows(running.vo):

@@ -7,6 +7,7 @@ import re
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.roster import Roster
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.criu.fitness import Machine
 from xtreemos.foundation.criu.wire import BadImage
@@ -28,11 +29,18 @@ class NotMoved(TryLater):
     code = "not-moved"
 
 
+class Unsettled(TryLater):
+    """A part of a parallel job has a connection that is just being opened or closed, or other parts come or go. It runs on where it is."""
+
+    code = "part-unsettled"
+
+
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 
     `sid`: the session that started it. `uid`, `machine`: of the node that saved it. `places`: "TYPE PATH" of all that is mounted in its sandbox.
     `members`: rows of (name, bytes), the files of the image. `locks` and `moment` are those of the modules of these names.
+    `roster`: of a part of a parallel job.
     """
 
     format: int = FORMAT
@@ -44,6 +52,7 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     members: tuple[tuple[str, int], ...] = ()
     locks: bytes = b""
     moment: bytes = b""
+    roster: Roster | None = None
 
     @property
     def size_bytes(self) -> int:

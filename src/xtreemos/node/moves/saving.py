@@ -17,8 +17,10 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.roster import Roster
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
+from xtreemos.foundation import netsockets
 from xtreemos.foundation.cgroups import cgroup_path
 from xtreemos.foundation.criu import fitness, images, obstacles
 from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
@@ -29,11 +31,13 @@ from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import tmpfiles
 from xtreemos.node.moves.locks import Locks
-from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.model import CannotMove, Image, Unsettled
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose
+from xtreemos.node.parts import layout, packets
 
 TMP_NAME = "tmp.tar"
+UNSETTLED = "has a connection that is not accepted yet, or closed with bytes on their way, to part"
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 
 
@@ -41,6 +45,7 @@ LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 class Held:
     """A job that is saved and stands still. `stdin`: how much of its input the image has."""
 
+    running: Running
     image: Image
     pids: Sequence[int]
     stdin: int
@@ -48,8 +53,13 @@ class Held:
 
     async def leave(self, to: msgspec.Struct) -> None:
         """End it here. RemoteError: it goes on here. Unreachable: jobd has died, and the job with it."""
+        self.running.leaves()
         self.call.send_event({"type": "leave", "to": to})
-        await self.call.result()
+        try:
+            await self.call.result()
+        except RemoteError:
+            self.running.leaves(after_all=False)
+            raise
 
 
 class Saver:
@@ -83,6 +93,10 @@ class Saver:
         """Return a job's processes."""
         return self.jobs.cgroups.pids(self.jobs.group_of(running))
 
+    def roster(self, running: Running) -> Roster | None:
+        """Return where the parts of a parallel job are, as one of them knows it."""
+        return layout.noted(self.jobs.paths.jobs / running.key) if running.part else None
+
     # -- what stands in the way ------------------------------------------------------------------------------------------
 
     async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
@@ -96,21 +110,26 @@ class Saver:
             return f"node {self.jobs.node} cannot save programs: {self.trouble}"
         if running.array:
             return "shares its sandbox with other tasks of its array"
-        if running.part is not None:
-            return "is part of a parallel job"
         if running.has_display:
             return "has its user's display"
         if running.into:
             return f"runs beside job {running.into}"
         if running.own_streams:
             return "reads and writes its caller's own descriptors"
-        found = obstacles.obstacle(self.pids(running), drop_connections=drop) if look else ""
+        if not look:
+            return ""
+        if running.part is None:
+            found = obstacles.obstacle(self.pids(running), drop_connections=drop)
+        else:  # CRIU drops all connections or none
+            found = obstacles.obstacle(self.pids(running), inside=layout.ADDRESSES_BEGIN) or _unsettled(running.netns)
         return "waits for a command of xos" if found.endswith("ghost.sock") else found
 
     async def check(self, running: Running, *, drop: bool) -> None:
-        """Raise CannotMove if something is known to be in the way."""
+        """Raise CannotMove or Unsettled if something is known to be in the way."""
         if why := await asyncio.to_thread(self._obstacle, running, drop=drop):
-            hint = "say --drop-connections if it can do without" if why.startswith("talks to") and ":" in why else ""
+            if why.startswith(UNSETTLED):
+                raise Unsettled(why, "try again")
+            hint = "say --drop-connections if it can do without" if why.startswith("talks to") and ":" in why and not running.part else ""
             raise CannotMove(why, "start it with --keep" if running.array or running.own_streams else hint)
 
     # -- saving ----------------------------------------------------------------------------------------------------------
@@ -148,6 +167,11 @@ class Saver:
         folder = self.folder(running)
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
+        async with self.jobs.host.cut_off(running), self._held(running, replace(about, roster=self.roster(running)), folder) as held:
+            yield held
+
+    @contextlib.asynccontextmanager
+    async def _held(self, running: Running, about: Image, folder: Path) -> AsyncIterator[Held]:
         peer = await rpc.connect_unix(self.jobs.paths.jobd_socket)
         try:
             call = peer.open("hold", {"job": running.key, "images": str(folder), "uid": about.uid})
@@ -162,7 +186,7 @@ class Saver:
             pids = self.pids(running)
             locks = await self._locks.lend(self.whose(running.user, running.vo), pids, folder)
             members = await asyncio.to_thread(self._add_files, running, about.uid, pids)
-            yield Held(replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
+            yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
             peer.close()
 
@@ -207,7 +231,7 @@ class Saver:
         if image.locks:
             await self._locks.inherit(whose, image.locks, running.job, running.attempt)
         try:
-            yield Restore(str(self.folder(running)), whose.uid, image.spec.drop_connections)
+            yield Restore(str(self.folder(running)), whose.uid, image.spec.drop_connections and running.part is None)
         except RemoteError as error:
             if error.code != StartFailed.code:
                 raise
@@ -218,7 +242,10 @@ class Saver:
 
     def _lay_out(self, running: Running, image: Image, whose: Whose, others: Sequence[int]) -> None:
         folder = self.folder(running)
-        place = images.Place(cgroup_path(self.jobs.cgroups.tag, running.key), self.jobs.node, whose.uid, whose.groups)
+        hostname = f"p{running.part.index}" if running.part else self.jobs.node
+        place = images.Place(cgroup_path(self.jobs.cgroups.tag, running.key), hostname, whose.uid, whose.groups)
+        if running.arrives and image.roster is not None:
+            layout.note(folder.parent, image.roster)
         images.adapt(folder, place, uid_was=image.uid)
         for name in SPOOL_NAMES.values() if running.detached else ():
             (folder / name).replace(folder.parent / "spool" / name)
@@ -227,6 +254,15 @@ class Saver:
                 disk = scratch.folder_of(self.jobs.paths) / str(whose.uid)
                 if why := _copy_tmp("unpack", disk, whose.uid, others, stdin=archive.fileno()):
                     raise CannotRestore(why)
+
+
+def _unsettled(netns: str | None) -> str:
+    """CRIU saves the sockets of processes. What the kernel alone has of a connection would be lost."""
+    try:
+        parts = packets.unsettled(netsockets.tcp_table(netns)) if netns else set()
+    except OSError:  # it has just ended
+        return ""
+    return f"{UNSETTLED} p{min(parts)}" if parts else ""
 
 
 def _copy_tmp(what: str, disk: Path, uid: int, pids: Iterable[int], since_at: float = 0.0, *, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL) -> str:

@@ -8,17 +8,18 @@ import logging
 import os
 import socket
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Callable
 
 from xtreemos.aem.agent.nodes import NodePool
-from xtreemos.aem.jobspec import Part, without
-from xtreemos.errors import XosError
-from xtreemos.fabric.rpc import Call
+from xtreemos.aem.jobspec import Part
+from xtreemos.aem.roster import Move, Roster
+from xtreemos.errors import Unreachable, XosError
+from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation import netsockets
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.node.parts.direct import Direct
-from xtreemos.node.parts.packets import knocks, packets, receiver, reset
+from xtreemos.node.parts.packets import knocks, packets, receiver, reset, unsettled
 
 log = logging.getLogger(__name__)
 
@@ -41,46 +42,78 @@ def tune(sock: socket.socket) -> None:
 
 
 class Carrier:
-    """Of one part, until `close`. It takes over the descriptor and the pool. `nodes`: of all parts, in their order; "" for one that is gone."""
+    """Of one part, until `close`. It takes over the pool and the descriptors: `tun`, and `network`, by which `direct` knows the part's network."""
 
-    def __init__(self, tun: int, part: Part, user: str, nodes: Sequence[str], pool: NodePool, direct: Direct) -> None:
-        self.nodes = nodes
+    def __init__(self, tun: int, network: int, *, part: Part, user: str, roster: Roster, pool: NodePool, direct: Direct) -> None:
+        self.roster = roster
         self.part = part
         self.direct = direct
         self._tun = tun
+        self._network = network
+        self._is_cut_off = False
         self._user = user
         self._pool = pool
-        self._links: dict[int, Call] = {}
+        self._links: dict[int, ClientCall] = {}
         self._waiting: dict[int, list[bytes]] = {}
         self._busy_s = 0.0
         self._beside = Tasks()
         asyncio.get_running_loop().add_reader(tun, self._on_readable)
+        self._beside.start(direct.open(), f"vxlan of {part.of}")  # a daemon may have died while it was shut
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        """See `Roster`."""
+        return self.roster.nodes
 
     def _asked(self, to: int) -> dict[str, object]:
         return {"job": self.part.of, "user": self._user, "to": to, "from": self.part.index}
 
-    def go_by(self, nodes: Sequence[str]) -> None:
-        """Parts have come or gone. Connections to those that are gone are reset."""
-        gone = [index for index, (was, now) in enumerate(zip(self.nodes, nodes, strict=False)) if was and not now]
-        self.nodes = nodes
-        for index in gone:
-            self._beside.start(self._mourn(index), f"part {index} of {self.part.of} is gone")
+    def go_by(self, roster: Roster) -> None:
+        """Parts have come, gone or moved. Connections to those that are gone are reset."""
+        before, self.roster = self.roster, roster
+        for index, (was, now) in enumerate(zip(before.nodes, roster.nodes, strict=False)):
+            if was and not now:
+                self._beside.start(self._mourn(index), f"part {index} of {self.part.of} is gone")
+        for move in set(roster.moves) - set(before.moves):
+            self._unlink(move.index)
+            self._beside.start(self.direct.forget(move.index), f"part {move.index} of {self.part.of} has moved")
+
+    def _unlink(self, to: int) -> None:
+        if (link := self._links.get(to)) is not None:
+            link.fail(Unreachable("it is made anew"))
+
+    @contextlib.asynccontextmanager
+    async def cut_off(self, has_left: Callable[[], bool]) -> AsyncIterator[None]:
+        """Let no packet in or out while the part is saved, and never again if it `has_left` then. Raises NetworkFailed.
+
+        Its kernel answers for a frozen part: it would acknowledge bytes that the image lacks, and end the connections of one that is killed.
+        """
+        self._is_cut_off = True
+        try:
+            async with self.direct.shut():
+                yield
+        finally:
+            if not has_left():
+                self._is_cut_off = False
+                self._beside.start(self.direct.open(), f"vxlan of {self.part.of}")
+                for to in self._links:  # a new link brings the route by vxlan back
+                    self._unlink(to)
 
     async def _mourn(self, index: int) -> None:
         await self.direct.forget(index)
         with contextlib.suppress(OSError):  # this part has ended, too
             self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), index)))
 
-    async def tell(self, nodes: Sequence[str], but: int | None = None) -> None:
+    async def tell(self, roster: Roster, but: int | None = None) -> None:
         """Tell the other parts where the parts are."""
 
         async def tell_one(to: int, node: str) -> None:
             try:
-                await self._pool.call(node, "part.news", {**self._asked(to), "nodes": nodes}, TELL_S)
+                await self._pool.call(node, "part.news", {**self._asked(to), **roster.to_wire()}, TELL_S)
             except XosError as error:
                 log.debug("part %d of %s hears no news: %s", to, self.part.of, error)
 
-        await asyncio.gather(*(tell_one(to, node) for to, node in enumerate(nodes) if node and to not in (self.part.index, but)))
+        await asyncio.gather(*(tell_one(to, node) for to, node in enumerate(roster.nodes) if node and to not in (self.part.index, but)))
 
     def _on_readable(self) -> None:
         batches: dict[int, list[bytes]] = {}
@@ -92,7 +125,7 @@ class Carrier:
             except OSError:  # the device has gone with its network
                 asyncio.get_running_loop().remove_reader(self._tun)
                 break
-            if (to := receiver(packet)) is not None and 0 <= to < len(self.nodes):
+            if (to := receiver(packet)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
                 batches.setdefault(to, []).append(packet)
         self._busy_s = time.monotonic()
         for to, batch in batches.items():
@@ -115,16 +148,20 @@ class Carrier:
 
     async def _link(self, to: int) -> None:
         """Connect, and stay until that ends; the next packet begins anew."""
+        node = self.nodes[to]
         try:
-            call = await self._pool.open(self.nodes[to], "part.link", self._asked(to))
-            offer = (await call.receive()).body.get("direct")
-            self._links[to] = call
-            self._send(to, self._waiting.pop(to))
-            if offer and self.nodes[to]:
-                await self.direct.take(to, offer)
-            await call.result()
+            with contextlib.closing(await self._pool.open(node, "part.link", self._asked(to))) as call:
+                offer = (await call.receive()).body.get("direct")
+                if self.nodes[to] == node:
+                    self._links[to] = call
+                    self._send(to, self._waiting.pop(to))
+                    if offer:
+                        await self.direct.take(to, offer)
+                    if self.nodes[to] == node:
+                        await call.result()
+                    await self.direct.forget(to)
         except XosError as error:
-            log.info("part %d of %s has no link to node %s: %s", self.part.index, self.part.of, self.nodes[to], error)
+            log.info("part %d of %s has no link to node %s: %s", self.part.index, self.part.of, node, error)
             self._links.pop(to, None)
             self._waiting.setdefault(to, [])
             await asyncio.sleep(AGAIN_S)
@@ -133,21 +170,29 @@ class Carrier:
 
     def deliver(self, data: bytes | memoryview) -> bool:
         """Give the part packets that came for it; False: it has ended."""
-        for packet in packets(data) if self._tun >= 0 else ():
+        for packet in packets(data) if self._tun >= 0 and not self._is_cut_off else ():
             if receiver(packet) == self.part.index:
                 with contextlib.suppress(OSError):  # the kernel does not take it: lost, as on a wire
                     os.write(self._tun, packet)
         return self._tun >= 0
 
-    async def close(self) -> None:
-        """The part has ended: carry its last packets, tell the others, and then carry no more."""
+    async def _linger(self) -> None:
+        """Carry the last packets of a part that has ended. Who is to get them may stand still just now, and be moved."""
         end_s = time.monotonic() + LINGER_S
         self._busy_s = time.monotonic()
         while (left_s := min(end_s, self._busy_s + QUIET_S) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
-        await self.tell(without(self.nodes, self.part.index))
+            if unsettled(netsockets.tcp_table(self.direct.netns)) & set(self.roster.living):
+                self._busy_s = time.monotonic()
+
+    async def close(self, move: Move | None) -> None:
+        """The part has ended, or made that move: tell the others, and then carry no more."""
+        if move is None:
+            await self._linger()
+        await self.tell(self.roster.after(move) if move else self.roster.without(self.part.index))
         asyncio.get_running_loop().remove_reader(self._tun)
         os.close(self._tun)
         self._tun = -1
         await self._beside.close()
+        os.close(self._network)
         await self._pool.close()

@@ -6,10 +6,11 @@ Each part has a device with a random number (VNI) of its own. It has no address:
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import ipaddress
 import logging
 import secrets
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -44,6 +45,10 @@ class Direct:
         self.netns = netns
         self._index = index
         self._file = folder / NUMBER_FILE
+        self._number = 0
+        """Of its device, if it has one."""
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            self._number = int(self._file.read_text())
         self._config = config
         self._is_shut = is_shut
         self._one_at_a_time = asyncio.Lock()
@@ -60,12 +65,13 @@ class Direct:
                 return None
 
     def _device(self) -> int:
-        if not self._file.exists():
+        if not self._number:
             number = secrets.choice(NUMBERS)
             netsockets.take_any_way_back(self.netns)  # each side changes ways at a moment of its own
             jobnet.add_vxlan(self.netns, DEVICE, _hardware(self._index), number, self._config.address, self._config.interface)
             self._file.write_text(str(number))
-        return int(self._file.read_text())
+            self._number = number
+        return self._number
 
     async def take(self, to: int, offer: Mapping[str, Any]) -> None:
         """Send to another part as its node has offered, if this one may."""
@@ -79,8 +85,21 @@ class Direct:
 
     async def forget(self, to: int) -> None:
         """Leave the packets for a part to the carrier again."""
-        if self._file.exists():
+        if self._number:
             await self._change(["ip", f"route flush exact {address(to)}/32"])
+
+    @contextlib.asynccontextmanager
+    async def shut(self) -> AsyncIterator[None]:
+        """Let nothing pass until `open`, and have offers wait until the block ends. The device loses its routes. Raises NetworkFailed."""
+        async with self._one_at_a_time:
+            if self._number:
+                await asyncio.to_thread(jobnet.run_in, self.netns, "ip", [f"link set {DEVICE} down"])
+            yield
+
+    async def open(self) -> None:
+        """Take what other nodes send again."""
+        if self._number:
+            await self._change(["ip", f"link set {DEVICE} up"])
 
     async def _change(self, *batches: list[str]) -> None:
         async with self._one_at_a_time:

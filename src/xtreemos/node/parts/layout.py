@@ -6,17 +6,22 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
+import msgspec
+
 from xtreemos.aem.jobspec import Part
+from xtreemos.aem.roster import Roster
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import native
 
 NETWORK = bytes((10, 245, 0))  # as native/part.c has it
+ADDRESSES_BEGIN = "".join(f"{byte}." for byte in NETWORK)
 PROGRAM, RSH, HOSTFILE = "/run/xos/part", "/run/xos/rsh", "/run/xos/parts"
+ROSTER_NAME = "parts.json"
 
 
 def address(index: int) -> str:
     """Return where a part is."""
-    return ".".join(map(str, (*NETWORK, index + 1)))
+    return f"{ADDRESSES_BEGIN}{index + 1}"
 
 
 def words(part: Part, argv: list[str]) -> list[str]:
@@ -34,6 +39,21 @@ def variables(part: Part) -> dict[str, str]:
         "PET_NNODES": str(part.count), "PET_NODE_RANK": str(part.index), "PET_MASTER_ADDR": "p0",
         "DASK_SCHEDULER_ADDRESS": "tcp://p0:8786",
     }  # fmt: skip
+
+
+def noted(folder: Path) -> Roster | None:
+    """Return where the parts are, by the folder of one; None: it was not told yet. Raises OSError, msgspec.DecodeError."""
+    try:
+        return msgspec.json.decode((folder / ROSTER_NAME).read_bytes(), type=Roster)
+    except FileNotFoundError:
+        return None
+
+
+def note(folder: Path, roster: Roster) -> None:
+    """Write that down for a later daemon, and for the part's image. Raises OSError."""
+    fresh = folder / f".{ROSTER_NAME}"
+    fresh.write_bytes(msgspec.json.encode(roster))
+    fresh.replace(folder / ROSTER_NAME)
 
 
 def rewrite(folder: Path, known_count: int, nodes: Sequence[str]) -> None:

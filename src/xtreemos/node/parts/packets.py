@@ -14,6 +14,7 @@ HEADER_BYTES = 20
 TCP = 6
 SYN, RST, ACK = 0x02, 0x04, 0x10
 ESTABLISHED = "01"
+UNSETTLED = frozenset({ESTABLISHED, "03", "04", "08", "09", "0B"})  # all but those whose own end is acknowledged
 End = tuple[bytes, int]
 """Address and port."""
 
@@ -53,10 +54,20 @@ def reset(packet: bytes) -> bytes | None:
     return _segment(far, near, RST, acknowledged) if packet[at + 13] & ACK else _segment(far, near, RST | ACK, 0, sequence + 1)
 
 
+def _end(word: str) -> End:
+    return struct.pack("=I", int(word[-13:-5], 16)), int(word[-4:], 16)
+
+
+def unsettled(table: str) -> set[int]:
+    """Return the parts to which there is a connection that no process holds, by the same tables: it was not accepted yet, or closed before all had arrived."""
+    ends = [_end(row[2])[0] for row in map(str.split, table.splitlines()) if row[9:10] == ["0"] and row[3] in UNSETTLED]
+    return {far[3] - 1 for far in ends if far[:3] == NETWORK}
+
+
 def knocks(table: str, gone: int) -> Iterator[bytes]:
     """Make a packet for each open connection to a part, by the text of /proc/net/tcp and tcp6. The kernel answers it, and `reset` ends that connection."""
     for row in map(str.split, table.splitlines()):
         if row[3:4] == [ESTABLISHED]:
-            near, far = ((struct.pack("=I", int(word[-13:-5], 16)), int(word[-4:], 16)) for word in row[1:3])
+            near, far = map(_end, row[1:3])
             if far[0] == NETWORK + bytes((gone + 1,)):
                 yield _segment(far, near, SYN)

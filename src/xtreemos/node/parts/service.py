@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
-import json
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any
 
+import msgspec
+
 from xtreemos.aem.agent.nodes import NodePool, gather
-from xtreemos.aem.jobspec import PARTS_MAX, Part, merged
+from xtreemos.aem.jobspec import PARTS_MAX, Part
+from xtreemos.aem.manager.model import moved_to
+from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import jobnet, netsockets
@@ -32,7 +36,6 @@ from xtreemos.node.vo.runtime import VoRuntime
 log = logging.getLogger(__name__)
 
 DEVICE = "xg0"
-NODES_FILE = "parts.json"
 JOIN_S = 10.0  # the agent tells all nodes at once: one that is called before waits so long for its own word
 
 
@@ -46,6 +49,8 @@ class Parts:
         self._jobs = jobs
         self._vos = vos
         self._carriers: dict[str, Carrier] = {}
+        self._ending: dict[str, Running] = {}
+        """Parts that have ended, and whose last packets are carried."""
         self._joined = asyncio.Condition()
         self._beside = Tasks()
         self.is_possible = native("part") is not None and os.access(netsockets.TUN, os.W_OK)
@@ -55,6 +60,7 @@ class Parts:
         return {
             "part.join": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._join)),
             "part.add": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._add)),
+            "part.moved": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._moved)),
             "part.news": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._news)),
             "part.link": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._link)),
         }
@@ -81,46 +87,67 @@ class Parts:
         """Carry for the parts that an earlier daemon had joined."""
         await self._jobs.wait_life()
         for running in list(self._jobs.live.values()):
-            path = self._jobs.paths.jobs / running.key / NODES_FILE
-            try:
-                if running.part is not None and running.exit is None and path.exists():
-                    await self._carry(running, running.part, json.loads(path.read_bytes()))
-            except (XosError, ValueError) as error:
-                log.warning("%s has lost its job's network: %s", running.key, error)
+            if not running.arrives:
+                await self.go_on(running)
+
+    async def go_on(self, running: Running) -> None:
+        """Carry for a part that knows where the others are, by an earlier daemon or by its image. Not for a copy that may yet be given up."""
+        try:
+            if running.part is not None and running.exit is None and (roster := layout.noted(self._jobs.paths.jobs / running.key)):
+                own = (Move(running.part.index, running.attempt, self._jobs.node),) if running.attempt > 1 else ()
+                await self._carry(running, running.part, roster.told(Roster(moves=own)))
+        except (XosError, OSError, msgspec.DecodeError) as error:
+            log.warning("%s has lost its job's network: %s", running.key, error)
+
+    @contextlib.asynccontextmanager
+    async def cut_off(self, running: Running) -> AsyncIterator[None]:
+        """See `Carrier.cut_off`; nothing for a job that is no part. Raises TryLater, NetworkFailed."""
+        async with (await self._carrier_of(running)).cut_off(lambda: running.is_leaving) if running.part else contextlib.nullcontext():
+            yield
 
     def ended(self, running: Running) -> None:
         """An attempt is over here."""
-        if (carrier := self._carriers.pop(running.key, None)) is not None:
-            self._beside.start(carrier.close(), f"carry no more for {running.key}")
+        if running.key in self._carriers and running.key not in self._ending:
+            self._ending[running.key] = running
+            self._beside.start(self._close(running, self._carriers[running.key]), f"carry no more for {running.key}")
 
-    async def _carry(self, running: Running, part: Part, nodes: list[str]) -> None:
+    async def _close(self, running: Running, carrier: Carrier) -> None:
+        to = moved_to(running.exit)
+        try:
+            await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None)
+        finally:
+            del self._carriers[running.key], self._ending[running.key]
+
+    async def _carry(self, running: Running, part: Part, roster: Roster) -> None:
         runtime = self._vos.get(running.vo)
         if running.key in self._carriers or running.netns is None or runtime is None:
             return
-        self._note(running, part.count, nodes)
+        self._note(running, part.count, roster)
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
         pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), tune=tune)
-        direct = Direct(running.netns, part.index, self._jobs.paths.jobs / running.key, self._config(), lambda: runtime.reach.is_shut)
-        self._carriers[running.key] = Carrier(tun, part, running.user, nodes, pool, direct)
+        network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
+        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, self._jobs.paths.jobs / running.key, self._config(), lambda: runtime.reach.is_shut)
+        self._carriers[running.key] = Carrier(tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct)
         async with self._joined:
             self._joined.notify_all()
 
-    def _note(self, running: Running, known_count: int, nodes: list[str]) -> None:
+    def _note(self, running: Running, known_count: int, roster: Roster) -> None:
         folder = self._jobs.paths.jobs / running.key
         try:
-            (folder / NODES_FILE).write_text(json.dumps(nodes))
-            layout.rewrite(folder, known_count, nodes)
+            layout.note(folder, roster)
+            layout.rewrite(folder, known_count, roster.nodes)
         except OSError as error:
             raise TryLater(f"node {self._jobs.node} cannot note the job's parts: {error.strerror}") from error
 
-    def _learn(self, running: Running, carrier: Carrier, told: list[str]) -> bool:
+    def _learn(self, running: Running, carrier: Carrier, news: Roster) -> bool:
         """Take in where the parts are; tell whether that was news."""
-        nodes = merged(carrier.nodes, told)
-        if nodes == carrier.nodes:
+        roster = carrier.roster.told(news)
+        if roster == carrier.roster:
             return False
-        self._note(running, len(carrier.nodes), nodes)
-        carrier.go_by(nodes)
-        if carrier.part.is_late and not nodes[0]:
+        if running.exit is None:
+            self._note(running, len(carrier.nodes), roster)
+        carrier.go_by(roster)
+        if carrier.part.is_late and not roster.nodes[0]:
             self._beside.start(self._jobs.end(running), f"end {running.key} with its job")
         return True
 
@@ -133,27 +160,38 @@ class Parts:
         return running, running.part
 
     async def _join(self, call: ServerCall) -> Any:
-        """`part.join {job, nodes}` of a user: his job here is a part, and `nodes` are those of all parts in their order, "" for one that is gone. Packets flow from now on; news go on to the other parts."""
-        (running, part), nodes = self._own(call), _nodes_of(call)
-        if len(nodes) <= part.index:
+        """`part.join {job, nodes, moves?}` of a user: his job here is a part, and `nodes` are those of all parts in their order, "" for one that is gone. Packets flow from now on; news go on to the other parts."""
+        (running, part), roster = self._own(call), roster_in(call.params)
+        if len(roster.nodes) <= part.index:
             raise UsageError(f"job {running.job} is no part of a job on so many nodes")
         if (carrier := self._carriers.get(running.key)) is None:
-            await self._carry(running, part, nodes)
-        elif self._learn(running, carrier, nodes):
-            self._beside.start(carrier.tell(carrier.nodes), f"news of {part.of}")
+            await self._carry(running, part, roster)
+        else:
+            self._pass_on(running, carrier, roster)
         return {}
 
+    def _pass_on(self, running: Running, carrier: Carrier, news: Roster) -> None:
+        if self._learn(running, carrier, news):
+            self._beside.start(carrier.tell(carrier.roster), f"news of {carrier.part.of}")
+
+    async def _moved(self, call: ServerCall) -> Any:
+        """`part.moved {job, moves}` of a user: his job here is a part, and others have moved: rows `[part, attempt, node]`. Answers `{nodes, moves}`, all that it knows then."""
+        (running, _part), news = self._own(call), Roster(moves=roster_in(call.params).moves)
+        carrier = await self._carrier_of(running)
+        self._pass_on(running, carrier, news)
+        return carrier.roster.to_wire()
+
     async def _add(self, call: ServerCall) -> Any:
-        """`part.add {job, node}` of a user: his job here is part 0, and is to get one more part on `node`. Answers `{nodes}`, which the parts know by then; the new one is the last."""
+        """`part.add {job, node}` of a user: his job here is part 0, and is to get one more part on `node`. Answers `{nodes, moves}`, which the parts know by then; the new one is the last."""
         (running, part), node = self._own(call), check_node(str(call.params.get("node")))
         if part.index:
             raise UsageError(f"job {running.job} is part p{part.index} of job {part.of}", "name that")
         carrier = await self._carrier_of(running)
         if len(carrier.nodes) >= PARTS_MAX:
             raise UsageError(f"job {running.job} has had {PARTS_MAX} parts")
-        self._learn(running, carrier, nodes := [*carrier.nodes, node])
-        await carrier.tell(nodes, but=len(nodes) - 1)
-        return {"nodes": nodes}
+        self._learn(running, carrier, roster := Roster((*carrier.nodes, node), carrier.roster.moves))
+        await carrier.tell(roster, but=len(roster.nodes) - 1)
+        return roster.to_wire()
 
     # -- what the nodes of other parts ask -------------------------------------------------------------------------------
 
@@ -168,30 +206,26 @@ class Parts:
     async def _called(self, call: ServerCall) -> tuple[Running, Carrier]:
         """Return the part that a node asks for. Raises PermissionRefused: that node has no part of the job."""
         asked = call.caller.vo, call.params.get("user"), call.params.get("job"), call.params.get("to")
-        found = [one for one in self._jobs.live.values() if one.part and (one.vo, one.user, one.part.of, one.part.index) == asked and one.exit is None]
+        here = [*(one for one in self._jobs.live.values() if one.exit is None), *(one for one in self._ending.values() if not one.has_moved)]
+        found = [one for one in here if one.part and (one.vo, one.user, one.part.of, one.part.index) == asked]
         if not found:
             raise NoSuchJob(f"node {self._jobs.node} has no such part")
-        carrier = await self._carrier_of(found[0])
+        running = max(found, key=lambda one: one.attempt)  # beside it there may be the copy of a move that has failed
+        carrier = await self._carrier_of(running)
         if (call.params.get("from"), call.caller.name) not in list(enumerate(carrier.nodes)):
             raise PermissionRefused(f"{call.caller} has no part of that job")
-        return found[0], carrier
+        return running, carrier
 
     async def _news(self, call: ServerCall) -> Any:
-        """`part.news {job, user, to, from, nodes}` of the node that has part `from`: parts have come or gone."""
-        self._learn(*await self._called(call), _nodes_of(call))
+        """`part.news {job, user, to, from, nodes, moves}` of the node that has part `from`: parts have come, gone or moved."""
+        self._learn(*await self._called(call), roster_in(call.params))
         return {}
 
     async def _link(self, call: ServerCall) -> Any:
         """`part.link {job, user, to, from}` of the node that has part `from`: EVENT `linked`, with `direct {address, number}` if it may send by vxlan; then DATA are whole IPv4 packets for part `to`."""
-        _running, carrier = await self._called(call)
-        call.send_event({"type": "linked", "direct": await carrier.direct.offer(call.caller.address)})
+        running, carrier = await self._called(call)
+        offer = await carrier.direct.offer(call.caller.address) if running.exit is None else None
+        call.send_event({"type": "linked", "direct": offer})
         while (frame := await call.receive()).kind is Kind.DATA and carrier.deliver(frame.body):
             pass
         return {}
-
-
-def _nodes_of(call: ServerCall) -> list[str]:
-    nodes = call.params.get("nodes")
-    if not isinstance(nodes, list) or len(nodes) > PARTS_MAX:
-        raise UsageError(f"a job has 1 to {PARTS_MAX} parts")
-    return [check_node(str(node)) if node else "" for node in nodes]

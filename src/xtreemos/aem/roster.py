@@ -1,0 +1,69 @@
+"""Where the parts of a parallel job are. News of that may come in any order, and twice: an end outdoes all else, and a later attempt an earlier one. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from xtreemos.aem.jobspec import PARTS_MAX, merged, without
+from xtreemos.errors import UsageError
+from xtreemos.names import check_node
+
+
+class Move(msgspec.Struct, frozen=True, array_like=True, order=True):
+    """The part `index` goes on as that attempt on that node."""
+
+    index: int
+    attempt: int
+    node: str
+
+    def __post_init__(self) -> None:
+        check_node(self.node)
+        if not 0 <= self.index < PARTS_MAX:
+            raise UsageError(f"a job has 1 to {PARTS_MAX} parts")
+
+
+class Roster(msgspec.Struct, frozen=True):
+    """`nodes`: of all parts, in their order; "" for one that is gone. `moves`: the last one of each part that has moved."""
+
+    nodes: tuple[str, ...] = ()
+    moves: tuple[Move, ...] = ()
+
+    def __post_init__(self) -> None:
+        if len(self.nodes) > PARTS_MAX:
+            raise UsageError(f"a job has 1 to {PARTS_MAX} parts")
+        for node in filter(None, self.nodes):
+            check_node(node)
+
+    @property
+    def living(self) -> list[int]:
+        """The numbers of the parts that are not gone."""
+        return [index for index, node in enumerate(self.nodes) if node]
+
+    def told(self, news: Roster) -> Roster:
+        """Return what both say together."""
+        last = {move.index: move for move in sorted((*self.moves, *news.moves))}
+        nodes = (last[index].node if node and index in last else node for index, node in enumerate(merged(self.nodes, news.nodes)))
+        return Roster(tuple(nodes), tuple(last.values()))
+
+    def after(self, move: Move) -> Roster:
+        """Return it with a part on another node."""
+        return self.told(Roster(moves=(move,)))
+
+    def without(self, index: int) -> Roster:
+        """Return it with a part gone."""
+        return Roster(tuple(without(self.nodes, index)), self.moves)
+
+    def to_wire(self) -> dict[str, Any]:
+        """Return `{nodes, moves}`."""
+        return msgspec.to_builtins(self)  # type: ignore[no-any-return]
+
+
+def roster_in(params: Mapping[str, Any]) -> Roster:
+    """Return the roster among the parameters or in the answer of a call. Raises UsageError."""
+    try:
+        return msgspec.convert(params, Roster)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"that is no list of a job's parts: {error}") from error

@@ -1,0 +1,44 @@
+"""What the parts of a job know of each other when they move."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from xtreemos.aem.agent.tables import fold_parts
+from xtreemos.aem.roster import Move, Roster, roster_in
+from xtreemos.errors import UsageError
+from xtreemos.node.parts.packets import unsettled
+
+BEGIN = Roster(("a", "b", "c"))
+NEWS = [BEGIN.after(Move(0, 2, "d")), BEGIN.after(Move(0, 3, "b")), Roster(moves=(Move(1, 2, "e"), Move(3, 2, "g"))), BEGIN.without(1), Roster((*BEGIN.nodes, "f"))]
+
+
+@given(st.permutations(NEWS * 2))
+def test_news_may_come_in_any_order_and_twice(news):
+    assert functools.reduce(Roster.told, news, BEGIN).nodes == ("b", "", "c", "g")
+
+
+@pytest.mark.parametrize("said", [{"nodes": "a"}, {"nodes": ["a/b"]}, {"nodes": ["a"] * 255}, {"moves": [[0, 2, ""]]}, {"moves": [[-1, 2, "a"]]}, {"moves": [[0]]}])
+def test_what_is_no_list_of_parts_is_refused(said):
+    with pytest.raises(UsageError):
+        roster_in(said)
+
+
+@pytest.mark.parametrize(
+    ("far", "state", "inode", "parts"),
+    [("0200F50A", "01", 7, set()), ("0200F50A", "01", 0, {1}), ("0300F50A", "03", 0, {2}), ("0200F50A", "04", 0, {1}), ("0200F50A", "04", 7, set()),
+     ("0200F50A", "05", 0, set()), ("0200F50A", "06", 0, set()), ("0100007F", "04", 0, set()), ("0000000000000000FFFF00000200F50A", "09", 0, {1})],
+)  # fmt: skip
+def test_a_connection_between_parts_that_no_process_holds_is_unsettled_until_its_end_is_acknowledged(far, state, inode, parts):
+    head = "sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode"
+    assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n") == parts
+
+
+def test_the_entry_of_a_parallel_job_says_which_part_cannot_move():
+    rows = [{"job": "a", "part_of": "a", "part": 0, "node": "n1", "stays": ""}, {"job": "b", "part_of": "a", "part": 1, "node": "n1", "stays": "holds a GPU"}]
+    [row] = fold_parts(rows)
+    assert (row["node"], row["reason"]) == ("n1", "p0 on n1, p1 on n1; p1 cannot move: holds a GPU")

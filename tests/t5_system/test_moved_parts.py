@@ -1,0 +1,98 @@
+"""Parts of parallel jobs move between the two nodes of the shared grid, with their connections to each other."""
+
+from __future__ import annotations
+
+import pytest
+
+from kits.grid import until
+from kits.parts import with_parts
+
+
+@pytest.fixture(autouse=True)
+def _nothing_left(grid):
+    yield
+    grid.kill_all()
+    until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no part is left")
+
+
+def test_parts_move_one_by_one_and_at_once_and_no_byte_between_them_is_lost_or_repeated(grid):
+    script = """
+        ring 2; where
+        xos migrate --part 1 $job >&2; where
+        xos migrate $job n2 >&2; where
+        xos migrate $job n1 >&2 & one=$!
+        xos migrate --part 1 $job n2 >&2; wait $one; where
+        finish
+    """
+    assert with_parts(grid, script) == ["p0 on n1, p1 on n2", "p0 on n1, p1 on n1", "p0 on n2, p1 on n1", "p0 on n1, p1 on n2", "p0:whole p1:whole"]
+
+
+def test_after_a_restore_that_fails_the_parts_talk_on(grid):
+    for node, text in (("n2", "long enough"), ("n1", "other")):
+        grid.out(f"echo {text} >/var/cache/parts-differs", user=None, node=node)
+    script = """
+        ring 2 'exec 3</var/cache/parts-differs;'
+        xos migrate --part 1 $job 2>&1 | grep -o 'runs on where it is\\|has bad size'
+        xos migrate --part 2 $job 2>&1 | grep -o 'has a part p2'; where; finish
+    """
+    assert with_parts(grid, script) == ["runs on where it is", "has bad size", "has a part p2", "p0 on n1, p1 on n2", "p0:whole p1:whole"]
+
+
+def test_a_part_stays_while_only_its_kernel_has_a_connection_and_gets_the_last_bytes_of_one_that_has_ended(grid):
+    program = """
+import os, socket, time
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.05)
+if os.environ["XOS_PART"] == "0":
+    server = socket.create_server(("", 5000))
+    print(os.environ["XOS_JOB"], file=open("job", "w"))
+    wait_for("accept")
+    line = server.accept()[0]
+    print(file=open("accepted", "w"))
+    wait_for("end")
+    print(len(line.makefile("rb").read()) == int(open("sent").read()))
+else:
+    while (line := socket.socket()).connect_ex(("p0", 5000)):
+        time.sleep(0.05)
+    print(file=open("connected", "w"))
+    wait_for("accepted")
+    print(line.send(bytes(50 << 20), socket.MSG_DONTWAIT), file=open("sent", "w"))
+"""
+    script = """
+        begin 2; wait_for job connected; job=$(cat job); where
+        xos migrate $job 2>&1 | grep -o 'not accepted yet'
+        touch accept; wait_for accepted sent
+        while where | grep -q p1; do sleep 0.05; done
+        xos migrate $job n2 >&2; finish
+    """
+    why = "has a connection that is not accepted yet, or closed with bytes on their way, to part p1"
+    assert with_parts(grid, script, program) == [f"p0 on n1, p1 on n2; p0 cannot move: {why}", "not accepted yet", "True"]
+
+
+def test_a_paused_machine_sends_the_part_of_an_mpi_job_away(grid):
+    program = """
+import os, time
+from mpi4py import MPI
+world, turn, is_over = MPI.COMM_WORLD, 0, False
+while not is_over:
+    turn += 1
+    assert world.allreduce(turn) == 2 * turn
+    is_over = world.bcast(os.path.exists("end"))
+    if turn == 3 and not world.rank:
+        print(os.environ["XOS_JOB"], file=open("job", "w"))
+    time.sleep(0.02)
+names = world.gather(MPI.Get_processor_name())
+names and print(*names)
+"""
+    script = """
+        ln -sfn $PWD ../paused
+        (xos run -n --nodes 2 -- mpirun -N 1 /usr/bin/python3 program.py >out; echo $? >code) &>/dev/null </dev/null & ghost=$!
+        wait_for job
+    """
+    with_parts(grid, script, program)
+    try:
+        assert "of alice has moved to n1" in grid.out("xos pause", user=None, node="n2")
+    finally:
+        grid.out("xos pause --end", user=None, node="n2")
+    assert grid.out("cd moves/paused; touch end; until [ -s code ]; do sleep 0.05; done; cat code out") == "0\np0 p1\n"
