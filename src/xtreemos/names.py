@@ -78,6 +78,11 @@ def check_job(text: str) -> str:
     return _check("name of a job", _JOB, text, "take it from `xos ps`")
 
 
+def checkpoint_id(random: bytes) -> str:
+    """Return a name for a checkpoint that is kept until its user removes it; `random` as for `job_id`."""
+    return "c" + job_id(random)[1:]
+
+
 def check_checkpoint(text: str) -> str:
     """Return `text` if it is the id of a checkpoint. The last one of a job with `--keep` has the job's id."""
     return _check("checkpoint", _CHECKPOINT, text, "see `xos checkpoint`")

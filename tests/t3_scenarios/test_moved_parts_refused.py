@@ -1,4 +1,4 @@
-"""Who may tell a part that others have moved: its user alone."""
+"""Who may tell a part that others have moved, or have it saved: its user alone."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from xtreemos.node.moves.service import MoveService
 from xtreemos.node.parts.service import Parts
 
 PART, SINGLE = "jaaaaaaaaaaaa", "jbbbbbbbbbbbb"
-ASKED = {"job": PART, "moves": [[1, 2, "n3"]]}
+ASKED = {"job": PART, "moves": [[1, 2, "n3"]], "id": "caaaaaaaaaaaa"}
 
 
-@pytest.mark.parametrize("method", ["part.moved"])
+@pytest.mark.parametrize("method", ["part.moved", "part.save"])
 @pytest.mark.parametrize(
     ("caller", "params", "code"),
     [

@@ -81,6 +81,7 @@ class Part(msgspec.Struct, frozen=True):
     """One of `count` parts of a parallel job, whose name is that of its part 0, `of`. `each`: all run the program, not only the first.
 
     `is_late`: it was added to the running job, and ends with part 0. `is_pinned`: its user has named its node, and not the agent.
+    `lose_part`: the job goes on when another part than 0 fails.
     """
 
     of: str
@@ -89,6 +90,7 @@ class Part(msgspec.Struct, frozen=True):
     each: bool = False
     is_late: bool = False
     is_pinned: bool = False
+    lose_part: bool = False
 
     def __post_init__(self) -> None:
         check_job(self.of)

@@ -3,6 +3,8 @@
 All attempts of a job, and jobs restarted from it, write one *line* of *segments*, each of two files: NUMBER.notes and NUMBER.bytes, the old
 bytes. A segment begins at each moment, and wherever the job goes on. Before the job first changes a name or a file in a segment, a note says
 what was there. So of all notes since a moment the first about a name, and the first about an inode, tell what was then.
+
+The parts of a parallel job add to one file of notes, which so has the order of their changes. Each has old bytes of its own, NUMBER.WRITER.bytes.
 """
 
 from __future__ import annotations
@@ -48,6 +50,8 @@ class Old(msgspec.Struct, frozen=True, omit_defaults=True):
     """Where its bytes are in the segment's file of them."""
     snapshot: str = ""
     """Or in which snapshot of its volume, under the name of the note."""
+    writer: str = ""
+    """Whose file of old bytes it is, see `bytes_name`."""
 
 
 class Note(msgspec.Struct, frozen=True):
@@ -74,6 +78,11 @@ def notes_in(lines: Iterable[bytes]) -> Iterator[Note]:
     for line in lines:
         with contextlib.suppress(msgspec.DecodeError):
             yield msgspec.json.decode(line, type=Note)
+
+
+def bytes_name(segment: int, writer: str) -> str:
+    """Return what a file of old bytes is called. `writer` "": who has begun the segment."""
+    return f"{segment}.{writer}.bytes" if writer else f"{segment}.bytes"
 
 
 def snapshot_prefix(line: str) -> str:

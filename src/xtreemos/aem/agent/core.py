@@ -27,7 +27,7 @@ from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
-from xtreemos.aem.agent.parallel import ParallelRun, add_part, tell_moves
+from xtreemos.aem.agent.parallel import ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
@@ -128,7 +128,7 @@ class AgentCore:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
         if chosen.nodes:
-            return ParallelRun(spec, chosen, self.pool, self.place, self.follow, self.own)
+            return self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin)
         placement: Placement | None
         if chosen.part:
             host = await trees.host_of(str(chosen.into), self.user, self.pool, as_part=True)
@@ -140,6 +140,10 @@ class AgentCore:
         if spec.display:
             run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
         return run
+
+    def follow_parts(self, specs: list[JobSpec], count: int, *, no_stdin: bool = False) -> Run:
+        """Begin to place and start a parallel job, see `ParallelRun`."""
+        return ParallelRun(specs, count, pool=self.pool, place=self.place, follow=self.follow, own=self.own, no_stdin=no_stdin)
 
     def own(self, wish: JobSpec) -> JobSpec:
         """Return what this session starts for a wish."""

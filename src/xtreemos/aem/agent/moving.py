@@ -17,22 +17,23 @@ from xtreemos.aem import holds, options
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool
-from xtreemos.aem.agent.parallel import parts_running
+from xtreemos.aem.agent.parallel import named, parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
+from xtreemos.aem.agent.together import UNSETTLED, save_parts
 from xtreemos.aem.course import by_itself
 from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
 from xtreemos.aem.manager.model import moved_to
+from xtreemos.aem.roster import roster_in
 from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError, XosError
 from xtreemos.foundation.jobd.model import Seen
-from xtreemos.names import check_checkpoint, check_job, check_node, job_id
+from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id
 
 LOOK_S = 0.05
 SAY_AFTER_S = 3.0
 ASK_S = 60.0  # the volume's server may be changing its node
 NOT_HERE = "job-not-here"
-UNSETTLED = "part-unsettled"
 UNSETTLED_TRIES = 5
 UNSETTLED_AGAIN_S = 0.3
 
@@ -151,12 +152,21 @@ class Moving:
             await self._ask("checkpoint.remove", {"id": check_checkpoint(name)})
         if chosen.job:
             row = await self._running(chosen.job)
-            made = await _with_job(chosen.job, lambda: self._call(row, "job.save", {"drop_connections": chosen.drop_connections}), "saved", say)
+            made = await _with_job(chosen.job, lambda: self._save(row, drop=chosen.drop_connections), "saved", say)
             await write((json.dumps(made, indent=1) if chosen.json else made["id"]) + "\n")
         elif not chosen.remove:
             rows = await self._ask("checkpoint.list", {})
             await write(json.dumps(rows, indent=1) + "\n" if chosen.json else checkpoints_table(rows))
         return 0
+
+    async def _save(self, row: dict[str, Any], *, drop: bool) -> Any:
+        """Save a job; with any part of a parallel one, all."""
+        run = self._core.runs.get(row["job"])
+        job = run.spec.part.of if run is not None and run.spec.part is not None else row.get("part_of")
+        if job is None:
+            return await self._call(row, "job.save", {"drop_connections": drop})
+        rows = await parts_running(self._core.pool, self._core.user, job)
+        return await save_parts(self._core.pool, rows, checkpoint_id(os.urandom(8)), lambda name: self._ask("checkpoint.remove", {"id": name}))
 
     async def _ask(self, method: str, params: dict[str, Any]) -> Any:
         """Ask about checkpoints, on any node that has the user's files."""
@@ -177,21 +187,30 @@ class Moving:
         parser.add_argument("id", metavar="ID", help="see `xos checkpoint`")
         parser.add_argument("--node", metavar="NAME", help="this node and no other")
         chosen = parser.parse_args(words)
-        saved = from_wire(await self._ask("checkpoint.read", {"id": check_checkpoint(chosen.id)}))
-        await self._check_over(saved.job)
+        read = await self._ask("checkpoint.read", {"id": check_checkpoint(chosen.id)})
+        saved = from_wire(read)
+        await self._check_over(saved)
         spec = _restarted(saved, chosen.id, chosen.node, hello)
+        if saved.part is not None:
+            if chosen.node:
+                raise UsageError(f"checkpoint {chosen.id} is of a parallel job, which takes no --node")
+            roster = roster_in(read["roster"])
+            others = [from_wire(await self._ask("checkpoint.read", {"id": chosen.id, "part": index})) for index in roster.living[1:]]
+            return self._core.follow_parts(named([spec, *(_restarted(one, chosen.id, None, hello) for one in others)], spec.job), len(roster.nodes))
         if spec.detached:
             await self._detached.submit(spec)
             return Done(0, f"{spec.job}\n".encode(), b"")
         return self._core.follow(spec, None)
 
-    async def _check_over(self, job: str) -> None:
-        try:
-            row = await self._row_named(job)
-        except NotFound:
-            return
-        if not has_ended(row):
-            raise UsageError(f"job {job} still runs, and its files would go back under it", f"end it first: xos kill {job}")
+    async def _check_over(self, saved: JobSpec) -> None:
+        rows: list[dict[str, Any]] = []
+        if saved.part is not None:
+            rows += (await parts_running(self._core.pool, self._core.user, saved.job)).values()
+        else:
+            with contextlib.suppress(NotFound):
+                rows.append(await self._row_named(saved.job))
+        if left := [row["job"] for row in rows if not has_ended(row)]:
+            raise UsageError(f"job {saved.job} still runs, and its files would go back under it", f"end it first: xos kill {' '.join(left)}")
 
 
 def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) -> JobSpec:

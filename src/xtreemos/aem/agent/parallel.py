@@ -19,7 +19,7 @@ from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, N
 from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.agent.tables import has_ended
-from xtreemos.aem.jobspec import JobSpec, Part, both, without
+from xtreemos.aem.jobspec import JobSpec, Part, both
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.errors import RemoteError, XosError
@@ -33,6 +33,7 @@ JOIN_S = 15.0
 TELL_S = 2.0
 TELL_AGAIN_S = 1.0
 TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
+NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 
 
@@ -54,28 +55,46 @@ def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
     """Return what each part is. The first one has the job's name, terminal and input."""
     first = msgspec.structs.replace(spec, where=both(spec.where, "parallel"))
     other = msgspec.structs.replace(first, tty=None, stderr_apart=False, display=False)
+    parts = [Part(spec.job, index, chosen.nodes, chosen.each, lose_part=chosen.lose_part) for index in range(chosen.nodes)]
+    return named([msgspec.structs.replace(other if part.index else first, part=part) for part in parts], spec.job)
+
+
+def named(specs: Sequence[JobSpec], job: str) -> list[JobSpec]:
+    """Return the parts of a job, of which the first is part 0, as those of a job of another name."""
     return [
-        msgspec.structs.replace(other if index else first, job=job_id(os.urandom(8)) if index else spec.job, part=Part(spec.job, index, chosen.nodes, chosen.each))
-        for index in range(chosen.nodes)
+        msgspec.structs.replace(spec, job=job_id(os.urandom(8)) if at else job, part=msgspec.structs.replace(_part(spec), of=job))
+        for at, spec in enumerate(specs)
     ]
 
 
-class ParallelRun:
-    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`."""
+def _part(spec: JobSpec) -> Part:
+    assert spec.part is not None
+    return spec.part
 
-    def __init__(self, spec: JobSpec, chosen: RunOptions, pool: NodePool, place: Place, follow: Follow, own: Callable[[JobSpec], JobSpec]) -> None:
+
+class ParallelRun:
+    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`.
+
+    `specs`: of the parts in their order, from part 0 on. Of a job that goes on from a checkpoint some of the `count` may be gone.
+    """
+
+    def __init__(
+        self, specs: list[JobSpec], count: int, *, pool: NodePool, place: Place, follow: Follow, own: Callable[[JobSpec], JobSpec], no_stdin: bool
+    ) -> None:
+        spec = specs[0]
         self._own = own
         self.token = spec.job
-        self.wants_tty = spec.tty is not None and not chosen.no_stdin
-        self.program_words = len(spec.argv)
-        self.reads_input = not chosen.no_stdin
+        self.wants_tty = spec.tty is not None and not no_stdin
+        self.program_words = 0 if spec.resume else len(spec.argv)
+        self.reads_input = not no_stdin
         self.replay_bytes_max = 0
-        self._specs = parts_of(spec, chosen)
-        self._chosen = chosen
+        self._specs = specs
+        self._count = count
+        self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
         self._pool = pool
         self._place = place
         self._follow = follow
-        self._runs: list[RemoteRun] = []
+        self._runs: dict[int, RemoteRun] = {}
         self._living: set[int] = set()
         self._is_placed = asyncio.Event()
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
@@ -88,14 +107,17 @@ class ParallelRun:
     async def _start(self) -> None:
         try:
             await self._place_all()
-            nodes = [run.node for run in self._runs]
-            await asyncio.gather(*(self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, JOIN_S) for run in self._runs))
+            roster = self._roster().to_wire()
+            await asyncio.gather(*(self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S) for run in self._runs.values()))
         except XosError as error:
             if self._outcome is None:
                 await self._events.put(Message(f"xos: {error.line()}"))
                 await self._end({"code": error.exit_code}, signal.SIGKILL)
         else:
             self._is_placed.set()
+
+    def _roster(self) -> Roster:
+        return Roster(tuple(self._runs[index].node if index in self._runs else "" for index in range(self._count)))
 
     async def _place_all(self) -> None:
         """Start the parts in the order of their nodes' names. If a node refuses, begin anew without it: no program has run yet."""
@@ -110,23 +132,25 @@ class ParallelRun:
                 try:
                     placed = await self._place(spec, 1, frozenset(), self._say)
                 except XosError as error:
+                    if error.code in NO_NODE_HELPS:
+                        raise
                     refused[node] = error
                     await self._withdraw()
                     break
-                self._runs.append(self._follow(spec, placed))
+                self._runs[_part(spec).index] = self._follow(spec, placed)
             else:
-                self._living = set(range(count))
-                for index, run in enumerate(self._runs):
+                self._living = set(self._runs)
+                for index, run in self._runs.items():
                     self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
                 return
 
     async def _withdraw(self) -> None:
-        runs, self._runs = self._runs, []
-        for run in runs:
+        runs, self._runs = self._runs, {}
+        for run in runs.values():
             await run.signal(signal.SIGKILL)
             run.detach()
         self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
-        self._specs = parts_of(msgspec.structs.replace(self._specs[0], job=self.token), self._chosen)
+        self._specs = named(self._specs, self.token)
 
     def _say(self, text: str) -> None:
         with contextlib.suppress(asyncio.QueueFull):
@@ -145,18 +169,18 @@ class ParallelRun:
         has_failed = record.get("code") != 0
         if self._outcome is None and index and has_failed:
             how = f"signal {record['signal']}" if record.get("signal") else f"exit code {record.get('code')}"
-            await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._chosen.lose_part else 'ends'}"))
+            await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._lose_part else 'ends'}"))
         if self._outcome is None and has_failed:  # its node may be unable to say so
             await self._tell_gone(index)
-        ends_job = (has_failed or not self._chosen.each) if not index else has_failed and not self._chosen.lose_part
+        ends_job = (has_failed or not self._each) if not index else has_failed and not self._lose_part
         if ends_job or not self._living:
             await self._end(record if ends_job else {"code": 0}, signal.SIGTERM)
 
     async def _tell_gone(self, index: int) -> None:
-        nodes = without([run.node for run in self._runs], index)
+        roster = self._roster().without(index).to_wire()
         for run in [self._runs[at] for at in sorted(self._living)]:
             with contextlib.suppress(XosError):  # then the next one passes it on
-                await self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, TELL_S)
+                await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, TELL_S)
                 return
 
     async def _end(self, record: dict[str, Any], number: int) -> None:
@@ -174,7 +198,7 @@ class ParallelRun:
         await self._signal_all(signal.SIGKILL)
 
     async def _signal_all(self, number: int, *, group: bool = False) -> None:
-        for index, run in enumerate(self._runs):
+        for index, run in self._runs.items():
             if index in self._living or not self._living:
                 await run.signal(number, group=group)
 
@@ -192,26 +216,26 @@ class ParallelRun:
             if number in ENDING_SIGNALS:
                 self._starting.cancel()
                 await self._end({"code": None, "signal": number, "core": False}, signal.SIGKILL)
-        elif self._chosen.each or number == signal.SIGKILL:
+        elif self._each or number == signal.SIGKILL:
             await self._signal_all(number, group=group)
         elif self._runs:
             await self._runs[0].signal(number, group=group)
 
     async def winsize(self, rows: int, cols: int) -> None:
-        for run in self._runs[:1]:
-            await run.winsize(rows, cols)
+        if self._runs:
+            await self._runs[0].winsize(rows, cols)
 
     async def renice(self, nice: int) -> None:
-        for run in self._runs:
+        for run in self._runs.values():
             await run.renice(nice)
 
     async def output_broken(self, stream: int) -> None:
-        for run in self._runs:
+        for run in self._runs.values():
             await run.output_broken(stream)
 
     def detach(self) -> None:
         self._beside.cancel()
-        for run in self._runs:
+        for run in self._runs.values():
             run.detach()
 
 

@@ -267,7 +267,7 @@ class Jobd:
             return
         if isinstance(job, Task):
             raise BadRequest("a task of an array cannot be attached to", "read its output files")
-        if job.machine.state in (State.STARTING, State.HELD):
+        if job.machine.state is State.STARTING:
             raise TryLater(f"job {params['job']} is just starting", "wait for the answer to start")
         job.attach(attachment, _offsets(params.get("offsets")), steal=params.get("steal") is True)
 

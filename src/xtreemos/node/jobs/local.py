@@ -475,7 +475,7 @@ class LocalJobs:
         return running
 
     async def _restore(self, running: Running, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
-        """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives."""
+        """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives, or is a part, which waits for the others."""
         try:
             async with origin.prepared(running) as restore:
                 if restore is not None and running.use.reservation:  # jobd counts the time that it has run before
@@ -488,7 +488,7 @@ class LocalJobs:
             raise CannotRestore(f"node {self.node} cannot lay out the saved job: {error}") from error
         if restore is not None and running.exit is None:
             running.hold()
-            if not running.arrives:
+            if not running.arrives and running.part is None:
                 await self.go(running)
 
     def arrival(self, vo: str, job: str, attempt: int, word: str) -> Running | None:

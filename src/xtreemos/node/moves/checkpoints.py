@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 from msgspec.structs import replace
@@ -17,7 +16,6 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import Restore
-from xtreemos.names import job_id
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import shelf, trust, volume
@@ -40,14 +38,22 @@ class ShelfAway(TryLater):
     code = "checkpoints-away"
 
 
-def new_id() -> str:
-    """Return a name for a checkpoint that is kept until its user removes it."""
-    return "c" + job_id(os.urandom(8))[1:]
-
-
 def row_of(label: Label) -> dict[str, Any]:
     """Return a checkpoint as listings have it."""
     return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.size_bytes}
+
+
+def rows_of(labels: Sequence[Label]) -> list[dict[str, Any]]:
+    """Return a row for each checkpoint, however many parts it has. Pure."""
+    together: dict[str, list[Label]] = {}
+    for label in labels:
+        together.setdefault(shelf.checkpoint_of(label.id), []).append(label)
+    rows = []
+    for name, its in together.items():
+        first = min(its, key=lambda label: label.id)
+        lacking = "   (incomplete)" if len(its) < len(first.parts) else ""
+        rows.append(row_of(first) | {"id": name, "command": first.command + lacking, "bytes": sum(label.size_bytes for label in its)})
+    return rows
 
 
 async def _blocking(work: Callable[..., T], *args: Any) -> T:
@@ -65,7 +71,8 @@ class Checkpoints:
         self._jobs = saver.jobs
         self._vos = vos
 
-    async def _shelf(self, whose: Whose) -> Shelf:
+    async def shelf(self, whose: Whose) -> Shelf:
+        """Return where a user's checkpoints are put."""
         folder = await volume.folder_of(self._jobs.paths, whose, make=True)
         assert folder is not None
         return Shelf(folder, whose)
@@ -87,24 +94,24 @@ class Checkpoints:
     async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
         """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
         if running.part is not None:
-            raise CannotMove("is part of a parallel job")
+            raise CannotMove("is part of a parallel job, and not saved alone")
         spec = self._jobs.spec_of(running)
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
         whose = self._saver.whose(running.user, running.vo)
         await self._saver.check(running, drop=spec.drop_connections)
         async with self._saver.turn(running):
-            place = await self._shelf(whose)
+            place = await self.shelf(whose)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:
                 image = replace(held.image, moment=await self._saver.moments.take(whose, running.container, held.pids, name=name))
-            return await self._store(place, running, name, image), held.stdin
+            return await self.store(place, running, name, image), held.stdin
 
-    async def _store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
+    async def store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
         """Store an image, whose moment was just taken. Of it and the one that had this name only one is left."""
         issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo)
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, command=running.name, node=self._jobs.node,
-            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment,
+            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=tuple(image.roster.living) if image.roster else (),
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
         before = await _blocking(place.record, name)
@@ -131,11 +138,12 @@ class Checkpoints:
     async def _prepared(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
         whose = self._saver.whose(spec.user, spec.vo)
         found = await self._find(whose, spec.job) if spec.keep_s is not None and running.attempt > 1 else None
-        found = found or (await self._need(whose, spec.resume) if spec.resume else None)
+        index = spec.part.index if spec.part else 0
+        found = found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume else None)
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
                 began = await self._saver.moments.take(whose, running.container, (), name=spec.job)
-                await self._store(await self._shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
+                await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
                 yield None
                 return
             label = self._verify(found[1], whose)
@@ -143,9 +151,9 @@ class Checkpoints:
             if image.members:
                 _check_same_streams(image.spec, spec)
                 self._saver.check_fit(running, image)
-            notes = await self._saver.moments.go_back(whose, image.moment, running.container)
+            if not index:  # part 0 comes first, and takes the files of all back
+                running.notes.extend([_goes_on(label), *await self._saver.moments.go_back(whose, image.moment, running.container)])
             self._saver.note_moment(running, image.moment)
-            running.notes.extend([_goes_on(label), *notes])
             async with self._saver.restoring(running, image) if image.members else contextlib.nullcontext() as restore:
                 yield restore
 
@@ -169,19 +177,22 @@ class Checkpoints:
     async def rows(self, whose: Whose) -> list[dict[str, Any]]:
         """Return a user's checkpoints, the oldest first."""
         folder = await volume.folder_of(self._jobs.paths, whose, make=False)
-        return [row_of(label) for label in await _blocking(Shelf(folder, whose).labels)] if folder else []
+        return rows_of(await _blocking(Shelf(folder, whose).labels)) if folder else []
 
-    async def spec(self, whose: Whose, name: str) -> JobSpec:
-        """Return what the job of a checkpoint was started as."""
+    async def describe(self, whose: Whose, name: str) -> Image:
+        """Return what a checkpoint, or a part of one, says of its job."""
         place, _record = await self._need(whose, name)
-        return (await _blocking(place.describe, name)).spec
+        return await _blocking(place.describe, name)
 
     async def remove(self, whose: Whose, name: str, *, up_to: int | None = None) -> None:
         """Remove a checkpoint; with `up_to` only if no later attempt has made it. Raises NoCheckpoint."""
-        place, record = await self._need(whose, name)
+        folder = await volume.folder_of(self._jobs.paths, whose, make=False)
+        names = sorted(one for one in await _blocking(Shelf(folder, whose).names) if shelf.checkpoint_of(one) == name) if folder else []
+        place, record = await self._need(whose, names[0] if names else name)
         label = shelf.label_of(record)[0]
         if up_to is None or label.attempt <= up_to:
-            await _blocking(place.remove, name)
+            for one in names:
+                await _blocking(place.remove, one)
             await self._saver.moments.drop(whose, label.moment)
 
 
@@ -193,5 +204,5 @@ def _goes_on(label: Label) -> str:
 
 
 def _check_same_streams(saved: JobSpec, wanted: JobSpec) -> None:
-    if len({(one.tty is None, one.detached, one.merged, one.stderr_apart) for one in (saved, wanted)}) > 1:
+    if len({(one.tty is None, one.detached, one.merged, one.stderr_apart, one.part and one.part.index) for one in (saved, wanted)}) > 1:
         raise BadImage("the checkpoint is of a job with other streams")

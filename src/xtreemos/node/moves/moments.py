@@ -30,7 +30,7 @@ from xtreemos.node.moves.volume import Whose, acting_as, ask, ask_mount, control
 from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 from xtreemos.xtreemfs.client.jobs.segment import Followed
-from xtreemos.xtreemfs.notes import snapshot_prefix
+from xtreemos.xtreemfs.notes import bytes_name, snapshot_prefix
 
 LINES: Final = "moments"
 ASIDE: Final = "replaced"
@@ -60,23 +60,41 @@ class Moments:
         Raises:
             FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
         """
-        written = [one for one in await asyncio.to_thread(opened_by, pids) if one.access != os.O_RDONLY]
-        for one in written:
-            if one.vo != whose.vo:
-                raise FilesNotKept(f"the job writes {one.shown}, a file of another VO, which cannot go back with it")
-        opened: dict[int, bool] = {}
-        for one in await asyncio.to_thread(_regular, whose, written):
-            opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
-        mapped = list({one.ino for one in written if one.fd == MAPPED} & opened.keys())
+        written = await asyncio.to_thread(_written, whose, pids)
         before = self._followed(whose, group)
         followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), mark=f"{name}.moment")
         record = msgspec.msgpack.encode(Moment(followed.line, followed.number, name))
         try:
-            await self._tell(whose, group, followed, moment=True, open=list(opened.items()), mapped=mapped)
+            await self._tell(whose, group, followed, moment=True, **written)
         except RemoteError:
             await self.drop(whose, record)
             raise
         return record
+
+    async def join(self, whose: Whose, group: str, pids: Sequence[int], moment: bytes) -> None:
+        """As `take`, for a part of a parallel job: another part has taken the moment, and none has run since."""
+        try:
+            at = _moment(moment)
+        except msgspec.DecodeError as error:
+            raise FilesNotKept("that is no moment of files") from error
+        written, followed = await asyncio.to_thread(_written, whose, pids), await self._share(whose, at.line)
+        if followed is None or followed.number != at.number:
+            raise FilesNotKept("the notes of the job's other parts are gone, or a restart of it writes them, too")
+        await self._tell(whose, group, followed, moment=True, **written)
+
+    async def follow_others(self, whose: Whose, moment: bytes, group: str) -> None:
+        """As `follow`, for a part of a parallel job: it writes the segment that the others write, the last one. None: no checkpoint needs any."""
+        if (followed := await self._share(whose, _moment(moment).line, self._followed(whose, group))) is not None:
+            await self._tell(whose, group, followed)
+
+    async def _share(self, whose: Whose, line: str, own: Followed | None = None) -> Followed | None:
+        folder = await folder_of(self._paths, whose, make=False)
+        try:
+            return await asyncio.to_thread(_share_segment, whose, folder, line, own) if folder is not None else None
+        except FileNotFoundError:
+            return None
+        except OSError as error:
+            raise FilesNotKept(f"nothing can be noted in {folder}/{LINES}: {error.strerror}") from error
 
     async def follow(self, whose: Whose, moment: bytes, group: str) -> None:
         """Note the changes of a job that goes on here, for this moment and all others of its line. To be called before it runs."""
@@ -162,6 +180,18 @@ def _moment(record: bytes) -> Moment:
     return msgspec.msgpack.decode(record, type=Moment)
 
 
+def _written(whose: Whose, pids: Sequence[int]) -> dict[str, object]:
+    """Return what `fs.follow` has to know of the files that a frozen job has open for writing."""
+    written = [one for one in opened_by(pids) if one.access != os.O_RDONLY]
+    for one in written:
+        if one.vo != whose.vo:
+            raise FilesNotKept(f"the job writes {one.shown}, a file of another VO, which cannot go back with it")
+    opened: dict[int, bool] = {}
+    for one in _regular(whose, written):
+        opened[one.ino] = opened.get(one.ino, False) or one.access == os.O_RDWR
+    return {"open": list(opened.items()), "mapped": list({one.ino for one in written if one.fd == MAPPED} & opened.keys())}
+
+
 def _regular(whose: Whose, opened: list[Opened]) -> list[Opened]:
     """Return those that are files. The look at its name also has the mount process know that, if it was started after the open."""
     with acting_as(whose):
@@ -199,11 +229,29 @@ def _make_segment(whose: Whose, folder: Path, line: str, mark: str) -> Followed:
         # By the clock, so that none comes twice after a line was removed.
         number, inos = max(time.time_ns() // 1000, max(numbers(os.listdir(fd), ".notes"), default=0) + 1), {}
         for suffix in filter(None, (mark, "bytes", "notes")):  # a drop that sees the notes sees the moment
-            made = os.open(f"{number}.{suffix}", os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=fd)
-            inos[suffix] = os.fstat(made).st_ino
-            os.close(made)
+            inos[suffix] = _make(fd, f"{number}.{suffix}")
         os.fsync(fd)
     return Followed(whose.uid, line, number, inos["notes"], inos["bytes"])
+
+
+def _share_segment(whose: Whose, folder: Path, line: str, own: Followed | None) -> Followed | None:
+    """Become a writer of a line's last segment. None: there is none, or it is `own`."""
+    with acting_as(whose), _line(folder, line, make=False) as fd:
+        number, writer = max(numbers(os.listdir(fd), ".notes"), default=None), secrets.token_hex(4)
+        if number is None or (own is not None and (own.line, own.number) == (line, number)):
+            return None
+        notes, old_bytes = os.stat(f"{number}.notes", dir_fd=fd, follow_symlinks=False).st_ino, _make(fd, bytes_name(number, writer))
+        os.fsync(fd)
+    return Followed(whose.uid, line, number, notes, old_bytes, writer)
+
+
+def _make(folder: int, name: str) -> int:
+    """Make an empty file; return its inode."""
+    made = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+    try:
+        return os.fstat(made).st_ino
+    finally:
+        os.close(made)
 
 
 def _task(what: Literal["undo", "drop"], whose: Whose, folder: Path, at: Moment) -> Task:

@@ -93,6 +93,10 @@ class Saver:
         """Return a job's processes."""
         return self.jobs.cgroups.pids(self.jobs.group_of(running))
 
+    def stands_still(self, running: Running) -> bool:
+        """Tell whether a job that was held still is: a signal lets it go on."""
+        return running.exit is None and self.jobs.cgroups.frozen(self.jobs.group_of(running))
+
     def roster(self, running: Running) -> Roster | None:
         """Return where the parts of a parallel job are, as one of them knows it."""
         return layout.noted(self.jobs.paths.jobs / running.key) if running.part else None
@@ -227,7 +231,7 @@ class Saver:
         await asyncio.to_thread(self._lay_out, running, image, whose, others)
         if image.moment:
             self.note_moment(running, image.moment)
-            await self.moments.follow(whose, image.moment, running.container)
+            await (self.moments.follow_others if running.part else self.moments.follow)(whose, image.moment, running.container)
         if image.locks:
             await self._locks.inherit(whose, image.locks, running.job, running.attempt)
         try:

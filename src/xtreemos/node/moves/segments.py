@@ -92,7 +92,8 @@ def _drop(task: Task) -> Done:
         needed = [note for note in notes if then is not None and then.add(number, note)]
         done.snapshots.update(note.old.snapshot for note in needed if note.old is not None)
         if not any(note.old is not None and note.old.at >= 0 for note in needed):
-            (line / f"{number}.bytes").unlink(missing_ok=True)
+            for path in line.glob(f"{number}.*bytes"):
+                path.unlink(missing_ok=True)
         if not needed and number not in moments:
             (line / f"{number}.notes").unlink(missing_ok=True)
     if not moments and names and not os.listdir(line):

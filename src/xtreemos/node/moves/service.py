@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -10,7 +11,7 @@ from xtreemos.aem.jobspec import to_wire
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.names import check_checkpoint, check_node
+from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
@@ -21,6 +22,8 @@ from xtreemos.node.moves.handing import Handing
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.leaving import Leaving
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.shelf import part_name
+from xtreemos.node.moves.together import PartSaving
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -73,6 +76,7 @@ class MoveService:
             "job.move": (user, self.move),
             "job.follow": (user, self.follow),
             "job.save": (user, self.save),
+            "part.save": (user, self.save_part),
             "checkpoint.list": (user, self.listing),
             "checkpoint.read": (user, self.read),
             "checkpoint.remove": (user, self.remove),
@@ -107,16 +111,30 @@ class MoveService:
 
     async def save(self, call: ServerCall) -> Any:
         """`job.save {job, drop_connections?}` of a user: makes a checkpoint of a job of theirs; answers as a row of `checkpoint.list`."""
-        saving = self.checkpoints.save(await self._own(call), checkpoints.new_id(), drop=bool(call.params.get("drop_connections")))
+        saving = self.checkpoints.save(await self._own(call), checkpoint_id(os.urandom(8)), drop=bool(call.params.get("drop_connections")))
         return checkpoints.row_of((await asyncio.shield(saving))[0])
+
+    async def save_part(self, call: ServerCall) -> Any:
+        """`part.save {job, id}` of a user: saves a part of a parallel job of theirs. It waits for an EVENT after each of its own: `ready`, `held {parts}`, `noted {moment}`; answers as `job.save`.
+
+        The word after `held` has the `moment` of part 0, for all others.
+        """
+        running, name = await self._own(call), check_checkpoint(str(call.params.get("id")))
+        if running.part is None:
+            raise UsageError(f"job {running.job} is no parallel job")
+        return checkpoints.row_of(await PartSaving(self.saver, self.checkpoints, running, call, name).run())
 
     async def listing(self, call: ServerCall) -> Any:
         """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes}`."""
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:
-        """`checkpoint.read {id}` of a user: the `spec` that the job of a checkpoint of theirs was started with."""
-        return to_wire(await self.checkpoints.spec(self._whose(call), check_checkpoint(str(call.params.get("id")))))
+        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; of a part also with `roster`."""
+        name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
+        if not isinstance(index, int):
+            raise UsageError("a part has a number")
+        image = await self.checkpoints.describe(self._whose(call), part_name(name, index))
+        return to_wire(image.spec) | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
         """`checkpoint.remove {id}` of a user: removes a checkpoint of theirs."""

@@ -1,4 +1,4 @@
-"""Checkpoints as files: `ID.image` in the user's volume for them. All here blocks, and is for a thread.
+"""Checkpoints as files: `ID.image` in the user's volume for them, and `ID.pN.image` for further parts of a parallel job. All here blocks, and is for a thread.
 
     the file       AES-256-CTR of: length of the `Image` (4 bytes, big-endian), the `Image` as MessagePack, its members
     user.xos.key   the key, which is used once
@@ -45,7 +45,10 @@ class NoCheckpoint(NotFound):
 
 
 class Label(msgspec.Struct, frozen=True, kw_only=True):
-    """What is signed of a checkpoint. `made_at`: seconds since 1970. `size_bytes` 0: it has only the moment of the files in which its job began."""
+    """What is signed of a checkpoint. `made_at`: seconds since 1970. `size_bytes` 0: it has only the moment of the files in which its job began.
+
+    `parts`: the numbers of all that were saved together, of a parallel job.
+    """
 
     id: str
     job: str
@@ -58,6 +61,17 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     size_bytes: int
     moment: bytes
     sha256: bytes = b""
+    parts: tuple[int, ...] = ()
+
+
+def part_name(checkpoint: str, index: int) -> str:
+    """Return under which name a checkpoint has a part of its job."""
+    return f"{checkpoint}.p{index}" if index else checkpoint
+
+
+def checkpoint_of(name: str) -> str:
+    """The other way round."""
+    return name.partition(".")[0]
 
 
 def _cipher(key: bytes) -> Cipher[modes.CTR]:
@@ -127,12 +141,15 @@ class Shelf:
                 raise
         return None
 
+    def names(self) -> list[str]:
+        """Return those of all images."""
+        with acting_as(self._whose):
+            return [name.removesuffix(SUFFIX) for name in os.listdir(self._folder) if name.endswith(SUFFIX)]
+
     def labels(self) -> list[Label]:
         """Return what the checkpoints say of themselves, the oldest first. Files that are none are left out."""
-        with acting_as(self._whose):
-            names = [name.removesuffix(SUFFIX) for name in os.listdir(self._folder) if name.endswith(SUFFIX)]
         found = []
-        for name in names:
+        for name in self.names():
             with contextlib.suppress(BadImage):
                 found += [label for label in [label_of(self.record(name) or b"")[0]] if label.id == name]
         return sorted(found, key=lambda label: label.made_at)

@@ -20,7 +20,7 @@ from zlib import crc32
 
 from xtreemos.errors import XosError
 from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
-from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then
+from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_name
 
 PART_BYTES: Final = 1 << 20
 LINES_MAX: Final = 10
@@ -166,7 +166,7 @@ class Undoing:
             if (os.lstat(path).st_ino ^ ino) % (1 << NUMBER_BITS):
                 raise FileNotFoundError(path)
         else:
-            path, at = b"%b/%d.bytes" % (self._line, segment), note.old.at
+            path, at = b"%b/%b" % (self._line, bytes_name(segment, note.old.writer).encode()), note.old.at
         with open(path, "rb") as file:
             file.seek(at)
             yield file

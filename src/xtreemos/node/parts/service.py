@@ -160,12 +160,14 @@ class Parts:
         return running, running.part
 
     async def _join(self, call: ServerCall) -> Any:
-        """`part.join {job, nodes, moves?}` of a user: his job here is a part, and `nodes` are those of all parts in their order, "" for one that is gone. Packets flow from now on; news go on to the other parts."""
+        """`part.join {job, nodes, moves?}` of a user: his job here is a part, and `nodes` are those of all parts in their order, "" for one that is gone. Packets flow from now on, and a part from a checkpoint runs; news go on to the other parts."""
         (running, part), roster = self._own(call), roster_in(call.params)
         if len(roster.nodes) <= part.index:
             raise UsageError(f"job {running.job} is no part of a job on so many nodes")
         if (carrier := self._carriers.get(running.key)) is None:
             await self._carry(running, part, roster)
+            if running.state == "held":
+                await self._jobs.go(running)
         else:
             self._pass_on(running, carrier, roster)
         return {}

@@ -37,6 +37,7 @@ class Followed(msgspec.Struct, frozen=True):
     number: int
     notes: int
     bytes: int
+    writer: str = ""
 
 
 class Segment:
@@ -134,7 +135,7 @@ class Segment:
         )  # stores by that reach the OSD unseen
         snapshot = await self._snapshot(volume, inode) if size > COPIED_BYTES and is_named and not is_passed else ""
         return msgspec.structs.replace(
-            old, depth=Depth.BYTES, snapshot=snapshot, at=-1 if snapshot else await self._copy(inode, size)
+            old, depth=Depth.BYTES, snapshot=snapshot, at=-1 if snapshot else await self._copy(inode, size), writer=self.followed.writer
         )
 
     async def _copy(self, inode: Inode, size: int) -> int:

@@ -149,13 +149,15 @@ class Within:
         return inode
 
     async def append(self, inode: Inode, data: bytes) -> int:
-        """Add bytes to a file that nobody else writes; return where they are."""
+        """Add bytes to a file, in one piece also if others do; return where they are."""
         session = self.client.session_of(inode.ino)
 
         async def work(_go: h.Go) -> int:
-            at = inode.size
-            if await self.client.data_of(inode).room_for(at, len(data)) < len(data):
-                raise FuseError(errno.ENOSPC)
+            at = -1
+            while at != inode.size:
+                at = inode.size
+                if await self.client.data_of(inode).room_for(at, len(data)) < len(data):
+                    raise FuseError(errno.ENOSPC)
             self._files.take(inode, at, data, lost_bits=0)
             return at
 

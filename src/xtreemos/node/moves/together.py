@@ -1,0 +1,96 @@
+"""A part of a parallel job is saved, at one moment with the others. Its agent lets each take a step only when all have taken the one before.
+
+    ready --> held: frozen, cut off, in its image --> noted: its files have the moment --> it goes on, and its image is stored
+
+So no image has a byte, by network or file, that another one has not sent. Whatever ends the call lets the part go on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Any
+
+from msgspec.structs import replace
+
+from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation.frames import Frame
+from xtreemos.foundation.jobd.model import NotSaved
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.model import CannotMove, Image
+from xtreemos.node.moves.saving import Held, Saver
+from xtreemos.node.moves.shelf import Label, part_name
+
+STEP_S = 1800.0  # so long a part waits for the others: one of them may be large
+
+
+class PartSaving:
+    """One call. `name`: of the checkpoint."""
+
+    def __init__(self, saver: Saver, checkpoints: Checkpoints, running: Running, call: ServerCall, name: str) -> None:
+        assert running.part is not None
+        self._saver = saver
+        self._checkpoints = checkpoints
+        self._running = running
+        self._part = running.part
+        self._call = call
+        self._name = name
+        self._whose = saver.whose(running.user, running.vo)
+        self._given_up: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    async def run(self) -> Label:
+        """Take all steps. Raises XosError. If this is cancelled, the step under way is finished, and no other begins."""
+        saving = asyncio.ensure_future(self._save())
+        try:
+            return await asyncio.shield(saving)
+        finally:
+            self._given_up.set_result(None)
+
+    async def _step(self, **said: Any) -> dict[str, Any]:
+        """Say how far the part is; return the agent's word to go on."""
+        self._call.send_event(said)
+        word: asyncio.Future[Frame] = asyncio.ensure_future(self._call.receive())
+        await asyncio.wait([word, self._given_up], timeout=STEP_S, return_when=asyncio.FIRST_COMPLETED)
+        if word.cancel():
+            raise TryLater("the other parts were not saved", "try again")
+        body = word.result().body
+        return body if isinstance(body, dict) else {}
+
+    async def _save(self) -> Label:
+        saver, running = self._saver, self._running
+        if self._part.is_late:
+            raise CannotMove("was added to the job", "end it first")
+        await saver.check(running, drop=False)
+        async with saver.turn(running):
+            place = await self._checkpoints.shelf(self._whose)
+            await self._step(type="ready")
+            async with saver.held(running, saver.describe(running, saver.jobs.spec_of(running))) as held:
+                image = await self._with_moment(held)
+            return await self._checkpoints.store(place, running, part_name(self._name, self._part.index), image)
+
+    async def _with_moment(self, held: Held) -> Image:
+        """Part 0 begins the moment, and the others join it."""
+        moments, group, moment = self._saver.moments, self._running.container, b""
+        try:
+            word = await self._step(type="held", parts=held.image.roster.living if held.image.roster else [])
+            if self._part.index:
+                await moments.join(self._whose, group, held.pids, moment := bytes(word.get("moment") or b""))
+            else:
+                moment = await moments.take(self._whose, group, held.pids, name=self._name)
+            if not self._saver.stands_still(self._running):
+                raise NotSaved("it got a signal meanwhile")
+            await self._step(type="noted", moment=moment)
+        except XosError:
+            await self._call_off(moment, held.image.moment)
+            raise
+        return replace(held.image, moment=moment)
+
+    async def _call_off(self, moment: bytes, earlier: bytes) -> None:
+        """Other parts may write a new segment by now: for an earlier checkpoint all have to write the same."""
+        with contextlib.suppress(XosError):  # the caller is told the first trouble, which this most likely is again
+            if earlier:
+                await self._saver.moments.follow_others(self._whose, earlier, self._running.container)
+            if moment and not self._part.index:
+                await self._saver.moments.drop(self._whose, moment)
