@@ -51,6 +51,7 @@ soak: setup  ## long runs with faults
 	@XOS_DEMOS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_demos.py
 	@XOS_EACH_YEAR=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_years.py
 	@XOS_ALL_PROGRAMS=1 XOS_KEEP_ROUNDS=200 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_moved_programs.py tests/t5_system/test_kept_faults.py
+	@XOS_PART_ROUNDS=20 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_parts_soak.py
 	@XOS_DEATHS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_flow_deaths.py
 	@XOS_TREE_FAULTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_tree_faults.py
 	@XOS_POWER_CUTS=1 $(PYTHON) -m pytest -q -p no:cacheprovider tests/t5_system/test_power_cuts.py

@@ -68,31 +68,3 @@ else:
     """
     why = "has a connection that is not accepted yet, or closed with bytes on their way, to part p1"
     assert with_parts(grid, script, program) == [f"p0 on n1, p1 on n2; p0 cannot move: {why}", "not accepted yet", "True"]
-
-
-def test_a_paused_machine_sends_the_part_of_an_mpi_job_away(grid):
-    program = """
-import os, time
-from mpi4py import MPI
-world, turn, is_over = MPI.COMM_WORLD, 0, False
-while not is_over:
-    turn += 1
-    assert world.allreduce(turn) == 2 * turn
-    is_over = world.bcast(os.path.exists("end"))
-    if turn == 3 and not world.rank:
-        print(os.environ["XOS_JOB"], file=open("job", "w"))
-    time.sleep(0.02)
-names = world.gather(MPI.Get_processor_name())
-names and print(*names)
-"""
-    script = """
-        ln -sfn $PWD ../paused
-        (xos run -n --nodes 2 -- mpirun -N 1 /usr/bin/python3 program.py >out; echo $? >code) &>/dev/null </dev/null & ghost=$!
-        wait_for job
-    """
-    with_parts(grid, script, program)
-    try:
-        assert "of alice has moved to n1" in grid.out("xos pause", user=None, node="n2")
-    finally:
-        grid.out("xos pause --end", user=None, node="n2")
-    assert grid.out("cd moves/paused; touch end; until [ -s code ]; do sleep 0.05; done; cat code out") == "0\np0 p1\n"

@@ -17,7 +17,7 @@ from xtreemos.aem import holds, options
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool
-from xtreemos.aem.agent.parallel import named, parts_running
+from xtreemos.aem.agent.parallel import is_driver, named, parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
@@ -143,9 +143,12 @@ class Moving:
         """Carry out `xos checkpoint`."""
         parser = _parser("checkpoint", "Save a running job, which goes on, and print the id for `xos restart`. Without a job, list your checkpoints.")
         parser.add_argument("job", metavar="JOB", nargs="?")
+        parser.add_argument("more", nargs="*", help=argparse.SUPPRESS)
         parser.add_argument("--remove", nargs="+", default=[], metavar="ID", help="remove checkpoints")
         _add_saving(parser)
         chosen = parser.parse_args(words)
+        if chosen.more:  # what is between the jobs of a pipeline lies in the shell's pipe, and in whatever it has put there
+            raise UsageError("only the parts of a parallel job are saved together", "run a pipeline as one: xos run --nodes 2 -- sh -c 'a | $XOS_RSH p1 b'")
         if chosen.job and chosen.remove:
             raise UsageError("a job is saved, or checkpoints are removed", "write: xos checkpoint --remove ID...")
         for name in chosen.remove:
@@ -160,9 +163,11 @@ class Moving:
         return 0
 
     async def _save(self, row: dict[str, Any], *, drop: bool) -> Any:
-        """Save a job; with any part of a parallel one, all."""
+        """Save a job; with any part of a parallel one, or its driver, all parts."""
         run = self._core.runs.get(row["job"])
         job = run.spec.part.of if run is not None and run.spec.part is not None else row.get("part_of")
+        if is_driver(row.get("command", "")):
+            job = row["job"]
         if job is None:
             return await self._call(row, "job.save", {"drop_connections": drop})
         rows = await parts_running(self._core.pool, self._core.user, job)

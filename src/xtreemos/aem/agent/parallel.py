@@ -19,6 +19,7 @@ from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, N
 from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
 from xtreemos.aem.agent.tables import has_ended
+from xtreemos.aem.family import ancestors_in
 from xtreemos.aem.jobspec import JobSpec, Part, both
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.roster import Move, Roster, roster_in
@@ -28,6 +29,7 @@ from xtreemos.names import job_id
 
 log = logging.getLogger(__name__)
 
+DRIVER = "/run/xos/app/bin/xos"
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 TELL_S = 2.0
@@ -260,8 +262,13 @@ async def add_part(spec: JobSpec, pool: NodePool, place: Place, own: Callable[[J
     return spec, placed
 
 
+def is_driver(command: str) -> bool:
+    """Tell by its command in a listing whether a job holds a detached parallel job."""
+    return command.startswith(f"{DRIVER} run --nodes=")
+
+
 async def parts_running(pool: NodePool, user: str, job: str) -> dict[int, dict[str, Any]]:
-    """Return the rows of a job's parts by their numbers, as the nodes that answer have them. Raises Unreachable."""
+    """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver. Raises Unreachable."""
 
     async def rows_of(node: str) -> list[dict[str, Any]]:
         try:
@@ -271,7 +278,10 @@ async def parts_running(pool: NodePool, user: str, job: str) -> dict[int, dict[s
             return []
 
     lists = await asyncio.gather(*(rows_of(one.node) for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S)))
-    rows = [row for rows in lists for row in rows if row.get("part_of") == job and not has_ended(row)]
+    rows = [row for rows in lists for row in rows if not has_ended(row)]
+    if any(row["job"] == job and is_driver(row["command"]) for row in rows):
+        job = next((row["part_of"] for row in rows if "part_of" in row and [one.job for one in ancestors_in(row.get("ancestors"))[-1:]] == [job]), job)
+    rows = [row for row in rows if row.get("part_of") == job]
     return {row["part"]: row for row in sorted(rows, key=lambda row: (row["part"], row["attempt"]))}
 
 

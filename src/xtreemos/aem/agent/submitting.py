@@ -18,6 +18,7 @@ from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.description import describe
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.named import resolve
+from xtreemos.aem.agent.parallel import DRIVER
 from xtreemos.aem.agent.ports import Hello
 from xtreemos.aem.course import CHECK_S, Course, When
 from xtreemos.aem.jobspec import Input, JobSpec, both
@@ -26,7 +27,6 @@ from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id
 
-DRIVER = "/run/xos/app/bin/xos"
 NOTICES_MAX = 8
 NOTICE = ["python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py"]
 NOTICE_S = 300.0
