@@ -42,6 +42,7 @@ wait_for() { for name; do until [ -s $name ]; do kill -0 $ghost; sleep 0.05; don
 ring() { begin "$@"; wait_for $(seq -f up%g 0 $(($1 - 1))); job=$(cat up0); }
 finish() { touch end; wait $ghost || echo code $?; echo $(sort out) $(cat err); }
 where() { xos ps | grep "^$job" | sed 's/.*   (//; s/)$//'; }
+listed() { until [ "$(where)" = "$1" ]; do kill -0 $ghost; sleep 0.05; done; }
 """
 
 

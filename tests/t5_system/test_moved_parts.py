@@ -17,14 +17,14 @@ def _nothing_left(grid):
 
 def test_parts_move_one_by_one_and_at_once_and_no_byte_between_them_is_lost_or_repeated(grid):
     script = """
-        ring 2; where
-        xos migrate --part 1 $job >&2; where
-        xos migrate $job n2 >&2; where
+        ring 2; listed "p0 on n1, p1 on n2"
+        xos migrate --part 1 $job n1 >&2; listed "p0 on n1, p1 on n1"
+        xos migrate $job n2 >&2; listed "p0 on n2, p1 on n1"
         xos migrate $job n1 >&2 & one=$!
-        xos migrate --part 1 $job n2 >&2; wait $one; where
+        xos migrate --part 1 $job n2 >&2; wait $one; listed "p0 on n1, p1 on n2"
         finish
     """
-    assert with_parts(grid, script) == ["p0 on n1, p1 on n2", "p0 on n1, p1 on n1", "p0 on n2, p1 on n1", "p0 on n1, p1 on n2", "p0:whole p1:whole"]
+    assert with_parts(grid, script) == ["p0:whole p1:whole"]
 
 
 def test_after_a_restore_that_fails_the_parts_talk_on(grid):
@@ -32,10 +32,10 @@ def test_after_a_restore_that_fails_the_parts_talk_on(grid):
         grid.out(f"echo {text} >/var/cache/parts-differs", user=None, node=node)
     script = """
         ring 2 'exec 3</var/cache/parts-differs;'
-        xos migrate --part 1 $job 2>&1 | grep -o 'runs on where it is\\|has bad size'
-        xos migrate --part 2 $job 2>&1 | grep -o 'has a part p2'; where; finish
+        xos migrate --part 1 $job n1 2>&1 | grep -o 'runs on where it is\\|has bad size'
+        xos migrate --part 2 $job 2>&1 | grep -o 'has a part p2'; listed "p0 on n1, p1 on n2"; finish
     """
-    assert with_parts(grid, script) == ["runs on where it is", "has bad size", "has a part p2", "p0 on n1, p1 on n2", "p0:whole p1:whole"]
+    assert with_parts(grid, script) == ["runs on where it is", "has bad size", "has a part p2", "p0:whole p1:whole"]
 
 
 def test_a_part_stays_while_only_its_kernel_has_a_connection_and_gets_the_last_bytes_of_one_that_has_ended(grid):
@@ -60,11 +60,11 @@ else:
     print(line.send(bytes(50 << 20), socket.MSG_DONTWAIT), file=open("sent", "w"))
 """
     script = """
-        begin 2; wait_for job connected; job=$(cat job); where
+        begin 2; wait_for job connected; job=$(cat job)
+        listed "p0 on n1, p1 on n2; p0 cannot move: has a connection that is not accepted yet, or closed with bytes on their way, to part p1"
         xos migrate $job 2>&1 | grep -o 'not accepted yet'
         touch accept; wait_for accepted sent
         while where | grep -q p1; do sleep 0.05; done
         xos migrate $job n2 >&2; finish
     """
-    why = "has a connection that is not accepted yet, or closed with bytes on their way, to part p1"
-    assert with_parts(grid, script, program) == [f"p0 on n1, p1 on n2; p0 cannot move: {why}", "not accepted yet", "True"]
+    assert with_parts(grid, script, program) == ["not accepted yet", "True"]

@@ -254,6 +254,13 @@ class Cgroups:
         """Let the tree run again."""
         _write(group.v2 / "cgroup.freeze", "0")
 
+    def is_to_freeze(self, group: Group) -> bool:
+        """Whether the tree was last asked to stand still; one that is gone was not."""
+        try:
+            return _read(group.v2 / "cgroup.freeze").strip() == "1"
+        except FileNotFoundError:
+            return False
+
     def frozen(self, group: Group) -> bool:
         """Whether the whole tree stands still."""
         return _table(_read(group.v2 / "cgroup.events")).get("frozen") == 1

@@ -111,9 +111,13 @@ class Moving:
             raise NotFound(f"job {word} {'has ended' if has_ended(row) else 'does not run yet'}", "see `xos ps -a`")
         return row
 
+    async def _parts(self, job: str) -> dict[int, dict[str, Any]]:
+        known = [run.node for run in self._core.runs.values() if run.spec.part is not None and run.spec.part.of == job]
+        return await parts_running(self._core.pool, self._core.user, job, known)
+
     async def _part(self, word: str, index: int) -> dict[str, Any]:
         """Return the row of a part of a parallel job, which goes by the name of its part 0 also when that has ended."""
-        row = (await parts_running(self._core.pool, self._core.user, check_job(word))).get(index)
+        row = (await self._parts(check_job(word))).get(index)
         if row is None:
             raise NotFound(f"no parallel job {word} of yours has a part p{index} that runs", "see `xos ps`")
         return row
@@ -170,7 +174,7 @@ class Moving:
             job = row["job"]
         if job is None:
             return await self._call(row, "job.save", {"drop_connections": drop})
-        rows = await parts_running(self._core.pool, self._core.user, job)
+        rows = await self._parts(job)
         return await save_parts(self._core.pool, rows, checkpoint_id(os.urandom(8)), lambda name: self._ask("checkpoint.remove", {"id": name}))
 
     async def _ask(self, method: str, params: dict[str, Any]) -> Any:
@@ -210,7 +214,7 @@ class Moving:
     async def _check_over(self, saved: JobSpec) -> None:
         rows: list[dict[str, Any]] = []
         if saved.part is not None:
-            rows += (await parts_running(self._core.pool, self._core.user, saved.job)).values()
+            rows += (await self._parts(saved.job)).values()
         else:
             with contextlib.suppress(NotFound):
                 rows.append(await self._row_named(saved.job))

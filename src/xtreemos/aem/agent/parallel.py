@@ -10,7 +10,7 @@ import os
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -267,8 +267,11 @@ def is_driver(command: str) -> bool:
     return command.startswith(f"{DRIVER} run --nodes=")
 
 
-async def parts_running(pool: NodePool, user: str, job: str) -> dict[int, dict[str, Any]]:
-    """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver. Raises Unreachable."""
+async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, dict[str, Any]]:
+    """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
+
+    `known`: nodes to ask in any case: a busy one is late for the question to all. Raises Unreachable.
+    """
 
     async def rows_of(node: str) -> list[dict[str, Any]]:
         try:
@@ -277,7 +280,8 @@ async def parts_running(pool: NodePool, user: str, job: str) -> dict[int, dict[s
             log.info("node %s lists no parts: %s", node, error)
             return []
 
-    lists = await asyncio.gather(*(rows_of(one.node) for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S)))
+    nodes = {*known, *(one.node for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S))}
+    lists = await asyncio.gather(*map(rows_of, nodes))
     rows = [row for rows in lists for row in rows if not has_ended(row)]
     if any(row["job"] == job and is_driver(row["command"]) for row in rows):
         job = next((row["part_of"] for row in rows if "part_of" in row and [one.job for one in ancestors_in(row.get("ancestors"))[-1:]] == [job]), job)

@@ -22,7 +22,7 @@ async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name
         XosError: there is no such checkpoint, and all parts go on. So they do if this is cancelled.
     """
     if 0 not in rows:
-        raise RemoteError(TryLater("its part p0 has ended, or does not answer").to_wire())
+        raise _absent(0)
     with contextlib.ExitStack() as stack:
         calls = {
             index: stack.enter_context(contextlib.closing(await pool.open(row["node"], "part.save", {"job": row["job"], "id": name})))
@@ -31,8 +31,7 @@ async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name
         await _step(calls, None)  # ready
         for held in (await _step(calls, {})).values():
             if missing := set(held["parts"]) ^ rows.keys():
-                error = TryLater(f"its part p{min(missing)} is just beginning, moving or ending, or does not answer", "try again")
-                raise RemoteError({**error.to_wire(), "code": UNSETTLED})
+                raise _absent(min(missing))
         noted = (await _step({0: calls[0]}, {}))[0]
         await _step({index: call for index, call in calls.items() if index}, {"moment": noted["moment"]})
         stored = await asyncio.gather(*(_answer(index, call, {}) for index, call in calls.items()), return_exceptions=True)
@@ -44,6 +43,11 @@ async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name
             raise one
         made.append(one)
     return made[0] | {"bytes": sum(one["bytes"] for one in made)}
+
+
+def _absent(index: int) -> RemoteError:
+    error = TryLater(f"its part p{index} has ended, is just beginning or moving, or does not answer", "see `xos ps`")
+    return RemoteError({**error.to_wire(), "code": UNSETTLED})
 
 
 async def _step(calls: Mapping[int, ClientCall], word: dict[str, Any] | None) -> dict[int, dict[str, Any]]:

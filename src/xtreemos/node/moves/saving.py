@@ -95,7 +95,7 @@ class Saver:
 
     def stands_still(self, running: Running) -> bool:
         """Tell whether a job that was held still is: a signal lets it go on."""
-        return running.exit is None and self.jobs.cgroups.frozen(self.jobs.group_of(running))
+        return running.exit is None and self.jobs.cgroups.is_to_freeze(self.jobs.group_of(running))
 
     def roster(self, running: Running) -> Roster | None:
         """Return where the parts of a parallel job are, as one of them knows it."""

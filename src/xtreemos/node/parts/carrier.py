@@ -30,7 +30,7 @@ WAITING_MAX = 16  # packets, while there is no connection
 AGAIN_S = 0.2
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
-LINGER_S = 30.0
+LINGER_S = 120.0  # about as long as the kernel tries to deliver them
 TCP_NOTSENT_LOWAT = 25
 
 
