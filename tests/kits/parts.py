@@ -37,7 +37,7 @@ os.write(1, f"{socket.gethostname()}:{'whole' if data == b'end' else 'broken'}\n
 """
 PRELUDE = r"""
 cat >program.py
-begin() { xos run -n --nodes $1 --each -- sh -c "$2 exec python3 program.py" >out 2>err & ghost=$!; }
+begin() { xos run -n --nodes $1 $3 --each -- sh -c "$2 exec python3 program.py" >out 2>err & ghost=$!; }
 wait_for() { for name; do until [ -s $name ]; do kill -0 $ghost; sleep 0.05; done; done; }
 ring() { begin "$@"; wait_for $(seq -f up%g 0 $(($1 - 1))); job=$(cat up0); }
 finish() { touch end; wait $ghost || echo code $?; echo $(sort out) $(cat err); }

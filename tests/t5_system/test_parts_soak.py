@@ -60,7 +60,7 @@ def begin(grid: Grid, words: str, program: str, ready: str) -> str:
 
 
 def finish(grid: Grid) -> str:
-    return grid.out("cd moves/now; touch end; until [ -s code ]; do sleep 0.05; done; echo $(cat code err) $(sort out)", timeout_s=200).strip()
+    return grid.out("cd moves/now; touch end; until [ -s code ]; do sleep 0.05; done; echo $(cat code) $(sort out); [ $(cat code) = 0 ] || cat err", timeout_s=200).strip()
 
 
 def restart(grid: Grid, saved: str) -> str:
@@ -138,6 +138,52 @@ def test_a_shell_with_a_remote_shell_in_another_part_moves_and_is_restarted_in_a
         shell.expect_exact("heard four")
     finally:
         shell.end()
+
+
+def test_a_pipeline_over_parts_is_saved_with_all_its_pipes_and_sockets_full(three):
+    program = r"""
+        seq 3000000 | $XOS_RSH p1 "cd $PWD; head -c 1M >begin; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; cat begin -" | md5sum
+    """
+    script = """
+        xos run -n --nodes 2 -- sh program.py >out 2>err & ghost=$!
+        wait_for job; job=$(cat job); saved=$(xos checkpoint $job)
+        xos checkpoint $job $job 2>&1 | grep -o 'only the parts'
+        touch go; wait $ghost; seq 3000000 | md5sum | cmp - out && echo same
+        xos restart $saved </dev/null | cmp - out && echo same
+    """
+    assert with_parts(three, script, program) == ["only the parts", "same", "same"]
+
+
+def test_a_part_stays_while_only_its_kernel_has_a_connection_and_gets_the_last_bytes_of_one_that_has_ended(three):
+    program = """
+import os, socket, time
+def wait_for(name):
+    while not os.path.exists(name):
+        time.sleep(0.05)
+if os.environ["XOS_PART"] == "0":
+    server = socket.create_server(("", 5000))
+    print(os.environ["XOS_JOB"], file=open("job", "w"))
+    wait_for("accept")
+    line = server.accept()[0]
+    print(file=open("accepted", "w"))
+    wait_for("end")
+    print(len(line.makefile("rb").read()) == int(open("sent").read()))
+else:
+    while (line := socket.socket()).connect_ex(("p0", 5000)):
+        time.sleep(0.05)
+    print(file=open("connected", "w"))
+    wait_for("accepted")
+    print(line.send(bytes(50 << 20), socket.MSG_DONTWAIT), file=open("sent", "w"))
+"""
+    script = """
+        begin 2 '' --on='node!=n3'; wait_for job connected; job=$(cat job)
+        listed "p0 on n1, p1 on n2; p0 cannot move: has a connection that is not accepted yet, or closed with bytes on their way, to part p1"
+        xos migrate $job 2>&1 | grep -o 'not accepted yet'
+        touch accept; wait_for accepted sent
+        while where | grep -q p1; do sleep 0.05; done
+        xos migrate $job n2 >&2; finish
+    """
+    assert with_parts(three, script, program) == ["not accepted yet", "True"]
 
 
 def test_a_machine_that_leaves_hands_its_part_over(three):

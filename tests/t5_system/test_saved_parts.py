@@ -54,20 +54,6 @@ def test_files_that_several_parts_change_go_back_to_the_moment_also_after_a_move
     assert with_parts(grid, script, program) == ["1 2 1 2 last.2", "1 2 3 4 5 6 1 2 3 4 5 6 last.6"] * 2
 
 
-def test_a_pipeline_over_parts_is_saved_with_all_its_pipes_and_sockets_full(grid):
-    program = r"""
-        seq 3000000 | $XOS_RSH p1 "cd $PWD; head -c 1M >begin; echo $XOS_JOB >job; until [ -e go ]; do sleep 0.05; done; cat begin -" | md5sum
-    """
-    script = """
-        xos run -n --nodes 2 -- sh program.py >out 2>err & ghost=$!
-        wait_for job; job=$(cat job); saved=$(xos checkpoint $job)
-        xos checkpoint $job $job 2>&1 | grep -o 'only the parts'
-        touch go; wait $ghost; seq 3000000 | md5sum | cmp - out && echo same
-        xos restart $saved </dev/null | cmp - out && echo same
-    """
-    assert with_parts(grid, script, program) == ["only the parts", "same", "same"]
-
-
 def test_if_one_part_cannot_be_saved_none_is_and_all_go_on(grid):
     corked = """
 import os, socket
