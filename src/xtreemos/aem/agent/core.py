@@ -27,7 +27,7 @@ from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
-from xtreemos.aem.agent.parallel import ParallelRun, add_part
+from xtreemos.aem.agent.parallel import ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
@@ -128,7 +128,7 @@ class AgentCore:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
         if chosen.nodes:
-            return ParallelRun(spec, chosen, self.pool, self.place, self.follow, self.own)
+            return self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin)
         placement: Placement | None
         if chosen.part:
             host = await trees.host_of(str(chosen.into), self.user, self.pool, as_part=True)
@@ -140,6 +140,10 @@ class AgentCore:
         if spec.display:
             run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
         return run
+
+    def follow_parts(self, specs: list[JobSpec], count: int, *, no_stdin: bool = False) -> Run:
+        """Begin to place and start a parallel job, see `ParallelRun`."""
+        return ParallelRun(specs, count, pool=self.pool, place=self.place, follow=self.follow, own=self.own, no_stdin=no_stdin)
 
     def own(self, wish: JobSpec) -> JobSpec:
         """Return what this session starts for a wish."""
@@ -156,7 +160,7 @@ class AgentCore:
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
-            claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
+            arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
@@ -170,6 +174,10 @@ class AgentCore:
                 log.info("job %s is not followed to node %s: %s", job, other, error)
 
         self._beside.start(introduce(), f"follow {job} to {other}")
+
+    def _arrived(self, spec: JobSpec) -> None:
+        if spec.part is not None:
+            self._beside.start(tell_moves(self.pool, self.user, spec.part.of), f"tell the parts of {spec.part.of}")
 
     def _vouch_for(self, job: str, node: str) -> None:
         async def vouch() -> None:

@@ -8,8 +8,9 @@ import dataclasses
 import logging
 import os
 import signal
+import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import msgspec
@@ -17,17 +18,24 @@ import msgspec
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
-from xtreemos.aem.jobspec import JobSpec, Part, both, without
+from xtreemos.aem.agent.tables import has_ended
+from xtreemos.aem.family import ancestors_in
+from xtreemos.aem.jobspec import JobSpec, Part, both
 from xtreemos.aem.options import RunOptions
+from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.names import job_id
 
 log = logging.getLogger(__name__)
 
+DRIVER = "/run/xos/app/bin/xos"
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 TELL_S = 2.0
+TELL_AGAIN_S = 1.0
+TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
+NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
 Follow = Callable[[JobSpec, Placement], RemoteRun]
 
 
@@ -49,28 +57,46 @@ def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
     """Return what each part is. The first one has the job's name, terminal and input."""
     first = msgspec.structs.replace(spec, where=both(spec.where, "parallel"))
     other = msgspec.structs.replace(first, tty=None, stderr_apart=False, display=False)
+    parts = [Part(spec.job, index, chosen.nodes, chosen.each, lose_part=chosen.lose_part) for index in range(chosen.nodes)]
+    return named([msgspec.structs.replace(other if part.index else first, part=part) for part in parts], spec.job)
+
+
+def named(specs: Sequence[JobSpec], job: str) -> list[JobSpec]:
+    """Return the parts of a job, of which the first is part 0, as those of a job of another name."""
     return [
-        msgspec.structs.replace(other if index else first, job=job_id(os.urandom(8)) if index else spec.job, part=Part(spec.job, index, chosen.nodes, chosen.each))
-        for index in range(chosen.nodes)
+        msgspec.structs.replace(spec, job=job_id(os.urandom(8)) if at else job, part=msgspec.structs.replace(_part(spec), of=job))
+        for at, spec in enumerate(specs)
     ]
 
 
-class ParallelRun:
-    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`."""
+def _part(spec: JobSpec) -> Part:
+    assert spec.part is not None
+    return spec.part
 
-    def __init__(self, spec: JobSpec, chosen: RunOptions, pool: NodePool, place: Place, follow: Follow, own: Callable[[JobSpec], JobSpec]) -> None:
+
+class ParallelRun:
+    """See aem/agent/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`.
+
+    `specs`: of the parts in their order, from part 0 on. Of a job that goes on from a checkpoint some of the `count` may be gone.
+    """
+
+    def __init__(
+        self, specs: list[JobSpec], count: int, *, pool: NodePool, place: Place, follow: Follow, own: Callable[[JobSpec], JobSpec], no_stdin: bool
+    ) -> None:
+        spec = specs[0]
         self._own = own
         self.token = spec.job
-        self.wants_tty = spec.tty is not None and not chosen.no_stdin
-        self.program_words = len(spec.argv)
-        self.reads_input = not chosen.no_stdin
+        self.wants_tty = spec.tty is not None and not no_stdin
+        self.program_words = 0 if spec.resume else len(spec.argv)
+        self.reads_input = not no_stdin
         self.replay_bytes_max = 0
-        self._specs = parts_of(spec, chosen)
-        self._chosen = chosen
+        self._specs = specs
+        self._count = count
+        self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
         self._pool = pool
         self._place = place
         self._follow = follow
-        self._runs: list[RemoteRun] = []
+        self._runs: dict[int, RemoteRun] = {}
         self._living: set[int] = set()
         self._is_placed = asyncio.Event()
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
@@ -83,14 +109,17 @@ class ParallelRun:
     async def _start(self) -> None:
         try:
             await self._place_all()
-            nodes = [run.node for run in self._runs]
-            await asyncio.gather(*(self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, JOIN_S) for run in self._runs))
+            roster = self._roster().to_wire()
+            await asyncio.gather(*(self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S) for run in self._runs.values()))
         except XosError as error:
             if self._outcome is None:
                 await self._events.put(Message(f"xos: {error.line()}"))
                 await self._end({"code": error.exit_code}, signal.SIGKILL)
         else:
             self._is_placed.set()
+
+    def _roster(self) -> Roster:
+        return Roster(tuple(self._runs[index].node if index in self._runs else "" for index in range(self._count)))
 
     async def _place_all(self) -> None:
         """Start the parts in the order of their nodes' names. If a node refuses, begin anew without it: no program has run yet."""
@@ -105,23 +134,25 @@ class ParallelRun:
                 try:
                     placed = await self._place(spec, 1, frozenset(), self._say)
                 except XosError as error:
+                    if error.code in NO_NODE_HELPS:
+                        raise
                     refused[node] = error
                     await self._withdraw()
                     break
-                self._runs.append(self._follow(spec, placed))
+                self._runs[_part(spec).index] = self._follow(spec, placed)
             else:
-                self._living = set(range(count))
-                for index, run in enumerate(self._runs):
+                self._living = set(self._runs)
+                for index, run in self._runs.items():
                     self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
                 return
 
     async def _withdraw(self) -> None:
-        runs, self._runs = self._runs, []
-        for run in runs:
+        runs, self._runs = self._runs, {}
+        for run in runs.values():
             await run.signal(signal.SIGKILL)
             run.detach()
         self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
-        self._specs = parts_of(msgspec.structs.replace(self._specs[0], job=self.token), self._chosen)
+        self._specs = named(self._specs, self.token)
 
     def _say(self, text: str) -> None:
         with contextlib.suppress(asyncio.QueueFull):
@@ -140,18 +171,18 @@ class ParallelRun:
         has_failed = record.get("code") != 0
         if self._outcome is None and index and has_failed:
             how = f"signal {record['signal']}" if record.get("signal") else f"exit code {record.get('code')}"
-            await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._chosen.lose_part else 'ends'}"))
+            await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._lose_part else 'ends'}"))
         if self._outcome is None and has_failed:  # its node may be unable to say so
             await self._tell_gone(index)
-        ends_job = (has_failed or not self._chosen.each) if not index else has_failed and not self._chosen.lose_part
+        ends_job = (has_failed or not self._each) if not index else has_failed and not self._lose_part
         if ends_job or not self._living:
             await self._end(record if ends_job else {"code": 0}, signal.SIGTERM)
 
     async def _tell_gone(self, index: int) -> None:
-        nodes = without([run.node for run in self._runs], index)
+        roster = self._roster().without(index).to_wire()
         for run in [self._runs[at] for at in sorted(self._living)]:
             with contextlib.suppress(XosError):  # then the next one passes it on
-                await self._pool.call(run.node, "part.join", {"job": run.token, "nodes": nodes}, TELL_S)
+                await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, TELL_S)
                 return
 
     async def _end(self, record: dict[str, Any], number: int) -> None:
@@ -169,7 +200,7 @@ class ParallelRun:
         await self._signal_all(signal.SIGKILL)
 
     async def _signal_all(self, number: int, *, group: bool = False) -> None:
-        for index, run in enumerate(self._runs):
+        for index, run in self._runs.items():
             if index in self._living or not self._living:
                 await run.signal(number, group=group)
 
@@ -187,26 +218,26 @@ class ParallelRun:
             if number in ENDING_SIGNALS:
                 self._starting.cancel()
                 await self._end({"code": None, "signal": number, "core": False}, signal.SIGKILL)
-        elif self._chosen.each or number == signal.SIGKILL:
+        elif self._each or number == signal.SIGKILL:
             await self._signal_all(number, group=group)
         elif self._runs:
             await self._runs[0].signal(number, group=group)
 
     async def winsize(self, rows: int, cols: int) -> None:
-        for run in self._runs[:1]:
-            await run.winsize(rows, cols)
+        if self._runs:
+            await self._runs[0].winsize(rows, cols)
 
     async def renice(self, nice: int) -> None:
-        for run in self._runs:
+        for run in self._runs.values():
             await run.renice(nice)
 
     async def output_broken(self, stream: int) -> None:
-        for run in self._runs:
+        for run in self._runs.values():
             await run.output_broken(stream)
 
     def detach(self) -> None:
         self._beside.cancel()
-        for run in self._runs:
+        for run in self._runs.values():
             run.detach()
 
 
@@ -218,16 +249,73 @@ async def add_part(spec: JobSpec, pool: NodePool, place: Place, own: Callable[[J
     """
     (job, first), where = host, both(spec.where, "parallel")
     node = pool.ordered(await pool.candidates(where, spec.node), frozenset())[0].node
-    nodes = (await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))["nodes"]
-    spec = own(msgspec.structs.replace(spec, where=where, node=node, part=Part(job, len(nodes) - 1, len(nodes), is_late=True)))
+    roster = roster_in(await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))
+    part = Part(job, len(roster.nodes) - 1, len(roster.nodes), is_late=True, is_pinned=spec.node is not None)
+    spec = own(msgspec.structs.replace(spec, where=where, node=node, part=part))
     try:
         placed = await place(spec, 1, frozenset(), log.info)
     except XosError:
-        await pool.call(first, "part.join", {"job": job, "nodes": without(nodes, len(nodes) - 1)}, JOIN_S)
+        await pool.call(first, "part.join", {"job": job, **roster.without(part.index).to_wire()}, JOIN_S)
         raise
     with contextlib.suppress(RemoteError):  # it has ended already
-        await pool.call(node, "part.join", {"job": spec.job, "nodes": nodes}, JOIN_S)
+        await pool.call(node, "part.join", {"job": spec.job, **roster.to_wire()}, JOIN_S)
     return spec, placed
+
+
+def is_driver(command: str) -> bool:
+    """Tell by its command in a listing whether a job holds a detached parallel job."""
+    return command.startswith(f"{DRIVER} run --nodes=")
+
+
+async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, dict[str, Any]]:
+    """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
+
+    `known`: nodes to ask in any case: a busy one is late for the question to all. Raises Unreachable.
+    """
+
+    async def rows_of(node: str) -> list[dict[str, Any]]:
+        try:
+            return list((await pool.call(node, "job.list"))["jobs"])
+        except XosError as error:
+            log.info("node %s lists no parts: %s", node, error)
+            return []
+
+    nodes = {*known, *(one.node for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S))}
+    lists = await asyncio.gather(*map(rows_of, nodes))
+    rows = [row for rows in lists for row in rows if not has_ended(row)]
+    if any(row["job"] == job and is_driver(row["command"]) for row in rows):
+        job = next((row["part_of"] for row in rows if "part_of" in row and [one.job for one in ancestors_in(row.get("ancestors"))[-1:]] == [job]), job)
+    rows = [row for row in rows if row.get("part_of") == job]
+    return {row["part"]: row for row in sorted(rows, key=lambda row: (row["part"], row["attempt"]))}
+
+
+async def tell_moves(pool: NodePool, user: str, job: str) -> None:
+    """A part of a job has moved: tell all where all are, until each has heard.
+
+    The node that it has left tells them, too. But that may die, and of two parts that move at once neither finds the other.
+    """
+    end_s = time.monotonic() + TELL_FOR_S
+    while time.monotonic() < end_s:
+        try:
+            if await _tell_moves_once(pool, await parts_running(pool, user, job)):
+                return
+        except XosError as error:
+            log.info("the parts of %s are not found: %s", job, error)
+        await asyncio.sleep(TELL_AGAIN_S)
+
+
+async def _tell_moves_once(pool: NodePool, rows: dict[int, dict[str, Any]]) -> bool:
+    news = Roster(moves=tuple(Move(index, row["attempt"], row["node"]) for index, row in rows.items() if row["attempt"] > 1))
+
+    async def has_heard(row: dict[str, Any]) -> bool:
+        try:
+            known = roster_in(await pool.call(row["node"], "part.moved", {"job": row["job"], **news.to_wire()}, JOIN_S))
+        except XosError as error:
+            log.info("part %s hears of no move: %s", row["job"], error)
+            return error.code == "not-for-you"  # a job's agent, and a part that a log-in has added: the others pass it on
+        return rows.keys() >= set(known.living)
+
+    return all(await asyncio.gather(*map(has_heard, rows.values())))
 
 
 def is_open(one: Candidate) -> bool:
