@@ -312,12 +312,16 @@ libc.munmap(ctypes.c_void_p(place), ctypes.c_size_t(4096))
 go_on()
 """)
     assert program.until_waiting() == ["b'yes'"]
+    wait_for(lambda: grid.mounts[0].ask("fs.status")["passthrough"]["open"] == 1, "the kernel's word that one file is closed")
     grid.mounts[0].kill_and_restart()
     assert (job.there / "f").read_bytes()[:5] == (job.there / "closed").read_bytes()[:5] == b"first"
     program.goes_on()
     assert (job.there / "f").read_bytes()[:5] == b"later"
     program.goes_on()
-    wait_for(lambda: (job.there / "closed").read_bytes()[:5] == b"later", "the end of the mapping")
+    try:
+        wait_for(lambda: (job.there / "closed").read_bytes()[:5] == b"later", "the end of the mapping")
+    except RuntimeError as error:
+        pytest.fail(f"{error}\n{grid.mounts[0].ask('fs.status')}\n{grid.mounts[0].text()[-2000:]}")
 
 
 def test_locks_are_held_all_the_time_and_given_back_at_close(grid, job):
