@@ -242,7 +242,7 @@ async def test_the_bank_of_the_page_does_what_it_says(grid, folder):
 
 
 TELLER = """
-import random, sys
+import contextlib, random, sys
 from xtreemos import oss
 
 bank = oss.space("sim.bank")
@@ -259,7 +259,7 @@ for count in range(int(sys.argv[1])):
     if count % 5:
         move(source, target, count)
     else:
-        with oss.transaction():
+        with contextlib.suppress(oss.Conflict), oss.transaction():  # a server's death can outlast a turn: nothing is written then
             bank[source].value -= 1
             bank[target].value += 1
 print("done")
