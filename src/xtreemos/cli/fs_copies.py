@@ -127,5 +127,5 @@ async def _row(vo: str | None, path: str, name: str) -> dict[str, Any]:
     rows = await ask(vo, "volumes", name=path)
     found = next((row for row in rows if row["name"] == name), None)
     if found is None:
-        raise UsageError(f"there is no volume {name[:64]!r}", "`xos fs volumes` lists them")
+        raise UsageError(f"there is no volume {name[:64]!r}", "`xos fs volumes` lists them; for a file or folder write ./NAME")
     return {"copies": 1, "spread": "owner", **found}
