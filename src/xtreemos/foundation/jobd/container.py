@@ -82,8 +82,8 @@ class Runtime:
             options.append(f"inherit-fd fd[{FDS_FROM}]:{pipes.pop(STDERR)}")
         # crun has noted what init has as 0, 1 and 2, and init has let go of them
         Path(request.restore.images, "descriptors.json").write_text(json.dumps([pipes.get(number, "/dev/null") for number in range(3)]))
-        terminal = {"CRIU_TAKE_TERMINAL": str(saved.foreground)} if request.stdio is Stdio.PTY else {}
-        return self.criu_env(request, options) | terminal | {"CRIU_FREEZE_FILE": str(group / "cgroup.freeze")}
+        terminal = {"CRIU_TAKE_TERMINAL": str(saved.foreground), "CRIU_TERMINAL_SIZE": f"{request.rows} {request.cols}"}
+        return self.criu_env(request, options) | (terminal if request.stdio is Stdio.PTY else {}) | {"CRIU_FREEZE_FILE": str(group / "cgroup.freeze")}
 
     def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None) -> int:
         """Start `argv` with `fds` as 0, 1, 2, ... and crun's program open; return its process id. `fds` stay open here."""

@@ -3,7 +3,8 @@
  * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
  * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it. The value is the process group in the foreground, which CRIU forgets if the terminal
  * was opened twice. And CRIU saves an open /dev/tty only of a session leader in the foreground, which
- * `less` or a shell in a job never is; so it is shown the terminal that /dev/tty stands for.
+ * `less` or a shell in a job never is; so it is shown the terminal that /dev/tty stands for. CRIU_TERMINAL_SIZE, rows and columns, is set before
+ * anybody has the terminal: when CRIU sets it, the job gets a SIGWINCH that interrupts no call, for which nano drops the next key.
  *
  * A restore that does not run yet. CRIU_FREEZE_FILE names the job's cgroup.freeze; it is set before CRIU lets go of the first process. So a node
  * can have a job complete before anybody decides that it runs there.
@@ -113,6 +114,9 @@ static void take_terminal(int master)
     done = 1;
     int terminal = ioctl(master, TIOCSPTLCK, &unlocked) ? -1 : ioctl(master, TIOCGPTPEER, O_RDWR | O_NOCTTY);
     if (terminal < 0) return;
+    const char *said = getenv("CRIU_TERMINAL_SIZE");
+    struct winsize size = {0};
+    if (said && sscanf(said, "%hu %hu", &size.ws_row, &size.ws_col) == 2) ioctl(terminal, TIOCSWINSZ, &size);
     ioctl(terminal, TIOCSCTTY, 0);
     close(terminal);
 }
