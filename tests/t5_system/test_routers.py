@@ -73,9 +73,9 @@ def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four
     assert four.out(script, node="n3").split() == ["n3", "n4", "n4"]
 
 
-@pytest.mark.parametrize(("kind", "ranks"), [("openmpi", 6), ("mpich", 3)])
+@pytest.mark.parametrize(("kind", "ranks"), [("openmpi", 6), ("mpich", 2)])
 def test_a_token_goes_round_a_ring(four, kind, ranks):
-    """Debian 12's MPICH hangs in MPI_Finalize with six ranks over TCP, also without a grid."""
+    """Debian 12's MPICH often hangs in MPI_Finalize with three ranks or more over TCP, also without a grid."""
     if not shutil.which(f"mpicc.{kind}"):
         pytest.skip(f"no {kind}: tools/parallel-clients.sh")
     assert four.out(f"mpicc.{kind} -x c - -o ring; {THREE} mpirun.{kind} -n {ranks} ./ring", stdin=RING.encode(), timeout_s=300) == f"{ranks}\n"
