@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -9,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -268,3 +270,17 @@ class Grid:
         """Set, as its owner, whether a node that nobody reaches lets members come by a relay; it holds from its next start."""
         path = self.file(node, "/var/lib/xtreemos/node/node.json")
         path.write_text(json.dumps({**json.loads(path.read_text()), "calls_out": allowed}))
+
+
+@contextlib.contextmanager
+def own_lab(name: str, *options: str, timeout_s: float = 120.0) -> Iterator[Grid]:
+    """A lab that is started with these options and taken down again; with XOS_T5_LAB=NAME that one, which is up and stays so."""
+    if kept := os.environ.get("XOS_T5_LAB"):
+        yield Grid(kept)
+        return
+    grid = Grid(name)
+    try:
+        grid.lab("up", *options, timeout_s=timeout_s)
+        yield grid
+    finally:
+        grid.lab("down")

@@ -13,21 +13,14 @@ import pexpect
 import pytest
 
 from kits.ghost import Agent, build, python_ghost
-from kits.grid import Grid, Shell
+from kits.grid import Shell, own_lab
 
 
 @pytest.fixture(scope="session")
 def grid():
     """Two nodes, n1 the core, alice and bob in VO demo."""
-    kept = os.environ.get("XOS_T5_LAB")
-    one = Grid(kept or f"t5-{os.getpid()}-grid")
-    try:
-        if not kept:
-            one.lab("up", "--nodes", "2", "--core", "1")
+    with own_lab(f"t5-{os.getpid()}-grid", "--nodes", "2", "--core", "1") as one:
         yield one
-    finally:
-        if not kept:
-            one.lab("down")
 
 
 @pytest.fixture(scope="module")

@@ -7,7 +7,7 @@ import os
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import own_lab, until
 
 pytestmark = pytest.mark.timeout(300)
 KEPT = "/var/lib/xtreemos/node/reservations.json"
@@ -16,16 +16,9 @@ RULES = "/var/lib/xtreemos/node/policy.cedar"
 
 @pytest.fixture(scope="module")
 def lab():
-    kept = os.environ.get("XOS_T5_LAB")
-    one = Grid(kept or f"t5-{os.getpid()}-reserve")
-    try:
-        if not kept:
-            one.lab("up", "--nodes", "2", "--core", "1")
+    with own_lab(f"t5-{os.getpid()}-reserve", "--nodes", "2", "--core", "1") as one:
         until(lambda: len(json.loads(one.out("xos nodes --json"))) == 2, "both nodes answer")
         yield one
-    finally:
-        if not kept:
-            one.lab("down")
 
 
 def listed(lab, user="alice"):

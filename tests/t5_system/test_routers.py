@@ -11,7 +11,7 @@ import shutil
 
 import pytest
 
-from kits.grid import ROOT, Grid, until
+from kits.grid import ROOT, Grid, own_lab, until
 from kits.services import WEB, furnish
 
 CLIENTS = ROOT / "build" / "parallel-clients"
@@ -48,15 +48,8 @@ pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_ROUTERS"), reason="a la
 
 @pytest.fixture(scope="module")
 def four():
-    kept = os.environ.get("XOS_T5_LAB")
-    grid = Grid(kept or f"routers{os.getpid()}")
-    try:
-        if not kept:
-            grid.lab("up", "--nodes", "4", "--core", "1", "--with", "routers", timeout_s=400)
+    with own_lab(f"routers{os.getpid()}", "--nodes", "4", "--core", "1", "--with", "routers", timeout_s=400) as grid:
         yield grid
-    finally:
-        if not kept:
-            grid.lab("down")
 
 
 def client(grid: Grid, name: str) -> str:

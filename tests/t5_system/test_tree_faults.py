@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import own_lab, until
 
 BACK_S = 120.0
 SLOTS = 3
@@ -41,15 +41,8 @@ pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_TREE_FAULTS"), reason="
 @pytest.fixture(scope="module")
 def four():
     """Alice is logged in on n1, where her home is."""
-    kept = os.environ.get("XOS_T5_LAB")
-    grid = Grid(kept or f"trees{os.getpid()}")
-    try:
-        if not kept:
-            grid.lab("up", "--nodes", "4", "--core", "3", timeout_s=400)
+    with own_lab(f"trees{os.getpid()}", "--nodes", "4", "--core", "3", timeout_s=400) as grid:
         yield grid
-    finally:
-        if not kept:
-            grid.lab("down")
 
 
 @pytest.fixture
