@@ -8,8 +8,14 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.jobspec import PARTS_MAX, merged, without
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 from xtreemos.names import check_node
+
+
+class Unsettled(TryLater):
+    """A part of a parallel job has a connection that is just being opened or closed, or other parts come or go. It runs on where it is."""
+
+    code = "part-unsettled"
 
 
 class Move(msgspec.Struct, frozen=True, array_like=True, order=True):
@@ -58,7 +64,7 @@ class Roster(msgspec.Struct, frozen=True):
 
     def to_wire(self) -> dict[str, Any]:
         """Return `{nodes, moves}`."""
-        return msgspec.to_builtins(self)  # type: ignore[no-any-return]
+        return dict(msgspec.to_builtins(self))
 
 
 def roster_in(params: Mapping[str, Any]) -> Roster:

@@ -21,11 +21,11 @@ from xtreemos.aem.agent.parallel import is_driver, named, parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
-from xtreemos.aem.agent.together import UNSETTLED, save_parts
+from xtreemos.aem.agent.together import save_parts
 from xtreemos.aem.course import by_itself
 from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
 from xtreemos.aem.manager.model import moved_to
-from xtreemos.aem.roster import roster_in
+from xtreemos.aem.roster import Unsettled, roster_in
 from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError, XosError
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id
@@ -77,7 +77,7 @@ async def _settled(work: Callable[[], Awaitable[T]]) -> T:
         try:
             return await work()
         except XosError as error:
-            if error.code != UNSETTLED:
+            if error.code != Unsettled.code:
                 raise
         await asyncio.sleep(UNSETTLED_AGAIN_S)
     return await work()

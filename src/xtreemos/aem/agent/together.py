@@ -8,11 +8,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from xtreemos.aem.agent.nodes import NodePool
-from xtreemos.errors import RemoteError, TryLater, XosError
+from xtreemos.aem.roster import Unsettled
+from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import cancel_all
-
-UNSETTLED = "part-unsettled"
 
 
 async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name: str, remove: Callable[[str], Awaitable[Any]]) -> dict[str, Any]:
@@ -46,8 +45,7 @@ async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name
 
 
 def _absent(index: int) -> RemoteError:
-    error = TryLater(f"its part p{index} has ended, is just beginning or moving, or does not answer", "see `xos ps`")
-    return RemoteError({**error.to_wire(), "code": UNSETTLED})
+    return RemoteError(Unsettled(f"its part p{index} has ended, is just beginning or moving, or does not answer", "see `xos ps`").to_wire())
 
 
 async def _step(calls: Mapping[int, ClientCall], word: dict[str, Any] | None) -> dict[int, dict[str, Any]]:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, gather
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.model import MovedTo
-from xtreemos.aem.roster import Roster
+from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import Tasks
@@ -26,7 +26,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import members, trust
 from xtreemos.node.moves.arriving import WAITS_S
-from xtreemos.node.moves.model import Image, NotMoved, Unsettled
+from xtreemos.node.moves.model import Image, NotMoved
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.vo.runtime import VoRuntime
 

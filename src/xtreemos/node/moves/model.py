@@ -29,12 +29,6 @@ class NotMoved(TryLater):
     code = "not-moved"
 
 
-class Unsettled(TryLater):
-    """A part of a parallel job has a connection that is just being opened or closed, or other parts come or go. It runs on where it is."""
-
-    code = "part-unsettled"
-
-
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 

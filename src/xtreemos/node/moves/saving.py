@@ -17,7 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.roster import Roster
+from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
 from xtreemos.foundation import netsockets
@@ -31,7 +31,7 @@ from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import tmpfiles
 from xtreemos.node.moves.locks import Locks
-from xtreemos.node.moves.model import CannotMove, Image, Unsettled
+from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.parts import layout, packets
