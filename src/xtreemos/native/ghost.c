@@ -45,6 +45,7 @@
 #include <unistd.h>
 
 #include "ghost_streams.h"
+#include "pack.h"
 
 enum {
     PART_BYTES = 60000,      /* one message of a long hello */
@@ -196,76 +197,45 @@ static int find_agent_folder(char *folder, size_t n)
     return is_private(folder);
 }
 
-/* ---- hello: MessagePack by hand ---- */
+/* ---- hello ---- */
 
-static unsigned char *hello;
-static size_t hello_bytes, hello_room;
-
-static void put(const void *data, size_t n)
-{
-    if (hello_bytes + n > hello_room) {
-        hello_room = (hello_bytes + n) * 2 + 4096;
-        hello = realloc(hello, hello_room);
-        if (!hello) {
-            say("out of memory");
-            _exit(1);
-        }
-    }
-    memcpy(hello + hello_bytes, data, n);
-    hello_bytes += n;
-}
-
-static void put_head(unsigned char kind, uint64_t value, int width)
-{
-    unsigned char b[9] = {kind};
-    for (int i = 0; i < width; i++)
-        b[1 + i] = (unsigned char)(value >> (8 * (width - 1 - i)));
-    put(b, (size_t)width + 1);
-}
-
-static void put_uint(uint64_t v) { put_head(0xcf, v, 8); }
-static void put_int(int64_t v) { put_head(0xd3, (uint64_t)v, 8); }
-static void put_bool(int v) { put_head(v ? 0xc3 : 0xc2, 0, 0); }
-static void put_array(size_t n) { put_head(0xdd, n, 4); }
-static void put_map(size_t n) { put_head(0xdf, n, 4); }
-static void put_bytes(const char *s) { put_head(0xc6, strlen(s), 4), put(s, strlen(s)); }
-static void put_key(const char *s) { put_head((unsigned char)(0xa0 | strlen(s)), 0, 0), put(s, strlen(s)); }
+static struct buffer hello;
 
 static void put_strings(const char *key, char **list)
 {
     size_t n = 0;
     while (list[n])
         n++;
-    put_key(key);
-    put_array(n);
+    put_string(&hello, key);
+    put_array(&hello, n);
     for (size_t i = 0; i < n; i++)
-        put_bytes(list[i]);
+        put_bytes(&hello, list[i]);
 }
 
 static void put_limits(void)
 {
-    put_key("rlimits");
-    put_array(RLIM_NLIMITS);
+    put_string(&hello, "rlimits");
+    put_array(&hello, RLIM_NLIMITS);
     for (int i = 0; i < RLIM_NLIMITS; i++) {
         struct rlimit r = {RLIM_INFINITY, RLIM_INFINITY};
         getrlimit((__rlimit_resource_t)i, &r);
-        put_array(2);
-        put_uint(r.rlim_cur);
-        put_uint(r.rlim_max);
+        put_array(&hello, 2);
+        put_uint(&hello, r.rlim_cur);
+        put_uint(&hello, r.rlim_max);
     }
 }
 
 static void put_terminal(void)
 {
-    put_key("tty");
+    put_string(&hello, "tty");
     if (terminal < 0) {
-        put_head(0xc0, 0, 0);
+        put_nil(&hello);
         return;
     }
-    put_map(3);
-    put_key("rows"), put_uint(last_size.ws_row);
-    put_key("cols"), put_uint(last_size.ws_col);
-    put_key("termios_ok"), put_bool(may_be_raw);
+    put_map(&hello, 3);
+    put_string(&hello, "rows"), put_uint(&hello, last_size.ws_row);
+    put_string(&hello, "cols"), put_uint(&hello, last_size.ws_col);
+    put_string(&hello, "termios_ok"), put_bool(&hello, may_be_raw);
 }
 
 /* Path of the folder we are in; "" if there is none, or it leads elsewhere. XtreemFS has the kernel drop names that another node may have changed:
@@ -294,22 +264,22 @@ static void make_hello(char **argv, const char *folder, const int *ignored, size
 {
     mode_t mask = umask(0);
     umask(mask);
-    put_map(11);
+    put_map(&hello, 11);
     put_strings("argv", argv);
     put_strings("env", environ);
-    put_key("cwd"), put_bytes(folder);
-    put_key("umask"), put_uint(mask);
-    put_key("pid"), put_uint((uint64_t)getpid());
-    put_key("pgrp"), put_uint((uint64_t)getpgrp());
+    put_string(&hello, "cwd"), put_bytes(&hello, folder);
+    put_string(&hello, "umask"), put_uint(&hello, mask);
+    put_string(&hello, "pid"), put_uint(&hello, (uint64_t)getpid());
+    put_string(&hello, "pgrp"), put_uint(&hello, (uint64_t)getpgrp());
     put_limits();
-    put_key("nice"), put_int(getpriority(PRIO_PROCESS, 0));
+    put_string(&hello, "nice"), put_int(&hello, getpriority(PRIO_PROCESS, 0));
     put_terminal();
-    put_key("isatty"), put_array(3);
+    put_string(&hello, "isatty"), put_array(&hello, 3);
     for (int i = 0; i < 3; i++)
-        put_bool(is_terminal[i]);
-    put_key("ignored"), put_array(ignored_count);
+        put_bool(&hello, is_terminal[i]);
+    put_string(&hello, "ignored"), put_array(&hello, ignored_count);
     for (size_t i = 0; i < ignored_count; i++)
-        put_uint((uint64_t)ignored[i]);
+        put_uint(&hello, (uint64_t)ignored[i]);
 }
 
 /* Standard descriptors that are no terminal, in order; then, if we may go raw, the terminal: only for the agent to put its
@@ -329,10 +299,10 @@ static int send_hello(void)
 {
     int fds[4], fd_count = collect_fds(fds);
     size_t at = 0;
-    for (; hello_bytes - at > PART_BYTES; at += PART_BYTES)
-        if (send_with_fds('h', hello + at, PART_BYTES, NULL, 0) < 0)
+    for (; hello.to - at > PART_BYTES; at += PART_BYTES)
+        if (send_with_fds('h', hello.bytes + at, PART_BYTES, NULL, 0) < 0)
             return -1;
-    return send_with_fds('H', hello + at, hello_bytes - at, fds, fd_count);
+    return send_with_fds('H', hello.bytes + at, hello.to - at, fds, fd_count);
 }
 
 /* ---- terminal ---- */
@@ -491,7 +461,7 @@ static void let_through(int sig)
     sigprocmask(SIG_UNBLOCK, &one, NULL);
 }
 
-static int put_text(const char *path, const char *text)
+static int write_text(const char *path, const char *text)
 {
     int fd = open(path, O_WRONLY | O_CLOEXEC);
     ssize_t n = fd < 0 ? -1 : write(fd, text, strlen(text));
@@ -512,8 +482,8 @@ static int dump_unseen(void)
         return 0;
     snprintf(users, sizeof users, "%u %u 1", geteuid(), geteuid());
     snprintf(groups, sizeof groups, "%u %u 1", getegid(), getegid());
-    return unshare(CLONE_NEWUSER | CLONE_NEWNS) == 0 && put_text("/proc/self/setgroups", "deny") == 0 &&
-           put_text("/proc/self/uid_map", users) == 0 && put_text("/proc/self/gid_map", groups) == 0 &&
+    return unshare(CLONE_NEWUSER | CLONE_NEWNS) == 0 && write_text("/proc/self/setgroups", "deny") == 0 &&
+           write_text("/proc/self/uid_map", users) == 0 && write_text("/proc/self/gid_map", groups) == 0 &&
            mount("none", "/tmp", "tmpfs", 0, "size=64k") == 0 && chdir("/tmp") == 0 && setrlimit(RLIMIT_CORE, &small) == 0;
 }
 
@@ -669,8 +639,7 @@ static void on_accepted(const char *data, size_t n)
     knock_until_ms = 0;
     if (asks_again)
         return;
-    free(hello);
-    hello = NULL;
+    release(&hello);
 }
 
 /* `ps`, `pgrep` and `killall` find the program: it gives us its name, and its words go to the front of ours. */

@@ -5,6 +5,7 @@
  * A source keeps every byte until it is acknowledged, and has at most WINDOW_BYTES under way. On a new connection it sends again all that it
  * keeps; a sink skips what it has. So neither needs to know how far the other came. Little-endian machines only, as all that we run on.
  */
+#pragma once
 #include <stdint.h>
 #include <stdlib.h>
 #include <string.h>
