@@ -25,6 +25,8 @@ job=$(xos sub --node $there -- sh -c 'echo out; exit 4'); xos wait $job; [ $? = 
 job=$(xos sub --node $there -- sleep 1000)
 timeout 20 sh -c "until xos ps | grep $job | grep running | grep -q $there; do sleep 0.05; done" || fail ps
 xos kill $job; xos wait $job; [ $? = 143 ] || fail kill
+xos ssh-config >/tmp/ssh-config
+echo hi | ssh -F /tmp/ssh-config -tt $there 'read word; echo $word$word' 2>&1 | grep -q hihi || fail a terminal by ssh
 rm -f to from; echo $here >to
 [ "$(xos run --node $there -- sh -c 'cat to; hostname >from')" = $here ] || fail a file written here
 [ "$(cat from)" = $there ] || fail a file written there
@@ -80,7 +82,13 @@ def _check(grid: Grid, here: str, there: str) -> None:
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     new = Grid(old.name)
-    _upgrade(new, "n3")
+    old.out("xos ssh-config >/tmp/ssh-config")
+    argv = old.inside("n1", "ssh", "-F", "/tmp/ssh-config", "-tt", "n3", "echo up; read word; exit $word", user="alice")
+    with subprocess.Popen(argv, env=old.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as session:
+        assert session.stdout.readline() == b"up\r\n"
+        _upgrade(new, "n3")
+        session.communicate(b"6\n")
+    assert session.returncode == 6, "an ssh session goes on over the upgrade of its node"
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
     refused = new.sh(f"xos sub --after {new.out('xos sub -- true', node='n3').strip()} -- true", node="n3")

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import random
 import shutil
 import subprocess
+import threading
 import time
 
 import pexpect
@@ -166,6 +168,73 @@ def test_an_interactive_shell_goes_on_when_xosd_is_killed(grid, config):
         assert shell.exitstatus == 4
     finally:
         shell.close(force=True)
+
+
+RAW = "stty raw -echo; printf READY; exec"
+
+
+@pytest.mark.parametrize("way", ["ssh {config} -t n2 '{script}'", "xos run --node n2 -- sh -c '{script}'"])
+def test_keys_are_echoed_while_all_python_stands_still(grid, config, way):
+    argv = grid.inside("n1", "bash", "-c", "exec " + way.format(config=config, script=f"{RAW} dd bs=1 count=4 status=none"), user="alice")
+    daemons = f"{grid.pid('n2', 'xosd')} {grid.pid('n2', 'jobd')}"
+    with pexpect.spawn(argv[0], argv[1:], env=grid.env, timeout=WAIT_S) as terminal:
+        terminal.expect("READY")
+        terminal.send("a")
+        terminal.expect("a")
+        agents = grid.out("pgrep -u alice -d ' ' -f 'xtreemos[.]aem[.]agent'", user=None).strip()
+        try:
+            grid.out(f"kill -STOP {daemons}", user=None, node="n2")
+            grid.out(f"kill -STOP {agents}", user=None)
+            terminal.send("bcd")
+            terminal.expect("bcd")
+        finally:
+            grid.out(f"kill -CONT {daemons}", user=None, node="n2")
+            grid.out(f"kill -CONT {agents}", user=None)
+        terminal.expect(pexpect.EOF)
+    assert terminal.exitstatus == 0
+
+
+def test_a_terminal_loses_and_repeats_nothing_when_carrier_and_xosd_are_killed(grid, config):
+    victims, piece_bytes = ["^xos-carrier node"] * 6 + ["-m xtreemos.node.xosd"] + ["^xos-carrier node"] * 3, 700_000
+    sent = random.Random(1).randbytes(piece_bytes * (len(victims) + 2))
+    argv = grid.inside("n1", "bash", "-c", f"exec ssh {config} -tt -e none n2 '{RAW} head -c {len(sent)}'", user="alice")
+    with subprocess.Popen(argv, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as session:
+        assert session.stdout.read(5) == b"READY"
+        typist = threading.Thread(target=lambda: (session.stdin.write(sent), session.stdin.flush()))
+        typist.start()
+        got = b""
+        for victim in victims:
+            got += session.stdout.read(piece_bytes)
+            until(lambda: grid.sh(f"pkill -9 -f -- '{victim}'", user=None, node="n2").returncode == 0, victim)  # noqa: B023  # called at once
+        got += session.stdout.read()
+        typist.join()
+    assert (session.returncode, got == sent) == (0, True)
+    until(lambda: grid.sh(f"ssh {config} n2 true").returncode == 0, "ssh is offered again")
+
+
+ASK_FOR_LINKS = """
+import asyncio, os, pathlib, sys
+from xtreemos.errors import XosError
+from xtreemos.fabric import rpc
+async def ask():
+    os.setuid(int(sys.argv[1]))
+    peer = await rpc.connect_unix(pathlib.Path("/run/xtreemos/ssh.sock"))
+    for _ in range(2):
+        try:
+            await (call := peer.open("ssh.carry")).result()
+            print(len(call.fds))
+        except XosError as error:
+            print(error.code)
+asyncio.run(ask())
+"""
+
+
+def test_only_a_grid_user_gets_a_link_and_only_one_for_a_connection(grid, config):
+    def answers(uid: str) -> list[str]:
+        return grid.out(f"{grid.python} - {uid}", user=None, node="n2", stdin=ASK_FOR_LINKS.encode()).split()
+
+    assert answers(grid.out(f"ssh {config} n2 id -u").strip()) == ["1", "usage"]
+    assert answers("0") == answers("65534") == ["not-for-you"] * 2
 
 
 def test_a_job_that_ignores_the_hang_up_ends_when_the_client_is_killed(grid, config):

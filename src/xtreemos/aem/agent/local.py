@@ -31,7 +31,7 @@ class LocalNode:
                 self._peer = await rpc.connect_unix(self._socket)
             answer = await self._peer.call("fds.deposit", {"vo": vo}, fds=descriptors, timeout_s=DEPOSIT_S)
         except XosError:
-            return None  # the bytes go the long way then
+            return None  # the bytes go by the carriers then
         return str(answer["ticket"])
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ CHANNEL = 1  # of a long way, which has a link of its own
 
 
 class Link:
-    """A `carry` call: a connection from a log-in's carrier. It lives as long as the call, and the attachments that go by it as long as it does."""
+    """A `carry` call: a connection from a log-in's carrier, or without a key from the front of an ssh session. It lives as long as the call, and the attachments that go by it as long as it does."""
 
     def __init__(self, carrier: Carrier, line: tuple[Connection, int], fd: int, key: bytes, known: dict[int, Link]) -> None:
         """It stands in `known` while it is up."""

@@ -243,7 +243,7 @@ class Jobd:
     def _carry(self, connection: Connection, frame: Frame, params: Any) -> None:
         fds, key = connection.take_fds(1) or [], params.get("key") if isinstance(params, dict) else None
         try:
-            if not fds or not isinstance(key, bytes) or len(key) != KEY_BYTES:
+            if not fds or not isinstance(key, bytes) or len(key) not in (0, KEY_BYTES):
                 raise BadRequest("carry: a connection and its key are due")
             Link(self._carrier, (connection, frame.channel), fds[0], key, self._links)
         finally:

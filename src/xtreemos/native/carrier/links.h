@@ -214,6 +214,8 @@ static void add_link(const struct order *order, int fd)
     link->number = order->link, link->next = links, links = link;
     link->is_up = order->what == 'P';
     link->is_broken = !link->is_up && !begin_tls(link, order->what == 'S');
+    if (link->is_up)
+        tell('U', link->number);
 }
 
 /* Carry out all orders that wait. Who meets a channel that he does not know calls this first: its order was sent before its frames. */

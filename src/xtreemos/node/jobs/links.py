@@ -1,6 +1,6 @@
-"""Links between the carrier of a log-in and this node's. xosd gives each a fresh key, and hands its connection to jobd unread; it sees none of the bytes.
+"""Links to this node's carrier. xosd decides who gets one, and hands its connection to jobd unread; it sees none of the bytes.
 
-A link lives as long as the call that asked for it. So whatever ends a caller's connection, such as a revocation, ends his link.
+A link lives no longer than the connection that asked for it. So whatever ends a caller's connection, such as a revocation, ends his link.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import secrets
 import socket
 from typing import Any
 
-from xtreemos.errors import TryLater
+from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.meeting import TICKET_BYTES, read_ticket
 from xtreemos.fabric.rpcsockets import keep_alive
@@ -21,8 +21,13 @@ COME_S = 10.0
 EACH_MAX = 2  # of one connection: the end of one may be on its way
 
 
+async def _has_carrier(jobd: rpc.Peer) -> bool:
+    """Jobd outlives upgrades."""
+    return bool((await jobd.call("hello", timeout_s=COME_S)).get("carries"))
+
+
 class Links:
-    """Of one node."""
+    """From the carriers of log-ins, each with a fresh key."""
 
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
@@ -47,7 +52,7 @@ class Links:
         return {}
 
     async def _keep(self, call: rpc.ServerCall, jobd: rpc.Peer) -> None:
-        if not (await jobd.call("hello", timeout_s=COME_S)).get("carries"):
+        if not await _has_carrier(jobd):
             raise TryLater("this node's jobd is of a version without a carrier")
         ticket, key = secrets.token_bytes(TICKET_BYTES), secrets.token_bytes(KEY_BYTES)
         come = self._tickets[ticket] = asyncio.get_running_loop().create_future()
@@ -84,3 +89,31 @@ class Links:
         if not any(other.peer is call.peer and its == link for other, its in self._calls.items()):
             raise rpc.NoConnection("the carrier's link has ended", "try again")
         return link, call.channel
+
+
+class NearLinks:
+    """From processes of this machine: plain sockets, one for each connection. Both ends are made here, so a caller has no hold on the carrier's."""
+
+    def __init__(self, paths: NodePaths) -> None:
+        self._paths = paths
+        self._links: dict[rpc.Peer, int | None] = {}
+
+    async def make(self, peer: rpc.Peer) -> tuple[int, ...]:
+        """Return the caller's end of a new link; nothing if none comes about. Raises XosError: he has asked before, or jobd does not answer."""
+        if peer in self._links:
+            raise UsageError("a connection gets one link")
+        self._links[peer] = None
+        peer.lost.add_done_callback(lambda _lost: self._links.pop(peer))
+        jobd = await rpc.connect_unix(self._paths.jobd_socket)
+        peer.lost.add_done_callback(lambda _lost: jobd.close())
+        if not await _has_carrier(jobd):
+            return ()
+        ours, theirs = socket.socketpair()
+        with ours, theirs:
+            self._links[peer] = link = (await jobd.open("carry", {"key": b""}, (ours.fileno(),)).receive()).body.get("link")
+            return () if link is None else (theirs.detach(),)
+
+    def way_of(self, call: rpc.ServerCall) -> tuple[int, int] | None:
+        """Return link and channel for the bytes of a call. None: they go by the call."""
+        link = self._links.get(call.peer)
+        return None if link is None else (link, call.channel)

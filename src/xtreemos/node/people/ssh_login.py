@@ -21,12 +21,13 @@ from typing import Any, Final, Protocol
 from xtreemos.aem.jobspec import JobSpec, Winsize
 from xtreemos.errors import ConnectionLost, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric.caller import Caller
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Attached, Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.words import text_of
 from xtreemos.names import job_id, unix_name
 from xtreemos.node.jobs.host import ensure_home
+from xtreemos.node.jobs.links import NearLinks
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.node.jobs.running import Running
@@ -79,12 +80,13 @@ class SshLogins:
         self._vos = vos
         self._doors = doors
         self._seats = seats
+        self._links = NearLinks(jobs.paths)
         self._refused: dict[bytes, float] = {}
         self._own_network = os.stat("/proc/self/ns/net")
 
     def methods(self) -> dict[str, Handler]:
         """Return the table of the front's socket; every local process may connect, so each handler looks at the uid."""
-        return {"ssh.principals": self.principals, "ssh.keys": self.keys, "ssh.start": self.start, "ssh.again": self.again}
+        return {"ssh.principals": self.principals, "ssh.keys": self.keys, "ssh.carry": self.carry, "ssh.start": self.start, "ssh.again": self.again}
 
     # -- sshd's questions ------------------------------------------------------------------------------------------------
 
@@ -186,6 +188,11 @@ class SshLogins:
             raise NotForYou(f"{call.caller} is no user of the grid")
         return account
 
+    async def carry(self, call: ServerCall) -> Any:
+        """`ssh.carry` of a grid user: answers with a socket to the node's carrier, by which the bytes of this connection's terminal go. Without one they go by the call."""
+        self._account(call)
+        return Attached({}, fds=await self._links.make(call.peer))
+
     async def start(self, call: ServerCall) -> Any:
         """`ssh.start {auth, command, tty, rows, cols, env}` of a grid user: starts a program of an ssh session and stays its line; answers `{exit}` as jobd's attach does.
 
@@ -211,7 +218,7 @@ class SshLogins:
             await self._seats.make_ready(account)
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])
-        running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={} if terminal else None)
+        running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         if terminal:
             return await self._attach(running, call, {"offsets": {}})
@@ -229,7 +236,7 @@ class SshLogins:
 
     async def _attach(self, running: Running, call: ServerCall, params: dict[str, Any]) -> Any:
         try:
-            return await self._jobs.attach(running, call, params)
+            return await self._jobs.attach(running, call, {**params, "carry": self._links.way_of(call)})
         except RemoteError as error:
             if error.code == ConnectionLost.code:  # the front comes again when its connection ends
                 call.peer.close()
