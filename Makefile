@@ -33,7 +33,7 @@ trial: package  ## the package on machines with a real systemd: SUITES="bookworm
 bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py
 	@$(PYTHON) bench/fs.py
-	@$(PYTHON) bench/start_cpu.py
+	@$(PYTHON) bench/released.py
 	@$(PYTHON) bench/moves.py
 	@$(PYTHON) bench/shell.py
 	@$(PYTHON) bench/network.py

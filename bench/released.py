@@ -1,4 +1,4 @@
-"""What a start of `true` costs its node in CPU time, beside the released version: `python bench/start_cpu.py`.
+"""This version beside the released one: what a start of `true` costs its node in CPU time, and how long 1 GiB takes through pipes.
 
 Each version has a lab; they take turns. All that the node's cgroup uses counts, also for sandboxes that are prepared for later.
 """
@@ -10,6 +10,9 @@ import contextlib
 import os
 import statistics
 import subprocess
+import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from xtreemos.lab import groups
@@ -17,6 +20,9 @@ from xtreemos.lab import groups
 ROOT = Path(__file__).resolve().parents[1]
 RELEASED = "8ca72deb"
 STARTS = 100
+GIB = "dd if=/dev/zero bs=1M count=1024 status=none"
+SINK = "dd of=/dev/null bs=1M status=none"
+RUN = "xos run --node n2 --"
 
 
 def used_ms(name: str) -> float:
@@ -30,11 +36,32 @@ def lab(checkout: Path, name: str, command: str, *words: str) -> None:
     subprocess.run([checkout / ".venv/bin/xos", "lab", command, "--name", name, *words], check=True, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL)
 
 
+def as_user(checkout: Path, name: str, script: str) -> None:
+    lab(checkout, name, "exec", "n1", "--user", "alice", "--", "bash", "-eo", "pipefail", "-c", script)
+
+
 def start_ms(checkout: Path, name: str) -> float:
     """Start programs one after the other; return what each has cost."""
     before = used_ms(name)
-    lab(checkout, name, "exec", "n1", "--user", "alice", "--", "bash", "-ec", f"for n in $(seq {STARTS}); do xos run --node n2 -- true; done")
+    as_user(checkout, name, f"for n in $(seq {STARTS}); do {RUN} true; done")
     return (used_ms(name) - before) / STARTS
+
+
+def pipe_ms(script: str, checkout: Path, name: str) -> float:
+    """Return how long a script takes, less the way into the lab."""
+    began = time.perf_counter()
+    as_user(checkout, name, ":")
+    between = time.perf_counter()
+    as_user(checkout, name, script)
+    return (time.perf_counter() - between - (between - began)) * 1000
+
+
+MEASURES: dict[str, Callable[[Path, str], float]] = {
+    "CPU time of a start": start_ms,
+    "1 GiB to a program": partial(pipe_ms, f"{GIB} | {RUN} {SINK}"),
+    "1 GiB from a program": partial(pipe_ms, f"{RUN} {GIB} | {SINK}"),
+    "1 GiB there and back": partial(pipe_ms, f"{GIB} | {RUN} cat | {SINK}"),
+}
 
 
 def main() -> None:
@@ -48,9 +75,11 @@ def main() -> None:
         for name, checkout in labs.items():
             stack.callback(lab, checkout, name, "down")
             lab(checkout, name, "up", "--nodes", "2", "--core", "1")
-        samples = [[start_ms(checkout, name) for name, checkout in labs.items()] for _ in range(1 + rounds)][1:]
-    ours, theirs = map(statistics.median, zip(*samples, strict=True))
-    print(f"| XtreemOS | released | Ratio |\n|---|---|---|\n| {ours:.1f} ms | {theirs:.1f} ms | {ours / theirs:.2f} |")
+        print("| | XtreemOS | released | Ratio |\n|---|---|---|---|")
+        for title, measure in MEASURES.items():
+            samples = [[measure(checkout, name) for name, checkout in labs.items()] for _ in range(1 + rounds)][1:]
+            ours, theirs = map(statistics.median, zip(*samples, strict=True))
+            print(f"| {title} | {ours:,.1f} ms | {theirs:,.1f} ms | {ours / theirs:.2f} |", flush=True)
 
 
 if __name__ == "__main__":
