@@ -112,6 +112,25 @@ def test_the_start_is_the_line(kit):
     assert run(kit, work) == (["started", "attached"], {"exit": {"code": 5}}, ["start"])
 
 
+def test_the_next_line_has_the_connection_of_one_that_has_ended_unless_jobd_has_closed_it(kit):
+    opened = lines_of(kit)
+
+    async def work():
+        agent = await kit.as_user()
+        for letter in "abc":
+            call = agent.open("run.start", {"spec": to_wire(SPEC) | {"job": JOB[:-1] + letter}})
+            await call.receive()
+            call.send_event("end")
+            assert await call.result() == {"exit": {"code": 5}}
+            if letter == "b":
+                opened[-1][2].peer.close()
+                await agent.call("job.list")
+        return [call.peer for _method, _params, call in opened]
+
+    first, second, third = run(kit, work)
+    assert first is second is not third
+
+
 def test_a_caller_whose_connection_broke_during_the_start_joins_by_a_new_line_that_ends_the_unused_one(kit):
     opened = lines_of(kit)
 

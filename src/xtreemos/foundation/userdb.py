@@ -22,6 +22,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import ctypes
+import functools
 import glob
 import json
 import os
@@ -51,9 +52,14 @@ _PR_SET_PDEATHSIG = 1
 
 def local_names(paths: tuple[str, ...] = ("/etc/passwd", "/etc/group")) -> frozenset[str]:
     """Names that belong to the machine itself."""
+    return _names_in(tuple((path, _fingerprint(path)) for path in paths))
+
+
+@functools.lru_cache(maxsize=1)  # each start of a program asks
+def _names_in(files: tuple[tuple[str, object], ...]) -> frozenset[str]:
     found = set()
-    for path in paths:
-        if os.path.exists(path):
+    for path, fingerprint in files:
+        if fingerprint is not None:
             with open(path, encoding="utf-8", errors="replace") as file:
                 found |= {line.split(":", 1)[0] for line in file}
     return frozenset(found)

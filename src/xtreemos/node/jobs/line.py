@@ -12,55 +12,83 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.frames import Kind
 from xtreemos.node.jobs.running import Running
 
-
-async def start(socket: Path, params: dict[str, Any], fds: tuple[int, ...], timeout_s: float) -> rpc.ClientCall | None:
-    """Have jobd start a job whose streams come over the same call: a short program ends before one could ask for them.
-
-    Returns when it runs; None if this jobd is older and its streams are to be asked for.
-
-    Raises:
-        As `rpc.Peer.call`.
-    """
-    peer = await rpc.connect_unix(socket)
-    try:
-        line = peer.open("start", {**params, "attach": True}, fds)
-        async with asyncio.timeout(timeout_s):
-            frame = await line.receive()
-    except TimeoutError:
-        peer.close()
-        raise Unreachable(f"jobd did not answer start within {timeout_s:g} s", "try again; it may have been done") from None
-    except BaseException:
-        peer.close()
-        raise
-    if frame.kind is Kind.EVENT:
-        return line
-    peer.close()
-    return None
+IDLE_MAX = 4
 
 
-async def open_line(socket: Path, running: Running, params: dict[str, Any], *, is_starter: bool) -> rpc.ClientCall:
-    """Return the line that came with a job's start to the call that has asked for that, else another; `params` as for jobd's `attach`."""
-    line = running.swap_line(None)
-    if line is not None and not line.peer.is_lost:
-        if is_starter:
-            return line
-        line.peer.close()
-        params = {**params, "steal": True}  # jobd may hear of the new line before the end of that one
-    return (await rpc.connect_unix(socket)).open("attach", {"job": running.key, **params})
+class Lines:
+    """Of one node. The connection of a line that has ended well serves the next one: to close it and make another takes longer than jobd's answer."""
 
+    def __init__(self, socket: Path) -> None:
+        self._socket = socket
+        self._idle: list[rpc.Peer] = []
 
-async def join(call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
-    """Copy frames both ways until the job has ended and all was acknowledged; return how it ended, with the line closed."""
-    try:
-        up = asyncio.create_task(_copy(call, line), name=f"up {name}")
+    async def _connect(self) -> rpc.Peer:
+        while self._idle:
+            if not (peer := self._idle.pop()).is_lost:
+                return peer
+        return await rpc.connect_unix(self._socket)
+
+    async def start(self, params: dict[str, Any], fds: tuple[int, ...], timeout_s: float) -> rpc.ClientCall | None:
+        """Have jobd start a job whose streams come over the same call: a short program ends before one could ask for them.
+
+        Returns when it runs; None if this jobd is older and its streams are to be asked for.
+
+        Raises:
+            As `rpc.Peer.call`.
+        """
+        peer = await self._connect()
         try:
-            return await _copy(line, call)
-        finally:
-            up.cancel()
-            with contextlib.suppress(asyncio.CancelledError, XosError):
-                await up
+            line = peer.open("start", {**params, "attach": True}, fds)
+            async with asyncio.timeout(timeout_s):
+                frame = await line.receive()
+        except TimeoutError:
+            peer.close()
+            raise Unreachable(f"jobd did not answer start within {timeout_s:g} s", "try again; it may have been done") from None
+        except BaseException:
+            peer.close()
+            raise
+        if frame.kind is Kind.EVENT:
+            return line
+        peer.close()
+        return None
+
+    async def open(self, running: Running, params: dict[str, Any], *, is_starter: bool) -> rpc.ClientCall:
+        """Return the line that came with a job's start to the call that has asked for that, else another; `params` as for jobd's `attach`."""
+        line = running.swap_line(None)
+        if line is not None and not line.peer.is_lost:
+            if is_starter:
+                return line
+            line.peer.close()
+            params = {**params, "steal": True}  # jobd may hear of the new line before the end of that one
+        return (await self._connect()).open("attach", {"job": running.key, **params})
+
+    async def join(self, call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
+        """Copy frames both ways until the job has ended and all was acknowledged; return how it ended. The line is over then."""
+        try:
+            result = await _copy_both_ways(call, line, name)
+        except BaseException:
+            line.peer.close()
+            raise
+        if len(self._idle) < IDLE_MAX:
+            self._idle.append(line.peer)
+        else:
+            line.peer.close()
+        return result
+
+    def close(self) -> None:
+        """End the connections that wait."""
+        while self._idle:
+            self._idle.pop().close()
+
+
+async def _copy_both_ways(call: rpc.ServerCall, line: rpc.ClientCall, name: str) -> Any:
+    up = asyncio.create_task(_copy(call, line), name=f"up {name}")
+    try:
+        return await _copy(line, call)
     finally:
-        line.peer.close()
+        up.cancel()
+        with contextlib.suppress(asyncio.CancelledError, XosError):
+            await up
 
 
 async def _copy(source: rpc.Call, target: rpc.Call) -> Any:

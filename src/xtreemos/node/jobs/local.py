@@ -40,8 +40,8 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import history, queries
-from xtreemos.node.jobs import line as jobs_line
 from xtreemos.node.jobs.host import Host
+from xtreemos.node.jobs.line import Lines
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, NotMatching, StartUnknown
 from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
@@ -98,6 +98,7 @@ class LocalJobs:
         self._jobd_has_spares = False
         self.spares = Spares(paths, cgroups.tag, take_net, give_net)
         self._jobd: rpc.Peer | None = None
+        self._lines = Lines(paths.jobd_socket)
         self.sandboxes = Sandboxes(paths, node, lambda user, vo: self.host.shown(user, vo))  # noqa: PLW0108  # the host comes later
         self._changed = asyncio.Condition()
         self._alive = asyncio.Event()
@@ -141,6 +142,8 @@ class LocalJobs:
             except XosError as error:
                 log.warning("jobd: %s; connecting again", error)
                 await asyncio.sleep(JOBD_AGAIN_S)
+            finally:
+                self._lines.close()
 
     async def _recover(self, peer: rpc.Peer) -> None:
         hello = await peer.call("hello", timeout_s=10)
@@ -528,7 +531,7 @@ class LocalJobs:
             if restore is not None:  # takes as long as the job is large; jobd has a limit for that
                 await (await self.jobd()).call("restore", {**params, "restore": restore})
             elif follow is not None:
-                running.swap_line(await jobs_line.start(self.paths.jobd_socket, {**params, **follow}, fds, START_S))
+                running.swap_line(await self._lines.start({**params, **follow}, fds, START_S))
             else:
                 await (await self.jobd()).call("start", params, timeout_s=START_S, fds=fds)
         except rpc.NoConnection as error:
@@ -655,8 +658,8 @@ class LocalJobs:
         wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal")), "carry": params.get("carry")}
         running.attach(call)
         try:
-            line = await jobs_line.open_line(self.paths.jobd_socket, running, wanted, is_starter="steal" not in params)
-            result = running.told(await jobs_line.join(call, line, running.key))
+            line = await self._lines.open(running, wanted, is_starter="steal" not in params)
+            result = running.told(await self._lines.join(call, line, running.key))
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
             self._finish(running, result)
             return result
