@@ -82,7 +82,7 @@ def _within(wish: tuple[int, int] | None, most: int) -> tuple[int, int]:
 
 def ancestors_in(wire: Any) -> tuple[Ancestor, ...]:
     """Return the ancestors that a row, or what jobd keeps of a job, has under that name; an earlier version says none."""
-    return msgspec.convert(wire or (), tuple[Ancestor, ...])
+    return msgspec.convert(wire, tuple[Ancestor, ...]) if wire else ()
 
 
 def is_below(row: Row, jobs: Iterable[str]) -> bool:

@@ -47,6 +47,7 @@ from xtreemos.aem.agent.tables import (
 from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import EXIT_FAILURE, NotFound, TryLater, Unreachable, UsageError, XosError
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import array_of, check_job, task_index
@@ -198,15 +199,13 @@ class Commands:
         """
         asked = {"everybody": everybody, "since_at": since_at, "moves": moves}
         wanted = "" if everybody or since_at is not None else f"users=={self.core.user}"
-        nodes = await self._ask_nodes(wanted)
-        answers = await asyncio.gather(
-            *(self.core.pool.call(one.node, "job.list", asked, timeout_s=5.0) for one in nodes),
-            return_exceptions=True,
-        )
-        rows: dict[str, dict[str, Any]] = {}
-        if self.detached is not None:
-            for row in await (self.detached.rows(everybody=everybody) if jobs is None else self.detached.rows_of(jobs)):
-                rows[row["job"]] = row
+        of_nodes = asyncio.ensure_future(self._job_lists(wanted, asked))
+        try:
+            detached = [] if self.detached is None else await (self.detached.rows(everybody=everybody) if jobs is None else self.detached.rows_of(jobs))
+            answers = await of_nodes
+        finally:
+            await cancel_all([of_nodes])
+        rows = {row["job"]: row for row in detached}
         for answer in answers:
             if isinstance(answer, XosError):
                 continue  # a node that went away between two questions has nothing to list
@@ -215,6 +214,10 @@ class Commands:
             add_rows(rows, answer["jobs"])
         mark_arrays(rows.values())
         return sorted(trees.mark_parents(list(rows.values())), key=lambda row: (row.get("started_at") or row.get("submitted_at") or 0.0, row["job"]))
+
+    async def _job_lists(self, where: str, asked: dict[str, Any]) -> list[Any]:
+        nodes = await self._ask_nodes(where)
+        return await asyncio.gather(*(self.core.pool.call(one.node, "job.list", asked, timeout_s=5.0) for one in nodes), return_exceptions=True)
 
     async def named(self, words: list[str]) -> list[Named]:
         """Understand names of jobs: ids, tasks as `ARRAY.7`, whole arrays."""

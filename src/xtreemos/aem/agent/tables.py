@@ -40,15 +40,16 @@ def fold_parts(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     parts: dict[str, list[dict[str, Any]]] = {}
     for row in rows:
         parts.setdefault(row.get("part_of", row["job"]), []).append(row)
-    folded = []
-    for its in parts.values():
-        first, *others = sorted(its, key=lambda row: row.get("part", 0))
-        used = {name: sum(row.get(name) or 0 for row in its) for name in ("cpu_s", "memory_bytes")}
-        where = ", ".join(f"p{row.get('part')} on {row['node']}" for row in (first, *others))
-        stays = next((f"; p{row.get('part')} cannot move: {row['stays']}" for row in (first, *others) if row.get("stays")), "")
-        count = len({row["node"] for row in its})
-        folded.append(first | used | {"node": f"{count} nodes" if count > 1 else first["node"], "reason": where + stays} if others else first)
-    return folded
+    return [_job_of_parts(its) if len(its) > 1 else its[0] for its in parts.values()]
+
+
+def _job_of_parts(rows: list[dict[str, Any]]) -> dict[str, Any]:
+    parts = sorted(rows, key=lambda row: row.get("part", 0))
+    used = {name: sum(row.get(name) or 0 for row in parts) for name in ("cpu_s", "memory_bytes")}
+    where = ", ".join(f"p{row.get('part')} on {row['node']}" for row in parts)
+    stays = next((f"; p{row.get('part')} cannot move: {row['stays']}" for row in parts if row.get("stays")), "")
+    count = len({row["node"] for row in parts})
+    return parts[0] | used | {"node": f"{count} nodes" if count > 1 else parts[0]["node"], "reason": where + stays}
 
 
 def has_ended(row: dict[str, Any]) -> bool:
