@@ -90,6 +90,7 @@ def test_wait_gives_the_exit_code_of_a_foreground_and_a_detached_job(grid, shell
     assert words.splitlines()[0] == "9"
     assert json.loads(words[words.index("[") : words.rindex("]") + 1])[0]["exit"]["code"] == 9
     shell.do("wait")
+    assert grid.sh(f"xos wait {job}").returncode == 7, "also when it has ended"
 
 
 def test_a_detached_job_outlives_the_log_out_and_its_output_is_kept(grid, held):

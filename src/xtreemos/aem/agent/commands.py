@@ -306,15 +306,16 @@ class Commands:
                 rows += [{**row, "relay": relay} for row in (await self.core.pool.call(relay, "relay.list", timeout_s=ASK_S))["nodes"]]
         return rows
 
-    async def _find(self, job: str, called: str = "") -> dict[str, Any]:
-        """Return the row of a job; if there is none, the user reads the name that he gave it."""
+    async def _find(self, job: str, called: str = "", *, past: bool = False) -> dict[str, Any]:
+        """Return the row of a job, with `past` also of a foreground one that has ended; if there is none, the user reads the name that he gave it."""
         check_job(job)
         run = self.core.runs.get(job)
         if run is not None:
             return {"job": job, "node": run.node, "state": "running", "detached": False}
-        for row in await self.rows(jobs=[job]):
-            if row["job"] == job:
-                return row
+        for since_then in (None, 0.0) if past else (None,):  # the past of all nodes is much
+            for row in await self.rows(jobs=[job], since_at=since_then):
+                if row["job"] == job:
+                    return row
         raise NotFound(f"there is no job {called or job} of yours", "see `xos ps -a`")
 
     async def _row_named(self, word: str) -> dict[str, Any]:
@@ -373,7 +374,7 @@ class Commands:
         parser.add_argument("jobs", nargs="+", metavar="JOB", help="a job, an array, or a task as ARRAY.7")
         chosen = parser.parse_args(words)
         named = await self._waiting(lambda: self.named(chosen.jobs))
-        rows = await self._waiting(lambda: self._find_all(named))
+        rows = await self._waiting(lambda: self._find_all(named, past=True))
         detached = [job for job, row in rows.items() if row.get("detached") and not row.get("exit")]
         others = [job for job in rows if job not in set(detached)]
         ends = dict(zip(others, await asyncio.gather(*(self._wait_one(rows[job]) for job in others)), strict=True))
@@ -394,11 +395,11 @@ class Commands:
     async def _by_job(self, jobs: list[str]) -> dict[str, dict[str, Any]]:
         return {row["job"]: row for row in await self.rows(jobs=jobs)}
 
-    async def _find_all(self, named: list[Named]) -> dict[str, dict[str, Any]]:
+    async def _find_all(self, named: list[Named], *, past: bool = False) -> dict[str, dict[str, Any]]:
         """Return the row of each job, from one look at everything."""
         jobs = {job: one.word for one in named for job in one.jobs}
         rows = await self._by_job(list(jobs)) if len(jobs) > 1 else {}
-        return {job: rows.get(job) or await self._find(job, word) for job, word in jobs.items()}
+        return {job: rows.get(job) or await self._find(job, word, past=past) for job, word in jobs.items()}
 
     async def _waiting(self, look: Callable[[], Awaitable[T]]) -> T:
         """Return what `look` finds; if there is no manager it waits for one, because who waits, waits."""
