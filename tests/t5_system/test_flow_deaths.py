@@ -84,6 +84,11 @@ def kill_all(grid, name):
             until(lambda node=node, pid=pid: grid.pid(node, name) not in (0, pid), f"{name} of {node} is back")
 
 
+def wait_standbys(grid, node):
+    """Standbys that were killed count again after some seconds. A node that dies before that is a second failure, and its names wait for it."""
+    until(lambda: "nobody could take" not in grid.out("xos status", user=None, node=node), "every core node has standbys", BACK_S)
+
+
 def power_on(grid, node):
     grid.lab("start", node)
     until(lambda: b"VO demo: connected" in grid.sh("xos status", user=None, node=node).stdout, f"{node} is back", BACK_S)
@@ -105,6 +110,7 @@ def test_a_flow_and_a_service_outlive_every_death(four):
         victim = wait_serving(four, here, service)["node"] if death == DEATHS[-1] else death
         if is_node := re.fullmatch(r"n\d", victim):
             here = "n2" if victim == "n1" else "n1"
+            wait_standbys(four, here)
             four.lab("kill", victim)
         else:
             kill_all(four, victim)
