@@ -8,7 +8,7 @@ import re
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import own_lab, until
 
 pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not os.environ.get("XOS_DEATHS"), reason="takes minutes: make soak")]
 
@@ -37,12 +37,8 @@ BACK_S = 150.0
 
 @pytest.fixture(scope="module")
 def four():
-    one = Grid(f"t5-{os.getpid()}-deaths")
-    try:
-        one.lab("up", "--nodes", "4", timeout_s=400)
-        yield one
-    finally:
-        one.lab("down")
+    with own_lab(f"t5-{os.getpid()}-deaths", "--nodes", "4", timeout_s=400) as grid:
+        yield grid
 
 
 def ask(grid, node, script):

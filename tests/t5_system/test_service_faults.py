@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import Grid, own_lab, until
 from kits.services import WEB, furnish
 
 CUTS = int(os.environ.get("XOS_SERVICE_CUTS", "0"))
@@ -27,12 +27,8 @@ pytestmark = [pytest.mark.skipif(not CUTS, reason="minutes: make soak"), pytest.
 
 @pytest.fixture(scope="module")
 def four():
-    grid = Grid(f"services{os.getpid()}")
-    try:
-        grid.lab("up", "--nodes", "4", "--core", "1", "--with", "forgetful-disk", timeout_s=400)
+    with own_lab(f"services{os.getpid()}", "--nodes", "4", "--core", "1", "--with", "forgetful-disk", timeout_s=400) as grid:
         yield grid
-    finally:
-        grid.lab("down")
 
 
 def nodes_of(grid: Grid, name: str) -> list[str]:
