@@ -1,0 +1,79 @@
+"""The cases of `make soak`, in the order in which they run.
+
+A row has a name, a line of bash, a time limit in minutes, and optionally a second limit for `SHORT=1`. In the line, `<A|B>` is A at
+full size and B at short size. A single test needs no row: mark it with `@pytest.mark.soak`, and the case `marked` runs it.
+"""
+
+from __future__ import annotations
+
+from instruments.soak.runner import Case
+
+PYTHON = ".venv/bin/python"
+PYTEST = f"{PYTHON} -m pytest -q -p no:cacheprovider -m ''"  # the empty expression includes the tests that are marked `soak`
+T3, T5 = f"{PYTEST} tests/t3_scenarios", f"{PYTEST} tests/t5_system"
+DAY = "$(date +%y%j)"  # the first seed, so that each day tries new ones
+FSGRID = f"{PYTHON} -m instruments.fsgrid"
+POSIX = f"{PYTHON} -m instruments.posix {{1}} <--strict|--sample 10>"
+FSX = f"{PYTHON} -m instruments.fsx"
+THREE = "{1} {2} {3}"  # fsgrid puts its mount points here
+FSX_THREE = f"{FSX} --clients {THREE} --ops <200000|3000>"
+FSDIFF = f"{PYTHON} -m instruments.fsdiff $truth {THREE} && rmdir $truth"
+JEPSEN = f"{PYTHON} -m instruments.fsjepsen register append names elect locked files --faults all --seconds <60|6> --every 2"
+SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
+
+# fmt: off
+CASES = (
+    # Tests of `make test` with new random examples, and the variants that `make test` leaves out.
+    Case("explore", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure tests/t1_wire tests/t2_conformance", 60),
+    Case("simulation", f"XOS_SIM_FIRST={DAY}00000 {SIMULATION_SIZES} {PYTEST} tests/t4_simulation", 360, 20),
+    Case("marked", f"{PYTEST} -m soak", 180),
+
+    # Other projects' programs and tests on a grid.
+    Case("cpython-futures", f"tools/cpython-tests.sh && {T5}/test_futures_cpython.py", 20),
+    Case("batch-clients", f"tools/batch-clients.sh && XOS_CLIENTS=1 {T5}/test_batch_clients.py", 90),
+    Case("shell-story", f"XOS_STORY=1 {T5}/test_shell_story.py", 20),
+    Case("routers", f"tools/parallel-clients.sh && XOS_ROUTERS=1 {T5}/test_routers.py", 90),
+    Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
+    Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
+    Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
+    Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
+
+    # Jobs and services under faults.
+    Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
+    Case("service-faults", f"XOS_SERVICE_CUTS=<20|1> {T5}/test_service_faults.py", 90, 30),
+    Case("run-kills", f"XOS_STARTS=<2000|120> {T5}/test_run_kills.py", 60, 15),
+    Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
+    Case("demos", f"XOS_DEMOS=1 {T5}/test_demos.py", 45),
+    Case("years", f"XOS_EACH_YEAR=1 {T5}/test_years.py", 70),
+    Case("kept-faults", f"XOS_KEEP_ROUNDS=<200|2> {T5}/test_kept_faults.py", 480, 30),
+    Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
+    Case("flow-deaths", f"XOS_DEATHS=<1|xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
+    Case("power-cuts", f"XOS_POWER_CUTS=1 {T5}/test_power_cuts.py", 70),
+    Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
+    Case("groups", f"XOS_EXPLORE=1 {T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
+    Case("services", f"XOS_SOAK_S=<600|40> XOS_SIM_FIRST={DAY} {T5}/test_services_soak.py", 40, 20),
+
+    # The file system.
+    Case("posix", f"{FSGRID} -- {POSIX}", 30),
+    Case("posix-ahead", f"{FSGRID} --ahead -- {POSIX}", 30),
+    Case("posix-replicas", f"{FSGRID} --copies 2 -- {POSIX}", 30),
+    Case("posix-repairs", f"{FSGRID} --copies 2 --ahead --repairs -- {POSIX}", 30),
+    Case("fsx-striped", f"{FSGRID} --osds 3 --width 3 --object-kib 64 -- {FSX} {{1}} --ops <1000000|10000>", 180, 10),
+    Case("fsx-ahead", f"{FSGRID} --mounts 3 --ahead -- {FSX_THREE}", 120, 10),
+    Case("fsx-replicas", f"{FSGRID} --copies 2 --mounts 3 -- {FSX_THREE}", 120, 10),
+    Case("fsx-repairs", f"{FSGRID} --copies 2 --ahead --repairs --mounts 3 -- {FSX_THREE}", 120, 10),
+    Case("fscrowd", f"{FSGRID} --mounts 3 --ahead -- {PYTHON} -m instruments.fscrowd {THREE} --rounds <60|2>", 40, 10),
+    Case("fsdiff", f"truth=$(mktemp -d) && MAX_EXAMPLES=<300|10> {FSGRID} --mounts 3 -- {FSDIFF}", 60, 15),
+    Case("fsdiff-ahead", f"truth=$(mktemp -d) && MAX_EXAMPLES=<300|10> {FSGRID} --mounts 3 --ahead -- {FSDIFF}", 60, 15),
+    Case("fs-ahead-crash", f"XOS_CRASH_SEEDS=<100|4> XOS_SIM_FIRST={DAY}000 {T3}/test_fs_ahead_crash.py", 90, 15),
+    Case("fs-moments", f"XOS_MOMENT_SEEDS=<100|2> {T3}/test_moments.py", 120, 15),
+    Case("fsjepsen", JEPSEN, 40, 15),
+    Case("fsjepsen-ahead", f"{JEPSEN} --ahead", 40, 15),
+    Case("fsjepsen-replicas", f"{JEPSEN} --copies 2 --ahead", 40, 15),
+    Case("fs-takeover", f"{PYTHON} -m instruments.fstakeover --seconds <600|30>", 30, 10),
+    Case("fs-programs", f"{PYTHON} bench/fs_programs.py <|--not-local>", 90),
+    Case("fs-power", f"{PYTHON} -m instruments.fspower <--programs --cuts 1000|--cuts 2>", 1440, 20),
+    Case("fs-many", f"{PYTHON} bench/fs_many.py <|--count 10000>", 240, 10),
+    Case("fs-soak", f"{PYTHON} bench/fs_soak.py <|--seconds 60 --kills 10>", 300, 20),
+)
+# fmt: on
