@@ -44,8 +44,8 @@ docs: setup  ## build the site into site/, warnings are errors
 	@$(PYTHON) tools/reference.py
 	@NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict --quiet
 
-fmt: setup  ## format and sort imports
-	@.venv/bin/ruff format src instruments tests tools && .venv/bin/ruff check --fix-only --quiet src instruments tests tools
+fmt: setup  ## sort imports and format, except the files that ruff-unformatted.toml lists
+	@.venv/bin/ruff check --fix-only --quiet src instruments tests tools bench examples && .venv/bin/ruff format
 
 clean:  ## remove what builds and tests leave; keep .venv and build/tools
 	@rm -rf site build/bin .pytest_cache .mypy_cache .ruff_cache .hypothesis

@@ -15,6 +15,7 @@ start() { # start NAME COMMAND...
 	{ "${@:2}" >"$outputs/$1" 2>&1 || touch "$outputs/$1.failed"; } &
 }
 start ruff .venv/bin/python -m ruff check --quiet src instruments tests tools bench examples
+start format .venv/bin/python -m ruff format --check --quiet --output-format concise
 start mypy .venv/bin/python -m mypy
 [ $# != 0 ] || start docs .venv/bin/python -m mkdocs build --strict --quiet
 wait
