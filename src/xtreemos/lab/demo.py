@@ -2,6 +2,8 @@
 
 Every step types real commands, prints what they print and checks it; the first thing that is not as it should be ends the demo with
 exit code 1. The lab goes away on every way out, Ctrl-C included.
+
+A check must fail if its feature is broken, and must hold on a machine of any speed: steps wait for conditions, never for a time.
 """
 
 from __future__ import annotations
@@ -13,17 +15,19 @@ import re
 import signal
 import sys
 import time
+from itertools import groupby
 from types import FrameType
-from typing import NoReturn, Self
+from typing import Any, NoReturn, Self
 
 from xtreemos.errors import XosError
 from xtreemos.lab import lab, store
 from xtreemos.lab.screen import Screen
-from xtreemos.lab.stage import COMMAND_WAIT_S, Stage, StepFailed
+from xtreemos.lab.stage import Stage
 
 NODES = 3
 LAB = "demo"
 NUMBERS = 40_000_000
+NUMBERS_BYTES = 348_888_897
 PROMPT = "alice@n1$ "
 
 SOURCE = r"""/* Reads numbers, one a line: how many, which digits, and a checksum over every byte. */
@@ -60,7 +64,19 @@ done
 printf 'OBJ := $(patsubst %%.c,%%.o,$(wildcard *.c))\nwhole: $(OBJ)\n\t$(CC) -o $@ $^\n%%.o: %%.c\n\t$(CC) -c -o $@ $<\n' > Makefile
 """
 
-COUNTER = "i=1; while :; do echo $i >>counted; echo $i on $(hostname); i=$((i + 1)); sleep 1; done\n"
+TASK = """until [ -e start ]; do sleep 0.5; done
+echo task $XOS_INDEX ran on $(hostname) | tee -a ran.$XOS_INDEX
+exit $XOS_INDEX
+"""
+
+THINKER = """echo $(hostname): begins
+until [ -e answer ]; do sleep 0.5; done
+echo $(hostname): has the answer, $(cat answer)
+"""
+
+COUNTER = "i=1; while :; do echo $i >>counted; sync counted; echo $i on $(hostname); i=$((i + 1)); sleep 1; done\n"
+
+LETTER = ["Dear reader,", "", "these keys were pressed on n1, and vi runs on n2.", "The terminal is a real one, of this window's size."]
 
 
 # -- steps: each returns one line that says what was seen ------------------------------------------------------------------------
@@ -71,43 +87,48 @@ def start_grid(stage: Stage) -> str:
     stage.prompt(f"xos lab up --nodes {NODES}{_option(stage)}", "root@host#")
     for line in lab.up(stage.lab, nodes=NODES, sites=1, say=lambda line: stage.say(f"    {line}"))[:1]:
         stage.say(f"    {line}")
-    return f"{NODES} nodes, each with its own network, processes, disk and certificates"
+    spaces = {(stage.init_of(f"n{n + 1}") / "ns" / kind).readlink() for n in range(NODES) for kind in ("net", "pid", "mnt")}
+    stage.check("no two nodes share a network, a process table or mounts", len(spaces) == 3 * NODES)
+    return f"{NODES} nodes, each with its own network, processes and mounts"
 
 
 def log_in(stage: Stage) -> str:
     """Log in by typing the password, in a shell on a real terminal."""
+    password = store.load_users(stage.lab)["alice"]
     with _Shell(stage) as shell:
         shell.type("xos logout")  # `lab exec --user` logs users in by itself; here we want to see it done
         shell.clear()
-        shell.screen.keys("xos login alice@demo\r")
-        shell.screen.wait(lambda lines: any("Password" in line for line in lines), "the password prompt")
-        shell.screen.keys(store.load_users(stage.lab)["alice"] + "\r")
-        shell.wait_prompt()
-        shell.type("xos whoami")
-        lines = shell.show()
-    stage.check("logged in once; no password is asked from here on", any("session" in line and "alice@demo" in line for line in lines))
-    return "one password, once; three short-lived credentials on three keys"
+        for typed in ("a-wrong-guess", password):
+            shell.type("xos login alice@demo && xos whoami || echo exit code $?", password=typed)
+        screen = "\n".join(shell.show())
+    refused, _, accepted = screen.rpartition(PROMPT)
+    stage.check("a wrong password is refused", "exit code" in refused and "logged in" not in refused)
+    stage.check("the right one is accepted, and not shown", "logged in as alice@demo" in accepted and password not in screen)
+    session = json.loads(stage.run("xos whoami --json", show=False))["sid"]
+    stage.check("other shells use this session; no password is asked from here on", f"session {session[:8]}" in accepted)
+    return "one password, once, for all shells of the user"
 
 
 def find_nodes(stage: Stage) -> str:
     """Ask the nodes about themselves."""
-    everything = stage.run("xos nodes")
-    stage.check("all three nodes answer", all(re.search(rf"^n{n} ", everything, re.MULTILINE) for n in (1, 2, 3)))
-    stage.run("xos nodes --where 'cpus>=1 and memory>=256M and node!=n1'")
+    stage.check("all three nodes answer", _listed(stage.run("xos nodes")) == ["n1", "n2", "n3"])
+    some = stage.run("xos nodes --where 'cpus>=1 and memory>=256M and node!=n1'")
+    stage.check("a query selects the two that match", _listed(some) == ["n2", "n3"])
     none = stage.run("xos nodes --where 'cpus>=4096' --json")
-    stage.check("no node claims to have 4096 cores", json.loads(none) == [])
+    stage.check("no node claims to have 4096 cores", _of_program(none) == ["[]"])
     return "range queries, answered by the nodes themselves"
 
 
 def be_a_process(stage: Stage) -> str:
     """Exit codes, signals, streams."""
-    stage.run("xos run --node n2 -- hostname")
-    stage.check("the program ran on n2", stage.run("xos run --node n2 -- hostname", show=False) == "n2\n")
-    stage.run("xos run --node n2 -- sh -c 'exit 7'; echo exit code $?")
+    stage.check("the program ran on n2", _of_program(stage.run("xos run --node n2 -- hostname")) == ["n2"])
+    text = stage.run("xos run --node n2 -- sh -c 'exit 7'; echo exit code $?")
+    stage.check("its exit code reaches the shell", _of_program(text) == ["exit code 7"])
     text = stage.run("xos run --node n2 -- sh -c 'kill -SEGV $$'; echo exit code $?")
-    stage.check("death by a signal reaches the shell as the same signal", "exit code 139" in text)
-    text = stage.run("xos run --node n2 -- sh -c 'echo to stdout; echo to stderr >&2' 2>err | tr a-z A-Z; echo; cat err")
-    stage.check("standard output and error stay apart", "TO STDOUT" in text and "to stderr" in text)
+    # A plain `exit 139` gives the same code; only a real signal makes bash name it.
+    stage.check("death by a signal reaches the shell as the same signal", "Segmentation fault" in text and "exit code 139" in text)
+    text = stage.run("xos run --node n2 -- sh -c 'echo to stdout; echo to stderr >&2' 2>err | tr a-z A-Z; cat err")
+    stage.check("standard output and error stay apart", _of_program(text) == ["TO STDOUT", "to stderr"])
     return "exit codes, signals and streams are those of a local process"
 
 
@@ -120,60 +141,63 @@ def compile_and_run(stage: Stage) -> str:
     began = time.monotonic()
     far = stage.run(f"seq {NUMBERS} | xos run --node n3 -- ./digits")
     took_s = time.monotonic() - began
-    found = re.search(r"(\d+) bytes", far)
-    if not found:
-        raise StepFailed(f"the program did not say how much it read: {far[-200:]}")
-    megabytes = int(found[1]) / 1e6
+    stage.check("it was compiled on n2 and ran on n3", (_ran_on(stage, "gcc -O2"), _ran_on(stage, "./digits")) == (["n2"], ["n3"]))
     stage.say("  the same program, on this side:")
     near = stage.run(f"seq {NUMBERS} | ./digits")
-    stage.check(f"{megabytes:.0f} MB went through n3, and its result equals the local one byte for byte", far == near)
+    megabytes = NUMBERS_BYTES / 1e6
+    is_equal = _of_program(far) == near.splitlines() and near.startswith(f"{NUMBERS_BYTES} bytes")
+    stage.check(f"{megabytes:.0f} MB went through n3, and its result equals the local one byte for byte", is_equal)
     return f"compiled on n2, run on n3: {megabytes:.0f} MB streamed through it in {took_s:.1f} s ({megabytes / took_s:.0f} MB/s), same result as on n1"
 
 
 def one_home(stage: Stage) -> str:
     """Files are the same on every node: written in one job, read in the next elsewhere; a build spread over the nodes."""
-    stage.run("xos run --node n2 -- sh -c 'echo written on $XOS_NODE > note; ls -l note'")
+    stage.run("xos run --node n2 -- sh -c 'echo written on $(hostname) > note; ls -l note'")
     text = stage.run("xos run --node n3 -- cat note; cat note")
-    stage.check("what a job wrote on n2 is there on n3 and on n1", text == "written on n2\n" * 2)
+    stage.check("what a job wrote on n2 is there on n3 and on n1", _of_program(text) == ["written on n2"] * 2)
     stage.run("cat > make-parts", show=False, stdin=PARTS.encode())
     stage.run("sh make-parts && cd parts && ls | wc -l")
     began = time.monotonic()
-    stage.run("cd parts && make -s -j4 CC='xos run -- gcc' && ./whole")
+    text = stage.run("cd parts && make -s -j4 CC='xos run -- gcc' && ./whole")
     took_s = time.monotonic() - began
-    said = stage.run("cd parts && ./whole", show=False)
-    stage.check("each object was compiled by a job somewhere in the grid, and the program linked from them is right", said == "4950\n")
-    stage.run("df -h --output=fstype,size,target ~")
-    return f"one home on three machines; 20 files compiled by jobs on all of them and linked in {took_s:.0f} s"
+    nodes = _ran_on(stage, "gcc -c")
+    where = ", ".join(sorted(set(nodes)))
+    stage.check("21 objects were compiled by 21 jobs, on more than one node", len(nodes) == 21 and len(set(nodes)) > 1, f"they ran on {nodes}")
+    stage.check("the program linked from them is right", _of_program(text) == ["4950"])
+    stage.check("the home is on the grid's file system", "fuse.xtreemfs" in stage.run("df -h --output=fstype,size,target ~"))
+    return f"one home on three machines; 21 files compiled by jobs on {where} and linked in {took_s:.0f} s"
 
 
 def full_screen(stage: Stage) -> str:
     """Use vi on another node, and look at its screen."""
-    name = "letter.txt"
-    with _Shell(stage, rows=12, cols=76) as shell:
+    name, rows, cols = "letter.txt", 12, 76
+    with _Shell(stage, rows=rows, cols=cols) as shell:
+        shell.type("xos run --node n2 -- stty size")
+        stage.check("a program on n2 has a terminal of this window's size", f"{rows} {cols}" in shell.show())
+        shell.clear()
         command = f"xos run --node n2 -- vi {name}"
         stage.prompt(command)
         shell.screen.keys(command + "\r")
-        shell.screen.wait(lambda lines: any(line.startswith("~") for line in lines) and any(name in line for line in lines), "vi's screen")
-        shell.screen.keys("i")
-        for line in ("Dear reader,", "", "these keys were pressed on n1, and vi runs on n2.", "The terminal is a real one: arrow keys, colours, size."):
-            shell.screen.keys(line + "\r")
-        shell.screen.keys("\x1b")
-        shell.screen.wait(lambda lines: any("a real one" in line for line in lines), "what was typed")
-        stage.box(shell.screen.wait_still(), f"terminal of alice on n1: vi {name} on n2")
+        shell.screen.wait(lambda lines: lines[1 : rows - 1] == ["~"] * (rows - 2), "vi's screen")
+        shell.screen.keys("i" + "\r".join(LETTER) + "\x1b")
+        drawn = LETTER + ["~"] * (rows - 1 - len(LETTER))
+        lines = shell.screen.wait(lambda lines: lines[:-1] == drawn and "INSERT" not in lines[-1], "what was typed")
+        stage.box(lines, f"terminal of alice on n1: vi {name} on n2")
+        stage.check("vi is a process of n2", _state(stage, "n2", f"vi {name}") == "running")
         shell.screen.keys(":wq\r")
-        shell.wait_prompt()
-    text = stage.run(f"xos run --node n2 -- cat {name}")
-    stage.check("what was typed in vi is in the file on n2", "these keys were pressed on n1" in text)
+        shell.wait_prompt(1)
+    stage.check("what was typed in vi is in the file", _of_program(stage.run(f"xos run --node n2 -- cat {name}")) == LETTER)
     return "vi on n2, driven by keys on n1, its screen drawn right"
 
 
 def pipeline(stage: Stage) -> str:
     """A pipe over two nodes."""
     text = stage.run("seq 200000 | sed 's/.*\\(.\\)$/\\1/' | xos run --node n2 -- sort | xos run --node n3 -- uniq -c | head -3")
-    stage.check("sorted on n2, counted on n3, cut here", text.split() == ["20000", "0", "20000", "1", "20000", "2"])
-    began = time.monotonic()
-    stage.run("xos run --node n2 -- yes | head -1")
-    stage.check("the broken pipe reached `yes` on n2, which would run for ever", time.monotonic() - began < 30)
+    is_right = [line.split() for line in _of_program(text)] == [["20000", digit] for digit in "012"]
+    stage.check("sorted on n2, counted on n3, cut here", is_right and (_ran_on(stage, "sort"), _ran_on(stage, "uniq")) == (["n2"], ["n3"]))
+    text = stage.run("xos run --node n2 -- yes | head -1; echo exit code ${PIPESTATUS[0]}")
+    stage.wait("the end of `yes` on n2", lambda: _state(stage, "n2", "yes") == "gone")
+    stage.check("SIGPIPE ended `yes` on n2, which would run for ever", _of_program(text) == ["y", "exit code 141"])
     return "bytes flow through n2 and n3 as through local programs; a closed pipe stops the far end"
 
 
@@ -181,93 +205,106 @@ def job_control(stage: Stage) -> str:
     """Ctrl-Z, bg, fg, kill and Ctrl-C in a shell on a terminal."""
     with _Shell(stage) as shell:
         shell.screen.keys("xos run --node n2 -- sleep 1000\r")
-        _wait_state(stage, "sleep 1000", "running")
-        shell.screen.keys("\x1a")
-        shell.wait_prompt()
-        _wait_state(stage, "sleep 1000", "stopped")
+        _wait_state(stage, "n2", "sleep 1000", "running")
+        shell.press("\x1a")
+        _wait_state(stage, "n2", "sleep 1000", "stopped")
         shell.type("xos ps")
         shell.type("bg")
-        _wait_state(stage, "sleep 1000", "running")
+        _wait_state(stage, "n2", "sleep 1000", "running")
         shell.type("xos ps")
         shell.screen.keys("fg\r")
-        shell.screen.wait(lambda lines: sum("sleep 1000" in line for line in lines) >= 5, "the program in the foreground")
-        shell.screen.keys("\x03")
-        shell.wait_prompt()
+        # bash prints the command before it hands over the terminal, and a Ctrl-C between the two is lost.
+        stage.wait("`fg`", lambda: any(one.command.endswith("sleep 1000") and one.has_terminal for one in stage.processes("n1")))
+        shell.press("\x03")
         shell.type("echo exit code $?")
         shell.type("xos run --node n3 -- sleep 2000 &")
-        _wait_state(stage, "sleep 2000", "running")
+        _wait_state(stage, "n3", "sleep 2000", "running")
         shell.type("kill %1; wait %1; echo exit code $?")
         lines = shell.show()
+        _wait_state(stage, "n2", "sleep 1000", "gone")  # before the terminal closes: a hang-up would end them too
+        _wait_state(stage, "n3", "sleep 2000", "gone")
     stage.check("Ctrl-Z stopped it on n2, bg let it go on, Ctrl-C ended it", any("Stopped" in line for line in lines) and "exit code 130" in lines)
     stage.check("`kill` of the local process ended the one on n3", "exit code 143" in lines)
-    _wait_gone(stage, "sleep 1000", "sleep 2000")
     return "Ctrl-Z, bg, fg, Ctrl-C, kill: the shell does not know that its jobs are elsewhere"
 
 
 def detached(stage: Stage) -> str:
     """Jobs that need no shell."""
-    text = stage.run("xos sub --count 4 -- sh -c 'sleep 3; echo part $XOS_INDEX ran on $XOS_NODE; exit $XOS_INDEX' | tee ids")
-    jobs = text.split()
-    stage.run("xos ps")
-    stage.run('xos wait $(cat ids); echo "exit code of the last: $?"')
-    logs = stage.run("for job in $(cat ids); do xos logs $job; done")
-    stage.check("four jobs ran once each", sorted(re.findall(r"part (\d)", logs)) == ["0", "1", "2", "3"] and len(jobs) == 4)
-    rows = {row["job"]: row for row in json.loads(stage.run("xos ps -a --json", show=False))}
-    stage.check("and each exit code is kept", [rows[job]["exit"]["code"] for job in jobs] == [0, 1, 2, 3])
+    stage.run("cat > task", show=False, stdin=TASK.encode())
+    stage.run("cat task")
+    jobs = _of_program(stage.run("xos sub --count 4 -- sh task | tee ids"))
+    stage.wait("the jobs to start", lambda: {row["job"] for row in _jobs(stage, "sh task") if row["state"] not in ("queued", "starting")} >= {*jobs})
+    stage.check("four jobs outlive the shell that submitted them", len(jobs) == 4 and "4 running" in stage.run("xos ps"))
+    text = stage.run("touch start; xos wait $(cat ids); echo exit code $?")
+    rows = {row["job"]: row for row in _jobs(stage, "sh task")}
+    codes = [(rows[job].get("exit") or {}).get("code") for job in jobs]
+    stage.check("each exit code is kept, and `xos wait` gives the last", codes == [0, 1, 2, 3] and text.endswith("exit code 3\n"))
+    logs = _of_program(stage.run("for job in $(cat ids); do xos logs $job; done"))
+    expected = [f"task {index} ran on {rows[job]['node']}" for index, job in enumerate(jobs)]
+    stage.check("each ran once, and its output is kept", logs == stage.run("cat ran.*", show=False).splitlines() == expected)
     return "four detached jobs, placed by the grid, outputs and exit codes kept"
 
 
 def power_cut(stage: Stage) -> str:
     """Cut the power of the node where a program runs."""
-    killed: list[str] = []
-    cut_at: list[float] = []
-    moved_s: list[float] = []
+    began: list[tuple[str, float]] = []
 
     def on_line(line: str) -> None:
-        found = re.match(r"(n\d): begins", line)
-        if found and not killed:
-            killed.append(found[1])
-            stage.prompt(f"xos lab kill {found[1]}{_option(stage)}", "root@host#")
-            stage.say(f"    {lab.kill(stage.lab, found[1])}")
-            cut_at.append(time.monotonic())
-        elif found:
-            moved_s.append(time.monotonic() - cut_at[0])
+        if found := re.fullmatch(r"(n\d): begins", line):
+            began.append((found[1], time.monotonic()))
+            if len(began) == 1:
+                _switch_off(stage, found[1])
+            else:
+                stage.run("echo 42 > answer.new; mv answer.new answer", shown_as="echo 42 > answer")
 
-    text = stage.run("xos run --retry --on 'node!=n1' -- sh -c 'echo $XOS_NODE: begins; sleep 4; echo $XOS_NODE: has the answer, 42'", on_line=on_line)
-    ran_on = re.findall(r"(n\d): begins", text)
-    stage.check("the program began again on the other node, and ended there with exit code 0", len(set(ran_on)) == 2 and f"{ran_on[1]}: has the answer" in text)
-    _switch_on(stage, killed[0])
-    stage.run(f"xos run --node {killed[0]} -- hostname")
-    return f"{killed[0]} lost its power; the program began again on {ran_on[1]} after {moved_s[0]:.0f} s; {killed[0]} came back by itself"
+    stage.run("cat > think; sync think", show=False, stdin=THINKER.encode())
+    stage.run("cat think")
+    text = stage.run("xos run --retry --on 'node!=n1' -- sh think", on_line=on_line)
+    lost, other = began[0][0], _other(began[0][0])
+    expected = [f"{lost}: begins", f"{other}: begins", f"{other}: has the answer, 42"]
+    stage.check("the program began again on the other node, and ended there with exit code 0", _of_program(text) == expected)
+    _switch_on(stage, lost)
+    stage.check(f"{lost} is back, and runs programs", _of_program(stage.run(f"xos run --node {lost} -- hostname")) == [lost])
+    return f"{lost} lost its power; the program began again on {other} after {began[1][1] - began[0][1]:.0f} s; {lost} came back by itself"
 
 
 def moving(stage: Stage) -> str:
     """Move a program that counts in its terminal twice, then pull the plug of its node."""
     stage.run("cat > count", show=False, stdin=COUNTER.encode())
-    with _Shell(stage, rows=200, cols=100) as shell:
-        command = "xos run --keep 2s --on 'node!=n1' -- sh count"
+    with _Shell(stage, rows=300, cols=100) as shell:
+        command = "xos run --keep 5s --on 'node!=n1' -- sh count"
         stage.prompt(command)
         shell.screen.keys(command + "\r")
-        _wait_state(stage, "sh count", "running")
-        (row,) = [row for row in json.loads(stage.run("xos ps --json", show=False)) if row["command"] == "sh count"]
-        first, other = row["node"], "n3" if row["node"] == "n2" else "n2"
+        first = _counts(shell.screen.wait(lambda lines: bool(_counts(lines)), "the count"))[0][0]
+        other, job = _other(first), _jobs(stage, "sh count")[0]["job"]
         for node in (other, first):
-            shell.screen.wait(lambda lines, node=node: _counts_on(lines) not in ("", node), "the count")  # type: ignore[misc]
-            stage.run(f"xos migrate {row['job']}")
-        stage.run(f"until xos checkpoint | grep {row['job']}; do sleep 0.3; done", shown_as="xos checkpoint")
-        shell.screen.wait(lambda lines: _counts_on(lines) == first, "the count")
-        stage.prompt(f"xos lab kill {first}{_option(stage)}", "root@host#")
-        stage.say(f"    {lab.kill(stage.lab, first)}")
+            stage.run(f"xos migrate {job}")
+            _wait_count(shell, node)
+        moved_at = time.time()
+        stage.wait(
+            "a new checkpoint",
+            lambda: any(row["made_at"] > moved_at for row in json.loads(stage.run("xos checkpoint --json 2>/dev/null", show=False))),
+        )
+        stage.run("xos checkpoint")
+        # One number more, which is in the file but not in the checkpoint: the rollback has to remove it.
+        _wait_count(shell, first, beyond=len(stage.run("cat counted", show=False).split()))
+        _switch_off(stage, first)
         cut_at = time.monotonic()
-        shell.screen.wait(lambda lines: _counts_on(lines) == other, f"the count on {other}", COMMAND_WAIT_S)
+        _wait_count(shell, other)
         pause_s = time.monotonic() - cut_at
-        shell.screen.keys("\x03")
-        shell.wait_prompt()
-        stage.box([line for line in shell.screen.wait_still() if line][1:-1], "terminal of alice on n1")
-    counted = stage.run("cat counted", show=False).split()
-    stage.check("its file has each number once: it went back with the memory", counted == [str(n + 1) for n in range(len(counted))])
+        shell.press("\x03")
+        lines = [line for line in shell.screen.lines() if line][1:-1]
+    stage.box(lines, "terminal of alice on n1")
+    *before, (_node, after) = _counts(lines)
+    numbers = [number for _node, run in before for number in run]
+    is_whole = [node for node, _run in before] == [first, other, first] and numbers == list(range(1, len(numbers) + 1))
+    stage.check("two moves lost no number and repeated none", is_whole)
+    at_last_move = before[-1][1][0]
+    stage.check("after the power cut it counted on from its checkpoint", after[0] >= at_last_move, f"it went from {numbers[-1]} to {after[0]}")
+    counted = [int(word) for word in stage.run("cat counted", show=False).split()]
+    stage.check("its file has each number once: it went back with the memory", counted == list(range(1, max(len(counted), after[-1]) + 1)))
     _switch_on(stage, first)
-    return f"moved twice; {first} lost its power, and after {pause_s:.0f} s it counted on, on {other}"
+    return f"moved twice; {first} lost its power at {numbers[-1]}, and after {pause_s:.0f} s the count went on from {after[0]}, on {other}"
 
 
 STEPS = (
@@ -310,19 +347,29 @@ class _Shell:
     def __exit__(self, *_: object) -> None:
         self.screen.close()
 
-    def wait_prompt(self) -> None:
-        """Wait until the last line is an empty prompt. The far terminal's echo of a Ctrl-Z may come only when its program goes on."""
-        self.screen.wait(lambda lines: _last(lines).replace("^Z", "").strip() == PROMPT.strip(), "the shell's prompt")
+    def wait_prompt(self, count: int) -> None:
+        """Wait until the screen has so many prompts, the last one empty. The far terminal's echo of a Ctrl-Z may come only when its program goes on."""
+        self.screen.wait(
+            lambda lines: _count(lines, PROMPT) >= count and _last(lines).replace("^Z", "").strip() == PROMPT.strip(), "the shell's prompt"
+        )
 
-    def type(self, command: str) -> None:
-        """Type a command and wait until the shell has ended it."""
-        self.screen.keys(command + "\r")
-        self.screen.wait(lambda lines: any(line.endswith(command[-40:]) for line in lines), f"the command {command!r}")
-        self.wait_prompt()
+    def press(self, keys: str) -> None:
+        """Press keys and wait for the shell's next prompt."""
+        prompts = _count(self.screen.lines(), PROMPT)
+        self.screen.keys(keys)
+        self.wait_prompt(prompts + 1)
+
+    def type(self, command: str, *, password: str = "") -> None:
+        """Type a command, and the password if it asks for one; wait until the shell has ended it."""
+        if password:
+            asked = _count(self.screen.lines(), "Password")
+            self.screen.keys(command + "\r")
+            self.screen.wait(lambda lines: _count(lines, "Password") > asked, "the password prompt")
+        self.press((password or command) + "\r")
 
     def show(self) -> list[str]:
         """Print the screen without the last, empty prompt; return its lines."""
-        lines = [line for line in self.screen.wait_still() if line][:-1]
+        lines = [line for line in self.screen.lines() if line][:-1]
         for line in lines:
             if line.startswith(PROMPT):
                 self.stage.prompt(line.removeprefix(PROMPT))
@@ -331,36 +378,76 @@ class _Shell:
         return lines
 
 
+def _switch_off(stage: Stage, node: str) -> None:
+    stage.prompt(f"xos lab kill {node}{_option(stage)}", "root@host#")
+    stage.say(f"    {lab.kill(stage.lab, node)}")
+
+
 def _switch_on(stage: Stage, node: str) -> None:
     stage.prompt(f"xos lab start {node}{_option(stage)}", "root@host#")
     stage.say(f"    {lab.start(stage.lab, node)}")
-    stage.run(f"until xos nodes | grep -q ^{node}; do sleep 0.3; done; xos nodes", shown_as="xos nodes")
+    stage.wait(f"{node} to answer", lambda: node in _listed(stage.run("xos nodes", code=None, show=False)))
+    stage.run("xos nodes")
 
 
-def _counts_on(lines: list[str]) -> str:
-    """Return the node from which the last number on a screen has come."""
-    return next((found[1] for line in reversed(lines) if (found := re.fullmatch(r"\d+ on (n\d)", line))), "")
+def _other(node: str) -> str:
+    """Return the second of the two nodes that lose their power."""
+    return "n3" if node == "n2" else "n2"
+
+
+def _listed(table: str) -> list[str]:
+    """Return the names in a table of `xos nodes`."""
+    return sorted(re.findall(r"^(n\d) ", table, re.MULTILINE))
+
+
+def _of_program(text: str) -> list[str]:
+    """Return the lines of an output without the grid's own messages: on a slow machine it says that it is waiting."""
+    return [line for line in text.splitlines() if not line.startswith("xos: ")]
+
+
+def _counts(lines: list[str]) -> list[tuple[str, list[int]]]:
+    """Return the counter's numbers on a screen: rows of (node, numbers), a new row whenever the node changes."""
+    found = [match for line in lines if (match := re.fullmatch(r"(\d+) on (n\d)", line))]
+    return [(node, [int(match[1]) for match in run]) for node, run in groupby(found, lambda match: str(match[2]))]
+
+
+def _wait_count(shell: _Shell, node: str, *, beyond: int = 0) -> None:
+    """Wait until the counter's latest number comes from `node` and is greater than `beyond`."""
+
+    def is_there(lines: list[str]) -> bool:
+        latest, numbers = _counts(lines)[-1]
+        return latest == node and numbers[-1] > beyond
+
+    shell.screen.wait(is_there, f"the count on {node}")
+
+
+def _count(lines: list[str], text: str) -> int:
+    return sum(text.strip() in line for line in lines)
 
 
 def _last(lines: list[str]) -> str:
     return next((line for line in reversed(lines) if line), "")
 
 
-def _wait_state(stage: Stage, command: str, state: str) -> None:
-    """Wait until a job with that command line is in that state."""
-    _wait_rows(stage, f"{command} to be {state}", lambda rows: any(row["command"] == command and row["state"] == state for row in rows))
+def _jobs(stage: Stage, command: str) -> list[dict[str, Any]]:
+    """Return the rows of `xos ps -a` whose command begins with `command`."""
+    return [row for row in json.loads(stage.run("xos ps -a --json 2>/dev/null", show=False)) if row["command"].startswith(command)]
 
 
-def _wait_gone(stage: Stage, *commands: str) -> None:
-    _wait_rows(stage, "the jobs to be gone", lambda rows: not any(row["command"] in commands for row in rows))
+def _ran_on(stage: Stage, command: str) -> list[str]:
+    return [row["node"] for row in _jobs(stage, command)]
 
 
-def _wait_rows(stage: Stage, what: str, fits: object) -> None:
-    assert callable(fits)
-    end = time.monotonic() + 20
-    while not fits(json.loads(stage.run("xos ps --json", show=False))):
-        if time.monotonic() > end:
-            raise StepFailed(f"waited in vain for {what}: {stage.run('xos ps', show=False)}")
+def _state(stage: Stage, node: str, command: str) -> str:
+    """Return "running", "stopped" or "gone" for the process with that command line, by the node's kernel."""
+    return next(("stopped" if one.is_stopped else "running" for one in stage.processes(node) if one.command == command), "gone")
+
+
+def _wait_state(stage: Stage, node: str, command: str, state: str) -> None:
+    """Wait until a program is in that state, both for its node's kernel and in `xos ps`."""
+    stage.wait(f"`{command}` to be {state} on {node}", lambda: _state(stage, node, command) == state)
+    listed = [] if state == "gone" else [state]
+    stage.wait(f"`{command}` to be {state} in `xos ps`", lambda: [row["state"] for row in _jobs(stage, command) if not row.get("exit")] == listed)
 
 
 def _option(stage: Stage) -> str:

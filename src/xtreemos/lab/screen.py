@@ -13,6 +13,7 @@ import pyte
 
 from xtreemos.errors import XosError
 
+WAIT_S = 600.0  # a bound for what hangs: the demo also runs on emulated processors
 _READ_BYTES = 65536
 _TICK_S = 0.05
 
@@ -42,6 +43,7 @@ class Screen:
         self._stream = pyte.ByteStream(self._screen)
         self._child: pexpect.spawn[bytes] = pexpect.spawn(argv[0], list(argv[1:]), env=env, dimensions=(rows, cols), timeout=None)
         self._child.delaybeforesend = None
+        self._lines: list[str] | None = None  # until the next output: rendering at each tick would take a slow machine's whole core
 
     def keys(self, text: str) -> None:
         """Type."""
@@ -49,9 +51,11 @@ class Screen:
 
     def lines(self) -> list[str]:
         """What the terminal shows, rows from the top, without blanks at their ends."""
-        return [line.rstrip() for line in self._screen.display]
+        if self._lines is None:
+            self._lines = [line.rstrip() for line in self._screen.display]
+        return self._lines
 
-    def wait(self, shown: Callable[[list[str]], bool], what: str, timeout_s: float = 30.0) -> list[str]:
+    def wait(self, shown: Callable[[list[str]], bool], what: str, timeout_s: float = WAIT_S) -> list[str]:
         """Wait until `shown(lines)` is true; return the lines.
 
         Raises:
@@ -64,17 +68,6 @@ class Screen:
                 raise ScreenWait(f"the terminal did not show {what}; it shows: {last}")
         return self.lines()
 
-    def wait_still(self, quiet_s: float = 0.4) -> list[str]:
-        """Wait until nothing was drawn for `quiet_s` seconds (programs draw a screen in several writes); return the lines."""
-        last = time.monotonic()
-        while time.monotonic() - last < quiet_s:
-            before = self.lines()
-            if not self._read():
-                break
-            if self.lines() != before:
-                last = time.monotonic()
-        return self.lines()
-
     def close(self) -> None:
         """Hang the terminal up and end the program."""
         self._child.close(force=True)
@@ -83,6 +76,7 @@ class Screen:
         """Draw what came within a tick; False once the program has closed the terminal."""
         try:
             self._stream.feed(self._child.read_nonblocking(_READ_BYTES, timeout=_TICK_S))
+            self._lines = None
         except pexpect.TIMEOUT:
             return True
         except pexpect.EOF:

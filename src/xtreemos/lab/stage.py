@@ -1,10 +1,11 @@
 """What the demo stands on: it types commands in a lab as a person would, prints what they print, and checks what came out.
 
-Plain lines, readable without a terminal; a few colours if there is one. Knows nodes from outside, by `xos lab exec`.
+Plain lines, readable without a terminal; a few colours if there is one. Knows nodes from outside, by `xos lab exec` and their /proc.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import subprocess
@@ -12,14 +13,16 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.tools import modules
-from xtreemos.lab.screen import Screen
+from xtreemos.lab import store
+from xtreemos.lab.screen import WAIT_S, Screen
 
-COMMAND_WAIT_S = 120.0
 SHOWN_LINES_MAX = 40
 _NEWS_EVERY_S = 5.0
+_LOOK_EVERY_S = 0.2
 _READ_BYTES = 65536
 
 
@@ -37,6 +40,16 @@ class Done:
     title: str
     seen: str
     took_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Process:
+    """A process of a node, as the kernel reports it."""
+
+    command: str
+    is_stopped: bool
+    has_terminal: bool
+    """It is in the foreground process group of its terminal."""
 
 
 @dataclass(slots=True)
@@ -82,6 +95,33 @@ class Stage:
             raise StepFailed(f"not so: {claim}" + (f"; {otherwise}" if otherwise else ""))
         self.say(f"  ok: {claim}", "32")
 
+    def wait(self, what: str, is_so: Callable[[], object]) -> None:
+        """Wait until `is_so()` is true, or fail the step after WAIT_S seconds."""
+        end = time.monotonic() + WAIT_S
+        while not is_so():
+            if time.monotonic() > end:
+                raise StepFailed(f"waited in vain for {what}")
+            time.sleep(_LOOK_EVERY_S)
+
+    # -- looking at nodes, without asking the grid -------------------------------------------------------------------------
+
+    def init_of(self, node: str) -> Path:
+        """Return the host's /proc folder of a node's first process."""
+        init = store.load(self.lab).node(node).init
+        if init is None:
+            raise StepFailed(f"{node} is off")
+        return Path(f"/proc/{init.pid}")
+
+    def processes(self, node: str) -> list[Process]:
+        """Return the processes of a node."""
+        found = []
+        for folder in (self.init_of(node) / "root/proc").glob("[0-9]*"):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has just ended
+                command = (folder / "cmdline").read_text(errors="replace").replace("\0", " ").strip()
+                state, _parent, group, _session, _terminal, foreground = (folder / "stat").read_text().rpartition(")")[2].split()[:6]
+                found.append(Process(command, is_stopped=state == "T", has_terminal=group == foreground))
+        return found
+
     # -- typing ----------------------------------------------------------------------------------------------------------
 
     def run(
@@ -105,7 +145,7 @@ class Stage:
             on_line: called with each line as it comes.
 
         Raises:
-            StepFailed: another exit code, or not ended after COMMAND_WAIT_S seconds.
+            StepFailed: another exit code, or not ended after WAIT_S seconds.
         """
         if show:
             self.prompt(shown_as or command)
@@ -132,8 +172,8 @@ class Stage:
         while True:
             ready, _, _ = select.select([child.stdout], [], [], _NEWS_EVERY_S)
             took_s = time.monotonic() - began
-            if took_s > COMMAND_WAIT_S:
-                raise StepFailed(f"`{command}` did not end within {COMMAND_WAIT_S:.0f} s")
+            if took_s > WAIT_S:
+                raise StepFailed(f"`{command}` did not end within {WAIT_S:.0f} s")
             if not ready:
                 self.say(f"    ... {took_s:.0f} s", "2")
                 continue
@@ -153,11 +193,11 @@ class Stage:
     def screen(self, *, rows: int, cols: int) -> Screen:
         """Open a terminal with alice's bash on n1 on it."""
         words = [*self._enter(), "bash", "--norc", "--noprofile", "-i"]
-        return Screen(words, {**_env(), "TERM": "xterm", "LC_ALL": "C.UTF-8"}, rows=rows, cols=cols)
+        return Screen(words, {**_env(), "TERM": "xterm"}, rows=rows, cols=cols)
 
     def _enter(self) -> list[str]:
         return [sys.executable, "-m", "xtreemos.lab.enter", "--name", self.lab, "n1", "--user", "alice", "--"]
 
 
 def _env() -> dict[str, str]:
-    return {**os.environ, "PYTHONPATH": str(modules())}
+    return {**os.environ, "PYTHONPATH": str(modules()), "LC_ALL": "C.UTF-8"}  # the checks read bash's messages
