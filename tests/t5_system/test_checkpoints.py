@@ -81,6 +81,24 @@ def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repea
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
 
 
+def test_a_kept_job_is_listed_only_once_it_has_been_saved(grid):
+    script = r"""
+        xos sub --keep 1h -- sh -c 'echo $XOS_JOB >job; sleep 1000' >/dev/null; job=$(job_of)
+        xos checkpoint --json; xos checkpoint | wc -l
+        saved=$(xos checkpoint $job); xos checkpoint | awk 'NR>1 {print $1}' | sed s/$saved/saved/
+    """
+    assert run(grid, script) == "[]\n1\nsaved\n"
+
+
+def test_two_saves_of_one_job_wait_for_each_other(grid):
+    script = r"""
+        xos sub --node n2 -- sh -c 'echo $XOS_JOB >job; sleep 1000' >/dev/null; job=$(job_of)
+        xos checkpoint $job >one & xos checkpoint $job >other; wait $!
+        xos checkpoint | grep -c -f one -f other
+    """
+    assert run(grid, script) == "2\n"
+
+
 def test_a_job_whose_user_names_no_time_is_saved_as_often_as_its_vo_says(grid):
     assert grid.out("xos vo keep 1s").startswith("jobs with --keep are saved every 1")
     try:

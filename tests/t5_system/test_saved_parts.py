@@ -24,7 +24,7 @@ def test_parts_that_were_saved_while_they_talked_go_on_without_losing_or_repeati
         xos checkpoint | grep -c -e $saved -e $(cat up1)
         xos restart $saved </dev/null >out 2>err; echo $(sort out) $(grep -c "goes on as it was" err)
         rm /xos/demo/checkpoints-alice/$saved.image
-        xos checkpoint | grep $saved | grep -o incomplete
+        xos checkpoint 2>err | grep $saved || grep -o "$saved is incomplete" err | cut -d' ' -f3
         xos checkpoint --remove $saved; ls /xos/demo/checkpoints-alice | grep $saved || echo gone
     """
     assert with_parts(grid, script) == ["still runs", "p0:whole p1:whole", "1", "p0:whole p1:whole 1", "incomplete", "gone"]

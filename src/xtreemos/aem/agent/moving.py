@@ -162,7 +162,10 @@ class Moving:
             made = await _with_job(chosen.job, lambda: self._save(row, drop=chosen.drop_connections), "saved", say)
             await write((json.dumps(made, indent=1) if chosen.json else made["id"]) + "\n")
         elif not chosen.remove:
-            rows = await self._ask("checkpoint.list", {})
+            found = await self._ask("checkpoint.list", {})
+            for name in (row["id"] for row in found if row.get("incomplete")):
+                await say(f"checkpoint {name} is incomplete and cannot be restored; unless it is still being written: xos checkpoint --remove {name}")
+            rows = [row for row in found if not row.get("incomplete")]
             await write(json.dumps(rows, indent=1) + "\n" if chosen.json else checkpoints_table(rows))
         return 0
 

@@ -37,7 +37,7 @@ async def save_parts(pool: NodePool, rows: Mapping[int, Mapping[str, Any]], name
     made: list[dict[str, Any]] = []
     for one in stored:
         if isinstance(one, BaseException):
-            with contextlib.suppress(XosError):  # what is left is listed, as incomplete
+            with contextlib.suppress(XosError):  # `xos checkpoint` reports what is left as incomplete
                 await remove(name)
             raise one
         made.append(one)

@@ -44,15 +44,21 @@ def row_of(label: Label) -> dict[str, Any]:
 
 
 def rows_of(labels: Sequence[Label]) -> list[dict[str, Any]]:
-    """Return a row for each checkpoint, however many parts it has. Pure."""
+    """Return a row for each checkpoint, however many parts it has; `incomplete` says that a part is missing. Pure.
+
+    A label without an image is no checkpoint: it only records the files at the start of a job with `--keep`.
+    """
     together: dict[str, list[Label]] = {}
     for label in labels:
-        together.setdefault(shelf.checkpoint_of(label.id), []).append(label)
+        if label.size_bytes:
+            together.setdefault(shelf.checkpoint_of(label.id), []).append(label)
     rows = []
     for name, its in together.items():
         first = min(its, key=lambda label: label.id)
-        lacking = "   (incomplete)" if len(its) < len(first.parts) else ""
-        rows.append(row_of(first) | {"id": name, "command": first.command + lacking, "bytes": sum(label.size_bytes for label in its)})
+        row = row_of(first) | {"id": name, "bytes": sum(label.size_bytes for label in its)}
+        if len(its) < len(first.parts):  # agents of earlier versions print every row, so the command says it too
+            row |= {"incomplete": True, "command": f"{first.command}   (incomplete)"}
+        rows.append(row)
     return rows
 
 
@@ -98,8 +104,7 @@ class Checkpoints:
         spec = self._jobs.spec_of(running)
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
         whose = self._saver.whose(running.user, running.vo)
-        await self._saver.check(running, drop=spec.drop_connections)
-        async with self._saver.turn(running):
+        async with self._saver.saving_turn(running, drop=spec.drop_connections):
             place = await self.shelf(whose)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:

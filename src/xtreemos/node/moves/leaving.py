@@ -72,9 +72,8 @@ class Leaving:
         """
         spec = self._saver.jobs.spec_of(running)
         spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
-        await self._saver.check(running, drop=spec.drop_connections)
         quiet = self._saver.jobs.host.quiet(running, drop=spec.drop_connections)
-        async with self._saver.turn(running), quiet, self.pool(running.vo) as pool:
+        async with self._saver.saving_turn(running, drop=spec.drop_connections), quiet, self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):
                 try:

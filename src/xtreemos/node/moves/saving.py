@@ -70,7 +70,8 @@ class Saver:
         self.moments = Moments(jobs.paths)
         self._locks = Locks(jobs.paths)
         self._trouble = "it is just starting"
-        self._busy: set[str] = set()
+        self._busy: dict[str, asyncio.Event] = {}
+        """Attempt -> set when the save, move or restore that is under way has ended."""
 
     async def look_at_tools(self, *, has_files: bool) -> None:
         """Find out whether this machine can save jobs."""
@@ -105,8 +106,9 @@ class Saver:
 
     async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
         """Say for each why it cannot move, "" if nothing is known."""
+        looked_at = {one.key for one in attempts[:LOOKED_AT_MAX]} - self._busy.keys()  # CRIU traces the processes that it saves
         return await asyncio.to_thread(
-            lambda: [self._obstacle(one, drop=one.drop_connections, look=at < LOOKED_AT_MAX) for at, one in enumerate(attempts)]
+            lambda: [self._obstacle(one, drop=one.drop_connections, look=one.key in looked_at) for one in attempts]
         )
 
     def _obstacle(self, running: Running, *, drop: bool, look: bool = True) -> str:
@@ -140,17 +142,33 @@ class Saver:
 
     @contextlib.asynccontextmanager
     async def turn(self, running: Running) -> AsyncIterator[None]:
-        """Be the only one who saves or restores a job; its image is removed afterwards. Raises TryLater: somebody else is."""
-        if running.key in self._busy:
-            raise TryLater(f"job {running.job} is being saved or moved just now", "try again")
-        self._busy.add(running.key)
+        """Wait to be the only one who saves, moves or restores a job; its image is removed afterwards.
+
+        Raises:
+            TryLater: the job has moved or ended during the wait, or it is a busy part of a parallel job. Parts do not wait, because
+                two checkpoints of one parallel job could each hold a part that the other needs.
+        """
+        while running.key in self._busy:
+            if running.part is not None:
+                raise TryLater(f"job {running.job} is being saved or moved just now", "try again")
+            await self._busy[running.key].wait()
+            if running.exit is not None:
+                raise TryLater(f"job {running.job} has moved or ended meanwhile", "see `xos ps -a`")
+        self._busy[running.key] = asyncio.Event()
         try:
             yield
         finally:
             try:
                 await asyncio.to_thread(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone
             finally:
-                self._busy.discard(running.key)
+                self._busy.pop(running.key).set()
+
+    @contextlib.asynccontextmanager
+    async def saving_turn(self, running: Running, *, drop: bool) -> AsyncIterator[None]:
+        """Take the `turn` of a running job and `check` it. In the other order, an earlier save's CRIU would look like a debugger."""
+        async with self.turn(running):
+            await self.check(running, drop=drop)
+            yield
 
     def describe(self, running: Running, spec: JobSpec) -> Image:
         """Return the image of a job without its files."""

@@ -125,7 +125,7 @@ class MoveService:
         return checkpoints.row_of(await PartSaving(self.saver, self.checkpoints, running, call, name).run())
 
     async def listing(self, call: ServerCall) -> Any:
-        """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes}`."""
+        """`checkpoint.list` of a user: their checkpoints, the oldest first: rows `{id, job, command, node, made_at, bytes, incomplete?}`."""
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:

@@ -62,8 +62,7 @@ class PartSaving:
         saver, running = self._saver, self._running
         if self._part.is_late:
             raise CannotMove("was added to the job", "end it first")
-        await saver.check(running, drop=False)
-        async with saver.turn(running):
+        async with saver.saving_turn(running, drop=False):
             place = await self._checkpoints.shelf(self._whose)
             await self._step(type="ready")
             async with saver.held(running, saver.describe(running, saver.jobs.spec_of(running))) as held:
