@@ -12,6 +12,7 @@ SCRIPT = r"""
 import json, os, resource, subprocess, sys
 from pathlib import Path
 from xtreemos.foundation.jobnet import JobNetPool
+from xtreemos.foundation.jobrules import JobRules
 NODE_PORTS = (7601, 7602, 7603, 7610, 7611, 7612, 7613, 7622, 7623)  # of a node with two VOs
 folder, outgoing = Path(sys.argv[1]), sys.argv[2] == "yes"
 def sh(text): subprocess.run(["sh", "-ec", text], check=True, capture_output=True)
@@ -33,10 +34,12 @@ def reach(netns, host, port, wait_s="0.5"):
 def spent_ms():  # CPU of ours and of the programs that we ran: a busy machine adds nothing to it
     used = [resource.getrusage(who) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)]
     return 1000 * sum(one.ru_utime + one.ru_stime for one in used)
-pool = JobNetPool(folder / "netns", size=2, outgoing=outgoing, node_ports=(8080,))
+pool = JobNetPool(folder / "netns", size=2)
+rules = JobRules(outgoing=outgoing, node_ports=(8080,))
 answers = {}
 servers = []
 try:
+    rules.load()
     pool.open()
     pool.open()  # a second life sweeps the first
     pool.fill()
@@ -48,6 +51,14 @@ try:
         node_listed=reach(a.path, "10.244.0.1", 8080, "10"), node_other=reach(a.path, "192.0.2.2", 9000),
         into_job=reach(f"{folder}/world", b.address, 5000), node_into_job=reach(None, b.address, 5000), node_self=reach(None, "127.0.0.1", 7601, "10"),
         addresses=[a.address, b.address])
+    # the owner's firewall is reloaded, and nobody restores the rules; the world can route to jobs
+    sh(f"nft flush ruleset; nsenter --net={folder}/world ip route add 10.244.0.0/16 via 192.0.2.2")
+    targets = [("10.244.0.1", 9000), ("192.0.2.2", 9000), (b.address, 5000), ("192.0.2.1", 7601)]
+    answers["unguarded"] = [target for target in targets if reach(a.path, *target)]
+    answers["ipv6"] = subprocess.check_output(["nsenter", f"--net={a.path}", "ip", "-6", "-o", "addr", "show", "dev", "eth0"], text=True)
+    stale = answers["stale"] = {}
+    for change in ("true", "nft add table inet other", "nft flush table inet xtreemos_jobs", "ip xfrm policy flush", "sysctl net.ipv4.ip_forward=0"):
+        rules.load(); sh(change); stale[change] = rules.is_stale()
     pool.give_back(a, "red"); pool.give_back(a, "red"); pool.give_back(a, "blue")
     other, c, d = pool.take("blue"), pool.take("red"), pool.take("red")
     answers["once"] = c.address == a.address and d.address not in (a.address, b.address)
@@ -87,6 +98,21 @@ def test_listed_ports_of_the_node_and_the_own_loopback_are_open(answers):
     assert answers["node_listed"]
     assert answers["own_loopback"]
     assert answers["node_self"]
+
+
+def test_without_the_table_jobs_reach_nothing(answers):
+    assert answers["unguarded"] == []
+    assert answers["ipv6"] == ""
+
+
+def test_changes_to_our_rules_are_noticed_and_other_changes_are_not(answers):
+    assert answers["stale"] == {
+        "true": False,
+        "nft add table inet other": False,
+        "nft flush table inet xtreemos_jobs": True,
+        "ip xfrm policy flush": True,
+        "sysctl net.ipv4.ip_forward=0": answers["outgoing"],
+    }
 
 
 def test_a_prepared_network_costs_nothing_and_one_given_back_twice_serves_one_job(answers):

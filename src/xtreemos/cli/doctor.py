@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json as json_module
+import os
 from collections.abc import Sequence
 from dataclasses import asdict
 from textwrap import wrap
@@ -15,8 +16,10 @@ from xtreemos.cli.context import node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, XosError
 from xtreemos.foundation.doctor import Check
-from xtreemos.foundation.doctor_probe import examine
+from xtreemos.foundation.doctor_probe import examine, probe_job_rules
 from xtreemos.foundation.formats import NewerFormat
+from xtreemos.node.config import load_node
+from xtreemos.node.supervisor.supervise import read_pids
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "bold red"}
 _STATE_COLUMNS = 6
@@ -56,9 +59,21 @@ def _of_node() -> list[Check]:
         return full
 
 
+def _of_job_rules() -> list[Check]:
+    """Return the row for a running node's packet filter. The kernel is asked, because jobs also run while xosd is dead."""
+    paths = node_paths()
+    if os.geteuid() or not read_pids(str(paths.run)):
+        return []
+    try:
+        has_network = load_node(paths).network != "none"
+    except XosError:  # `_of_node` reports a node that cannot read its settings
+        has_network = True
+    return [probe_job_rules()] if has_network else []
+
+
 def doctor(json: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    checks = [*_of_node(), *examine()]
+    checks = [*_of_node(), *_of_job_rules(), *examine()]
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

@@ -43,6 +43,9 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check("address", "fail", found["moved"]))
     if found.get("policy"):
         rows.append(Check("policy", "fail", f"nobody may do anything here: {found['policy']}", "", "correct the file; it is read again at once"))
+    if found.get("job_rules"):
+        detail = f"no job starts here, because the firewall rules for jobs cannot be loaded: {found['job_rules']}"
+        rows.append(Check("firewall", "fail", detail, "", "remove the cause; the node keeps trying"))
     for name, why in sorted(found.get("failed", {}).items()):
         rows.append(Check(name, "fail", f"{name} cannot start: {why}"))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]

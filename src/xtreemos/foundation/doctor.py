@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from xtreemos.foundation.firewall import Rules, blocks_jobs, blocks_port, let_jobs_pass, open_node_ports
+from xtreemos.foundation.jobrules import TABLE
 from xtreemos.foundation.mountinfo import mount_rows
 from xtreemos.foundation.resolver import MACHINES, serves_jobs
 
@@ -20,7 +21,7 @@ State = Literal["ok", "warn", "fail"]
 NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "user", "uts")
 CONTROLLERS = ("cpu", "memory", "pids")
 SETUP = "make setup"
-_UNREAD = "not tried: only root can read the firewall's rules, by nft"
+_UNREAD = "not tried: only root can read the firewall's rules, by an nft that can print them as JSON"
 RESEND_MENDED = ((6, 12, 111), (6, 18, 51))  # and 7.2.3: from 6.9 on, a file system whose process starts anew asks waiting programs' questions again
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronised
 
@@ -224,16 +225,30 @@ def judge_sshd(path: str | None) -> Check:
     return ok("sshd", path)
 
 
-def judge_nft(trial: tuple[int, str] | None, *, root: bool) -> Check:
-    """Judge packet filtering by (exit code, output) of `nft list tables`, None if nft is not there."""
-    cost = "jobs' outgoing network cannot be filtered"
+def judge_nft(trial: tuple[int, str] | None, *, root: bool, policies: tuple[int, str] = (0, "")) -> Check:
+    """Judge packet filtering by (exit code, output) of loading a node's rules, None if nft is not there, and of setting its XFRM policies."""
+    cost = 'no job starts, unless node.json has "network": "none"'
     if trial is None:
-        return Check("nft", "warn", "not installed", cost, "apt-get install nftables")
+        return Check("nft", "fail", "not installed", cost, "apt-get install nftables")
     if not root:
         return ok("nft", "installed, not tried without root")
     if trial[0]:
-        return Check("nft", "warn", one_line(trial[1]), cost, "modprobe nf_tables; in a container give CAP_NET_ADMIN")
+        first = trial[1].strip().partition("\n")[0]  # the following lines quote the rule
+        mend = "boot a kernel with CONFIG_NF_TABLES_INET, NAT and connection tracking; in a container give CAP_NET_ADMIN"
+        return Check("nft", "fail", f"the rules for jobs cannot be loaded: {one_line(first)}", cost, mend)
+    if policies[0]:
+        cost = "after a reload of the firewall, jobs can reach this machine until the node has restored its rules"
+        return Check("nft", "warn", f"no XFRM policies: {one_line(policies[1])}", cost, "modprobe xfrm_user")
     return ok("nft", "works")
+
+
+def judge_job_rules(rules: Rules) -> Check:
+    """Judge by the machine's packet filters whether a running node has its rules for jobs."""
+    name = "jobs' rules"
+    if not rules.has_job_rules():
+        detail = f"the node runs, but the table inet {TABLE} is missing or incomplete"
+        return Check(name, "fail", detail, "running jobs have no network, and no job starts", "xos up --restart")
+    return ok(name, f"the table inet {TABLE} is loaded")
 
 
 def judge_job_network(rules: Rules | None, way_out: str) -> Check:

@@ -14,8 +14,9 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import astuple
 from pathlib import Path
+from typing import Any
 
-from xtreemos.foundation import doctor, loopdisk, paths, tools
+from xtreemos.foundation import doctor, jobrules, loopdisk, paths, tools
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.firewall import Rules, legacy_ruleset
 from xtreemos.foundation.jobd.container import PRELOAD
@@ -26,10 +27,10 @@ from xtreemos.foundation.resolver import choose_resolver, name_servers, read_res
 PROBE_S_MAX = 20.0
 
 
-def _try(*argv: str | Path) -> tuple[int, str]:
+def _try(*argv: str | Path, text: str = "") -> tuple[int, str]:
     """Run a short program; return its exit code and all it said, (127, reason) if it cannot be run."""
     try:
-        done = subprocess.run(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=PROBE_S_MAX, check=False)
+        done = subprocess.run(argv, input=text.encode(), stdout=subprocess.PIPE, stderr=subprocess.STDOUT, timeout=PROBE_S_MAX, check=False)
     except subprocess.TimeoutExpired:
         return 124, f"{argv[0]} did not end in {PROBE_S_MAX:.0f} s"
     except OSError as error:
@@ -160,16 +161,34 @@ def _probe_sshd() -> Check:
 
 def _probe_nft() -> Check:
     nft = shutil.which("nft", path=tools.SYSTEM_PATH)
-    return doctor.judge_nft(_try(nft, "list", "tables") if nft else None, root=_is_root())
+    if nft is None or not _is_root():
+        return doctor.judge_nft((0, "") if nft else None, root=_is_root())
+    trial = _try("unshare", "--net", nft, "-f", "-", text=jobrules.ruleset(outgoing=True, private=["192.168.0.0/16"]))
+    return doctor.judge_nft(trial, root=True, policies=_try("unshare", "--net", "ip", "-batch", "-", text=jobrules.BLOCK_UNMARKED))
+
+
+def probe_job_rules() -> Check:
+    """Check the rules that are loaded now; for root of a machine whose node runs and gives its jobs a network."""
+    return doctor.judge_job_rules(Rules(_listed("table", "inet", jobrules.TABLE) or []))
+
+
+def _listed(*subject: str) -> list[dict[str, Any]] | None:
+    """Return the objects of `nft -j list SUBJECT`; None if they cannot be read."""
+    nft = shutil.which("nft", path=tools.SYSTEM_PATH)
+    code, text = _try(nft, "-j", "list", *subject) if nft and _is_root() else (1, "")
+    if code:
+        return None
+    try:
+        return list(json.JSONDecoder().raw_decode(text, text.index("{"))[0]["nftables"])  # there may be remarks before and after
+    except ValueError:  # nft 1.0.6 breaks off at a table that has a flag
+        return None
 
 
 def _rules() -> Rules | None:
     """Return the machine's packet filters; None if they cannot be read."""
-    nft = shutil.which("nft", path=tools.SYSTEM_PATH)
-    code, text = _try(nft, "-j", "list", "ruleset") if nft and _is_root() else (1, "")
-    if code:
+    objects = _listed("ruleset")
+    if objects is None:
         return None
-    objects = json.JSONDecoder().raw_decode(text, text.index("{"))[0]["nftables"]  # there may be remarks before and after
     legacy = shutil.which("iptables-legacy", path=tools.SYSTEM_PATH)
     if legacy and "filter" in _read("/proc/net/ip_tables_names").split():  # to ask for a table that is not there would make it
         code, text = _try(legacy, "-S")

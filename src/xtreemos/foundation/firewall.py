@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any, Literal
 
-from xtreemos.foundation.jobnet import PREFIX, TABLE, address_of
+from xtreemos.foundation.jobnet import PREFIX, address_of
+from xtreemos.foundation.jobrules import CHAINS, TABLE
 from xtreemos.foundation.paths import NODE_PORTS
 
 Fate = Literal["accept", "drop"] | None
@@ -65,6 +66,10 @@ class Rules:
                     self.chains.setdefault((one["family"], one["table"], one["chain"]), []).append(one.get("expr", []))
                 elif kind == "set":
                     self.sets[one["family"], one["table"], one["name"]] = one.get("elem", [])
+
+    def has_job_rules(self) -> bool:
+        """Tell whether every chain of the node's own table is there and has rules."""
+        return all(self.chains.get(("inet", TABLE, name)) for name in CHAINS)
 
     def dropping(self, probe: Packet) -> list[Chain]:
         """Return the base chains that surely drop the packet; our own are left out."""

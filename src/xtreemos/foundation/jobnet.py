@@ -9,8 +9,8 @@ again (what that is the caller knows: a VO): whatever of a network might tell of
 theirs when xosd starts again.
 
 Addresses: 10.244.0.1 is the gateway on every pair, job number i (from 2) is 10.244.(i / 256).(i % 256), each with a host route: so
-there is no shared segment on which jobs could meet. Everything lives in the network name space of the caller, except that
-`ip_forward` is switched on there and left on. Knows no jobs and no VO.
+there is no shared segment on which jobs could meet. Everything lives in the network name space of the caller. The packet filter that
+enforces all this is in jobrules.py. Knows no jobs and no VO.
 """
 
 from __future__ import annotations
@@ -36,7 +36,8 @@ TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
 VXLAN_PORT = NODE_PORTS[0]  # of UDP
 VXLAN_MTU = 1450
-TABLE = "xtreemos_jobs"
+# Jobs have IPv6 on loopback only. With a link-local address they could reach the node whenever its packet filter is missing.
+_NO_IPV6 = "f=/proc/sys/net/ipv6/conf/default/disable_ipv6; [ ! -e $f ] || echo 1 > $f"
 
 
 class NetworkFailed(XosError):
@@ -56,8 +57,12 @@ class JobNet:
     number: int
 
 
-def _run(command: Sequence[str], text: str = "") -> None:
-    result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+def run_tool(command: Sequence[str], text: str = "") -> None:
+    """Run a network tool with `text` as its input. Raises NetworkFailed."""
+    try:
+        result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    except OSError as error:
+        raise NetworkFailed(f"{command[0]}: {error.strerror}", "see `xos doctor`") from error
     if result.returncode:
         raise NetworkFailed(f"{command[0]}: {result.stderr.strip()[:300]}", "see `xos doctor`")
 
@@ -89,74 +94,23 @@ def add_tun(path: str, name: str, address: str) -> None:
 def add_vxlan(path: str, name: str, hardware: str, number: int, local: str, interface: str) -> None:
     """Give a job's network a vxlan device whose UDP socket is the node's. It sends only where it is told to. Raises NetworkFailed."""
     size, way = ("", f"dev {interface}") if interface else (f"mtu {VXLAN_MTU}", "")
-    _run(f"ip link add {name} netns {path} address {hardware} {size} type vxlan id {number} dstport {VXLAN_PORT} local {local} {way} nolearning".split())
+    run_tool(f"ip link add {name} netns {path} address {hardware} {size} type vxlan id {number} dstport {VXLAN_PORT} local {local} {way} nolearning".split())
     run_in(path, "ip", [f"link set {name} addrgenmode none", f"link set {name} up"])
 
 
 def run_in(path: str, program: str, lines: Sequence[str]) -> None:
     """Give `ip` or `bridge` commands in a job's network. Raises NetworkFailed."""
-    _run(["nsenter", f"--net={path}", program, "-batch", "-"], "\n".join(lines))
-
-
-def ruleset(*, outgoing: bool, node_ports: Sequence[int], private: Sequence[str] = ()) -> str:
-    """Return the nftables rules of all job networks of a node; vxlan is taken from the `private` networks only. Pure; replaces what an earlier life left."""
-    strangers = f"udp dport {VXLAN_PORT} ip saddr != {{ {', '.join(private)} }} drop" if private else ""
-    listed = ", ".join(map(str, node_ports))
-    allowed = f'iifname "{PREFIX}*" tcp dport {{ {listed} }} accept' if node_ports else ""
-    leave = "accept" if outgoing else "reject with icmpx admin-prohibited"
-    return f"""
-table inet {TABLE} {{}}
-delete table inet {TABLE}
-table inet {TABLE} {{
-  chain input {{
-    type filter hook input priority -5; policy accept;
-    iifname "{PREFIX}*" ct state established,related accept
-    iifname "{PREFIX}*" icmp type echo-request accept
-    iifname "{PREFIX}*" ct status dnat tcp dport {SERVICE_PORT} accept
-    {allowed}
-    {strangers}
-    iifname "{PREFIX}*" reject with icmpx admin-prohibited
-  }}
-  chain forward {{
-    type filter hook forward priority -5; policy accept;
-    iifname "{PREFIX}*" oifname "{PREFIX}*" drop
-    iifname "{PREFIX}*" ip saddr != {SUBNET} drop
-    iifname "{PREFIX}*" meta nfproto ipv6 drop
-    iifname "{PREFIX}*" tcp dport {NODE_PORTS[0]}-{NODE_PORTS[-1]} reject with tcp reset
-    iifname "{PREFIX}*" udp dport {VXLAN_PORT} drop
-    iifname "{PREFIX}*" {leave}
-    oifname "{PREFIX}*" ct state established,related accept
-    oifname "{PREFIX}*" drop
-  }}
-  chain output {{
-    type filter hook output priority -5; policy accept;
-    oifname "{PREFIX}*" ct state established,related accept
-    oifname "{PREFIX}*" drop
-  }}
-  chain services {{
-    type nat hook prerouting priority -100; policy accept;
-    iifname "{PREFIX}*" ip daddr {SERVICES} meta l4proto tcp redirect to :{SERVICE_PORT}
-  }}
-  chain leaving {{
-    type nat hook postrouting priority 100; policy accept;
-    ip saddr {SUBNET} oifname != "{PREFIX}*" masquerade
-  }}
-}}
-"""
+    run_tool(["nsenter", f"--net={path}", program, "-batch", "-"], "\n".join(lines))
 
 
 class JobNetPool:
     """Networks ready for jobs. Safe to use from several threads; `fill` may take long, `take` does so only when empty."""
 
-    def __init__(
-        self, netns_dir: Path, *, size: int = 4, kept: int | None = None, outgoing: bool = True, node_ports: Sequence[int] = ()
-    ) -> None:
+    def __init__(self, netns_dir: Path, *, size: int = 4, kept: int | None = None) -> None:
         """`size` are made ahead; up to `kept` (if not given: `size`) of those that jobs gave back wait for the next ones."""
         self._dir = netns_dir
         self._size = size
         self._kept = size if kept is None else kept
-        self._outgoing = outgoing
-        self._node_ports = tuple(node_ports)
         self._fresh: deque[JobNet] = deque()  # nobody's yet
         self._waiting: deque[tuple[str, JobNet]] = deque()  # (owner, network given back), oldest first
         self._used: set[int] = set()
@@ -164,16 +118,13 @@ class JobNetPool:
         self._last = FIRST - 1
         self._lock = threading.Lock()
 
-    def open(self, keep: Sequence[str] = (), private: Sequence[str] = ()) -> None:
-        """Remove what an earlier life left, but for the paths in `keep` (of running jobs); set the rules, switch forwarding on.
+    def open(self, keep: Sequence[str] = ()) -> None:
+        """Remove what an earlier life left, but for the paths in `keep` (of running jobs).
 
         Call once, before anything else.
         """
         self._dir.mkdir(parents=True, exist_ok=True, mode=0o711)
         self.destroy_all(keep)
-        _run(["nft", "-f", "-"], ruleset(outgoing=self._outgoing, node_ports=self._node_ports, private=private))
-        if self._outgoing:
-            Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
 
     def fill(self, owner: str = "") -> int:
         """Make networks until `size` are ready for `owner` ("": for anybody); return how many were made."""
@@ -229,20 +180,19 @@ class JobNetPool:
         return JobNet(path, address_of(number), f"{PREFIX}{number}", number)
 
     def destroy_all(self, keep: Sequence[str] = ()) -> None:
-        """Remove every network and rule of ours in this name space but those in `keep`; jobs in a removed one lose theirs."""
+        """Remove every network of ours in this name space but those in `keep`; jobs in a removed one lose theirs."""
         self._fresh.clear()
         self._waiting.clear()
         kept = {self.find(path) for path in keep}
         interfaces = {net.interface for net in kept}
         for interface in _interfaces():
             if interface.startswith(PREFIX) and interface not in interfaces:
-                _run(["ip", "link", "del", interface])
+                run_tool(["ip", "link", "del", interface])
         for path in self._dir.glob(f"{PREFIX}*"):
             if path.name not in interfaces:
                 _unpin(path)
         with self._lock:
             self._used = {net.number for net in kept}
-        _run(["nft", "-f", "-"], f"table inet {TABLE} {{}}\ndelete table inet {TABLE}\n")
 
     def _number(self) -> int:
         with self._lock:
@@ -261,14 +211,13 @@ class JobNetPool:
         path = self._dir / interface
         try:
             path.touch(mode=0o600)
-            _run(["unshare", f"--net={path}", "true"])
-            # the far end gets no IPv6 address: nothing but what the rules name passes
+            run_tool(["unshare", f"--net={path}", "sh", "-c", _NO_IPV6])
             outside = f"link add {interface} type veth peer name eth0 netns {path}\n"
             outside += f"addr add {GATEWAY}/32 dev {interface}\nlink set {interface} up\nroute add {address}/32 dev {interface}\n"
-            _run(["ip", "-batch", "-"], outside)
+            run_tool(["ip", "-batch", "-"], outside)
             inside = f"link set lo up\naddr add {address}/32 dev eth0\nlink set eth0 up\n"
             inside += f"route add {GATEWAY}/32 dev eth0 scope link\nroute add default via {GATEWAY}\n"
-            _run(["nsenter", f"--net={path}", "ip", "-batch", "-"], inside)
+            run_tool(["nsenter", f"--net={path}", "ip", "-batch", "-"], inside)
         except NetworkFailed:
             self._destroy(interface, path)
             with self._lock:
@@ -278,7 +227,7 @@ class JobNetPool:
 
     def _destroy(self, interface: str, path: Path) -> None:
         if interface in _interfaces():
-            _run(["ip", "link", "del", interface])
+            run_tool(["ip", "link", "del", interface])
         _unpin(path)
 
 

@@ -27,6 +27,7 @@ from xtreemos.node.core import growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.files import servers
 from xtreemos.node.files.directory import DirService, names_of
+from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
@@ -59,6 +60,7 @@ class Daemon(moving.Daemon, Protocol):
     leaving: set[str]
     store: NodeStore
     jobs: LocalJobs
+    guard: Guard
     detached: dict[str, NodeJobs]
     scratch: Scratch
     policy: NodePolicy
@@ -117,6 +119,7 @@ class Admin:
     async def _status(self, _call: ServerCall) -> Any:
         """`status` of any process of the machine: how the node and its VOs are, as `xos status` shows it."""
         node = self.node
+        await node.guard.restore()
         rows = []
         for vo, runtime in sorted(node.vos.items()):
             state = runtime.fabric.state
@@ -141,7 +144,7 @@ class Admin:
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
             "tmp": node.scratch.trouble, "paused": wishes.is_paused(node.paths),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
-            "policy": node.policy.trouble(), "moved": node.moving.doubt,
+            "policy": node.policy.trouble(), "moved": node.moving.doubt, "job_rules": node.guard.trouble,
         }  # fmt: skip
 
     async def _vo_create(self, call: ServerCall) -> Any:

@@ -26,6 +26,7 @@ from xtreemos.fabric.natsserver import SLACK_US, ServerConfig, TlsFiles, argv, w
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.launch import command as jobd_command
+from xtreemos.foundation.jobrules import remove_policies
 from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.names import check_node, check_vo
@@ -273,6 +274,7 @@ def down(paths: NodePaths) -> bool:
             mounts.take_away(str(GRID_FILES / vo))  # of a process that did not end by itself
     _tidy_mountpoints(config)
     hang_up_all(paths)
+    remove_policies()
     scratch.remove_all(paths)
     return True
 

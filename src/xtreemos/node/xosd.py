@@ -68,9 +68,10 @@ from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
+from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.host import Host, ensure_home
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
-from xtreemos.node.jobs.networks import Nets, open_pool
+from xtreemos.node.jobs.networks import Nets, open_pool, rules_of
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.refusals import NodeLeaves
 from xtreemos.node.jobs.reservations import Reservations
@@ -130,6 +131,7 @@ class Xosd:
         self._live_facts: tuple[float, dict[str, Any]] = (0.0, {})
         self.slots = self.config.slots or SLOTS_PER_CPU * int(self._facts["cpus"])
         self.nets: Nets | None = None
+        self.guard = Guard(self.config.name, rules_of(self.config))
         self.jobs = LocalJobs(
             paths=self.paths,
             node=self.config.name,
@@ -163,14 +165,12 @@ class Xosd:
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
         self.dir = DirService(self.vos, self.config.name, self._relays, stores_by_relay=self.config.stores_by_relay)
-        make_place: Callable[[str, str, int], object] = ensure_home
         self.delegate = folder_homes(self.policy, self.accounts.uid_for)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
         if self.config.files == "grid":
             self.delegate = self.home_rule.delegate
-            make_place = place_of
         self.jobs.live_in(self._host())
-        self.seats, self.logins = self._people(make_place)
+        self.seats, self.logins = self._people(place_of if self.config.files == "grid" else ensure_home)
         self.detached: dict[str, DetachedJobs] = {}
         self.leaving: set[str] = set()
         """VOs of which this node takes no new programs, because it waits for the last ones to end."""
@@ -196,6 +196,7 @@ class Xosd:
             gids=self.guests.gids,
             shown=self.guests.shown,
             adopt_net=lambda key: None if self.nets is None else self.nets.adopt(key),
+            wait_guarded=self.guard.wait_loaded,
             open_display=self.displays.open,
             decided=self._note_program,
             confine=self.reservations.confine,
@@ -241,8 +242,8 @@ class Xosd:
         return self.calling[vo].relays if self._is_shut(vo) else []
 
     def _takes_none(self, vo: str) -> bool:
-        """Tell whether nobody may place programs here: others cannot reach this node, its clock is wrong, it is paused, or leaving the VO."""
-        is_off = vo in self.vos and self.vos[vo].clock_off_s != 0
+        """Tell whether nobody may place programs here: others cannot reach this node, its clock or its firewall is wrong, it is paused, or leaving the VO."""
+        is_off = (vo in self.vos and self.vos[vo].clock_off_s != 0) or bool(self.guard.trouble)
         return vo in self.leaving or (self._is_shut(vo) and not self._relays(vo)) or is_off or wishes.is_paused(self.paths)
 
     def _check_open(self, vo: str) -> None:
@@ -257,6 +258,7 @@ class Xosd:
 
     def _allowed(self, spec: JobSpec) -> None:
         self._check_open(spec.vo)
+        self.guard.check()
         self.policy.check_run(spec)
         self.serving.check(spec)
 
@@ -268,6 +270,7 @@ class Xosd:
         self.vos[spec.vo].programs.note(kind, spec.user, short_name(spec.argv[:1]), array or spec.job, error, tasks=tasks)
 
     async def _take_net(self, vo: str) -> str | None:
+        await self.guard.wait_loaded()
         return None if self.nets is None else (await self.nets.take(vo)).path
 
     def _give_net(self, path: str, vo: str) -> None:
@@ -302,6 +305,8 @@ class Xosd:
     async def _start(self) -> None:
         admin = Admin(self)
         self._servers.append(await rpc.serve_unix(self.paths.admin_socket, admin.methods(), mode=0o600, allowed_uid=0))
+        await self.guard.restore()
+        self.spawn(self.guard.watch(), "firewall rules for jobs")
         if self.config.network != "none":
             self.nets = await self._open_nets()
         self.ssh.start()
@@ -424,7 +429,7 @@ class Xosd:
     async def _open_nets(self) -> Nets:
         while True:
             try:
-                return await open_pool(self.paths, self.config)
+                return await open_pool(self.paths)
             except Unreachable:
                 await asyncio.sleep(0.05)  # jobd is just starting
 

@@ -51,6 +51,10 @@ async def _nothing(_running: Running) -> None:
     """It has no network but its own."""
 
 
+async def _no_rules() -> None:
+    """Jobs have no network here, so there is no packet filter to wait for."""
+
+
 async def _no_binds(*_whose: object) -> tuple[Bind, ...]:
     return ()
 
@@ -75,6 +79,8 @@ class Host:
     shown: Callable[[str, str], str] = lambda user, _vo: user
     """What a member of a VO is called in jobs on this machine."""
     adopt_net: Callable[[str], str | None] = lambda _key: None
+    wait_guarded: Callable[[], Awaitable[None]] = _no_rules
+    """Awaited before every start: see `Guard.wait_loaded`."""
     open_display: Callable[[str], object] = lambda _netns: None
     prepare_part: Callable[[Part, str | None], Awaitable[None]] = _no_parts
     cut_off: Callable[[Running], AbstractAsyncContextManager[None]] = lambda _running: contextlib.nullcontext()

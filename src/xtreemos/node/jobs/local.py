@@ -440,6 +440,7 @@ class LocalJobs:
         uid = self.accounts.uid_for(spec.user, spec.vo)
         home: asyncio.Future[Path] | None = None
         try:
+            await self.host.wait_guarded()
             if spec.files:
                 await self.host.keep_ticket(spec.user, spec.vo, spec.files)
             home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid))

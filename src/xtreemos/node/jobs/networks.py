@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.jobnet import JobNet, JobNetPool
+from xtreemos.foundation.jobrules import JobRules
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig, private_networks
 from xtreemos.node.people.sshd import noted
@@ -62,7 +63,14 @@ class Nets:
             log.warning("%s", error)
 
 
-async def open_pool(paths: NodePaths, config: NodeConfig) -> Nets:
+def rules_of(config: NodeConfig) -> JobRules | None:
+    """Return the packet filter that the node's settings call for; None if its jobs have no network."""
+    if config.network == "none":
+        return None
+    return JobRules(outgoing=config.network == "outgoing", private=[str(network) for network in private_networks(config)])
+
+
+async def open_pool(paths: NodePaths) -> Nets:
     """Open the node's pool; networks of jobs that jobd runs are kept."""
     peer = await rpc.connect_unix(paths.jobd_socket)
     try:
@@ -71,8 +79,8 @@ async def open_pool(paths: NodePaths, config: NodeConfig) -> Nets:
         peer.close()
     of_jobs = {row["job"]: str(row["meta"]["netns"]) for row in rows if (row.get("meta") or {}).get("netns") and row.get("exit") is None}
     keep = [*of_jobs.values(), *(one.network for one in noted(paths) if one.network)]
-    pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX, outgoing=config.network == "outgoing")
-    await asyncio.to_thread(pool.open, keep, [str(network) for network in private_networks(config)])
+    pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX)
+    await asyncio.to_thread(pool.open, keep)
     nets = Nets(pool, of_jobs)
     nets._fill()  # noqa: SLF001  # the first networks are made while the rest of the daemon starts
     return nets

@@ -29,6 +29,12 @@ class NodeLeaves(TryLater):
     code = "node-leaves"
 
 
+class RulesMissing(TryLater):
+    """The node cannot load the firewall rules that confine its jobs; nothing was started. `xos status` on that node gives the reason."""
+
+    code = "rules-missing"
+
+
 class OwnerRefuses(PermissionRefused):
     """The policy of the node's owner, the VO or the user refuses; nothing was started."""
 

@@ -1,0 +1,85 @@
+"""Keeps the packet filter of the job networks loaded, and lets no job start without it."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+
+from xtreemos.foundation.jobnet import NetworkFailed
+from xtreemos.foundation.jobrules import JobRules
+from xtreemos.node.jobs.refusals import RulesMissing
+
+log = logging.getLogger(__name__)
+
+RETRY_S = 2.0  # after a load has failed
+PAUSE_S = 0.05  # between two checks, so that a program that keeps changing the firewall cannot keep xosd busy
+
+
+class Guard:
+    """The watcher of one node's rules. Without `rules` the node's jobs have no network, and there is nothing to watch."""
+
+    def __init__(self, node: str, rules: JobRules | None) -> None:
+        self._node = node
+        self._rules = rules
+        self._loading: asyncio.Task[None] | None = None
+        self.trouble = ""
+        """The reason why the rules cannot be loaded; empty if the last load succeeded."""
+
+    def check(self) -> None:
+        """Raise RulesMissing if the last load failed."""
+        if self.trouble:
+            raise RulesMissing(
+                f"node {self._node} cannot load the firewall rules for its jobs: {self.trouble}",
+                "use another node; its owner can run `xos doctor`",
+            )
+
+    async def wait_loaded(self) -> None:
+        """Return when the rules are in place: at once, unless they were just changed. Raises RulesMissing."""
+        await self.restore()
+        self.check()
+
+    async def restore(self, *, retry: bool = False) -> None:
+        """Load the rules if they were changed or, with `retry`, if the last load failed. Cancellation does not stop a load."""
+        if self._loading is None and self._rules is not None and (self._rules.is_stale() or (retry and self.trouble)):
+            self._loading = asyncio.create_task(self._load(self._rules), name="load the jobs' rules")
+        if self._loading is not None:
+            await asyncio.shield(self._loading)
+
+    async def watch(self) -> None:
+        """Restore the rules whenever the kernel reports a change."""
+        if self._rules is None:
+            return
+        while True:
+            await self.restore(retry=True)
+            await _wait_readable(self._rules.descriptors(), RETRY_S)
+            await asyncio.sleep(PAUSE_S)
+
+    async def _load(self, rules: JobRules) -> None:
+        try:
+            await asyncio.to_thread(rules.load)
+            while rules.is_stale():
+                await asyncio.sleep(PAUSE_S)
+                await asyncio.to_thread(rules.load)
+        except NetworkFailed as error:
+            reason = error.message.splitlines()[0]
+            if reason != self.trouble:
+                log.warning("no job starts, because the firewall rules for jobs cannot be loaded: %s", reason)
+            self.trouble = reason
+        else:
+            log.info("the firewall rules for jobs are loaded")
+            self.trouble = ""
+        finally:
+            self._loading = None
+
+
+async def _wait_readable(descriptors: list[int], timeout_s: float) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    for descriptor in descriptors:
+        loop.add_reader(descriptor, readable.set)
+    try:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(readable.wait(), timeout_s)
+    finally:
+        for descriptor in descriptors:
+            loop.remove_reader(descriptor)

@@ -1,0 +1,34 @@
+"""The owner of node n2 reloads the machine's firewall while the node runs."""
+
+import json
+import subprocess
+
+from kits.grid import until
+
+HAS_RULES = "nft list chain inet xtreemos_jobs input | grep -q reject && grep -q 1 /proc/sys/net/ipv4/ip_forward"
+
+
+def as_owner(grid, script):
+    return grid.sh(script, user=None, node="n2")
+
+
+def test_the_rules_come_back_after_a_reload(grid):
+    saved = "(echo flush ruleset; nft list ruleset) > /tmp/saved.nft && nft -f /tmp/saved.nft"
+    for reload in ("nft flush ruleset", "sysctl net.ipv4.ip_forward=0", saved):
+        assert as_owner(grid, reload).returncode == 0
+        until(lambda: as_owner(grid, HAS_RULES).returncode == 0, f"the rules are back after {reload}")
+
+
+def test_no_job_starts_while_the_rules_cannot_be_loaded(grid):
+    grid.out("r -- true; r -- true")  # leaves a waiting sandbox, which has its network already
+    with subprocess.Popen(grid.inside("n2", "nft", "-i"), env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as holder:
+        holder.stdin.write(b"flush ruleset; add table inet xtreemos_jobs { flags owner; }\n")  # nobody else can change this table
+        holder.stdin.flush()
+        until(lambda: b"rules for jobs cannot be loaded" in as_owner(grid, "xos status").stdout, "xos status reports the rules")
+        refused = grid.sh("r -- echo started")
+        doctor = as_owner(grid, "xos doctor --json")
+    until(lambda: as_owner(grid, HAS_RULES).returncode == 0, "the rules are back")
+    assert (refused.returncode, refused.stdout) == (75, b"")
+    assert b"cannot load the firewall rules" in refused.stderr
+    assert {row["name"]: row["state"] for row in json.loads(doctor.stdout)}["jobs' rules"] == "fail"
+    assert grid.out("r -- echo started") == "started\n"
