@@ -51,6 +51,51 @@ xos wait "$(cat job)" || [ $? = 3 ]
 xos wait $(cat array) || [ $? = 2 ]
 BOB
 
+# A snapshot, a checkpoint, a flow that is in its second step, and a service that runs: tests/kits/released.py checks them.
+kept=$(mktemp -d)
+cc -Os -static -nostdlib -fno-stack-protector -s -o "$kept/remember" tests/released/remember.c
+on n1 --user alice -- sh -c 'mkdir saved && cat >saved/remember && chmod +x saved/remember' <"$kept/remember"
+rm "$kept/remember"
+on n1 --user alice -- timeout 300 bash -e <<'ALICE'
+xos fs mkvol results
+cd /xos/demo/results
+echo 'first version' >changed
+echo 'only in the snapshot' >removed
+xos fs snapshot results draft
+echo 'second version' >changed
+rm removed
+
+cd ~/saved
+echo 'only in memory' >word
+job=$(xos sub -n -- ./remember)
+until xos logs "$job" | grep -q ready; do sleep 0.1; done
+rm word
+xos checkpoint "$job"
+xos kill -9 "$job"
+xos wait "$job" || [ $? = 137 ]
+
+mkdir ~/flow && cd ~/flow
+cat >steps.toml <<'FLOW'
+[first]
+run = "echo first >>log"
+
+[second]
+run = "touch waiting; until [ -e go ]; do sleep 0.2; done; echo second >>log"
+needs = "first"
+
+[third]
+run = "echo third >>log; touch done"
+needs = "second"
+FLOW
+xos flow -d steps.toml </dev/null
+until [ -e waiting ]; do sleep 0.1; done
+
+mkdir ~/wiki && cd ~/wiki
+echo 'served since the released version' >page
+xos sub -n --name wiki --port 8080 --copies 1 -- python3 -m http.server --bind 127.0.0.1 8080
+until xos run -n -- bash -c ': </dev/tcp/wiki/8080' && xos services | grep -q ' n[12]'; do sleep 0.1; done
+ALICE
+
 on n2 -- bash -e <<'OWNER'
 echo 'forbid (principal, action, resource) when { context.program == "solitaire" };' >/var/lib/xtreemos/node/policy.cedar
 echo quiet >/var/lib/xtreemos/node/tags
@@ -58,8 +103,6 @@ OWNER
 on n1 -- xos vo backup demo
 for node in n2 n1; do on $node -- xos down; done
 
-mkdir -p tests/released
-kept=$(mktemp -d)
 for node in n1 n2; do
 	mkdir -p "$kept/$node"
 	cp -a --sparse=always "$states/nodes/$node/state" "$kept/$node/"
@@ -68,6 +111,7 @@ for node in n1 n2; do
 done
 cp "$states/users.json" "$kept/"
 date +%s >"$kept/made_at"
+PYTHONPATH=tests .venv/bin/python -m kits.released >"$kept/maker.json"
 tar -C "$kept" --sparse --xattrs --numeric-owner -cf - . | xz -9e >"tests/released/$1.tar.xz"
 rm -r "$kept"
 ls -l "tests/released/$1.tar.xz"

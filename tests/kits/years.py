@@ -14,7 +14,6 @@ from pathlib import Path
 from kits.grid import LABS, ROOT, Grid
 
 CODE = ROOT / "tests" / "wallclock"
-SERVER = ROOT / ".venv" / "bin" / "nats-server"
 REAL_SERVER = "/etc/nats-server.real"
 DAY_S = 86400
 
@@ -52,5 +51,12 @@ def switch_on(grid: Grid, node: str, shift_s: int, lives: Mapping[str, Mapping[s
         source = ROOT / "src" / "xtreemos" / module
         (etc / f"lives{number}.py").write_text(_with_values(source.read_text(), values))
         grid.out(f"mount --bind /etc/lives{number}.py {source}", user=None, node=node)
-    mounts = f"touch {REAL_SERVER} && mount --bind {SERVER} {REAL_SERVER} && mount --bind /etc/nats-server {SERVER}"
-    grid.out(f"{mounts} && xos up", user=None, node=node)
+    shift_server(grid, node)
+    grid.out("xos up", user=None, node=node)
+
+
+def shift_server(grid: Grid, node: str) -> None:
+    """Give the nats-server of the grid's checkout the shifted clock of a machine that `switch_on` has started."""
+    server = Path(grid.python).with_name("nats-server")
+    mounts = f"touch {REAL_SERVER} && mount --bind {server} {REAL_SERVER} && mount --bind /etc/nats-server {server}"
+    grid.out(mounts, user=None, node=node)

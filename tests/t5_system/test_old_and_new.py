@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
-from kits.grid import ROOT, Grid, until
-
-RELEASED = "8ca72deb"
+from kits import released
+from kits.grid import ROOT, Grid
+from kits.years import shift_server
 
 EVERYDAY = """
 cd && fail() { echo "NOT SO: $*"; }
@@ -30,6 +29,11 @@ echo hi | ssh -F /tmp/ssh-config -tt $there 'read word; echo $word$word' 2>&1 | 
 rm -f to from; echo $here >to
 [ "$(xos run --node $there -- sh -c 'cat to; hostname >from')" = $here ] || fail a file written here
 [ "$(cat from)" = $there ] || fail a file written there
+"""
+MOVE_TO_N3 = """
+job=$(xos sub -n --node n2 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname')
+until [ -e begun ]; do sleep 0.1; done
+xos migrate $job n3 >&2 && touch moved && xos wait $job && xos logs $job
 """
 
 pytestmark = pytest.mark.waits
@@ -52,14 +56,15 @@ def _show_checkout(grid: Grid, node: str) -> None:
         subprocess.run([sys.executable, "-c", SHOW, str(grid.init_pid(node)), str(ROOT)], check=True)
 
 
-@pytest.fixture(scope="module")
-def old():
+@pytest.fixture(params=released.RELEASES)
+def release(request):
+    return request.param
+
+
+@pytest.fixture
+def old(release):
     """Three nodes with the released version, n1 the core; what is typed by this `Grid` is that version's as well."""
-    done = subprocess.run([ROOT / "tools/released.sh", RELEASED], capture_output=True, text=True, check=False)
-    if done.returncode == 3:
-        pytest.skip(done.stderr.strip())
-    assert done.returncode == 0, done.stderr
-    grid = Grid(f"t5-{os.getpid()}-mixed", Path(done.stdout.strip()))
+    grid = Grid(f"t5-{os.getpid()}-mixed", released.checkout(release))
     try:
         grid.lab("up", "--nodes", "3", "--core", "1")
         for node in ("n1", "n2", "n3"):
@@ -71,7 +76,7 @@ def old():
 
 def _upgrade(new: Grid, node: str) -> None:
     new.out("xos up --restart", user=None, node=node)
-    until(lambda: b"VO demo: connected" in new.sh("xos status", user=None, node=node).stdout, f"{node} serves the VO")
+    released.wait_serving(new, node)
 
 
 def _check(grid: Grid, here: str, there: str) -> None:
@@ -80,7 +85,7 @@ def _check(grid: Grid, here: str, there: str) -> None:
 
 
 @pytest.mark.timeout(1200)
-def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
+def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     new = Grid(old.name)
     old.out("xos ssh-config >/tmp/ssh-config")
     argv = old.inside("n1", "ssh", "-F", "/tmp/ssh-config", "-tt", "n3", "echo up; read word; exit $word", user="alice")
@@ -91,8 +96,13 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     assert session.returncode == 6, "an ssh session goes on over the upgrade of its node"
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
-    refused = new.sh(f"xos sub --after {new.out('xos sub -- true', node='n3').strip()} -- true", node="n3")
-    assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
+    first = new.out("xos sub -- true", node="n3").strip()
+    if release == released.FIRST:
+        refused = new.sh(f"xos sub --after {first} -- true", node="n3")
+        assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
+    else:
+        new.out(f"job=$(xos sub --after {first} -- true) && xos wait $job", node="n3")
+        assert old.out(MOVE_TO_N3, node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     _check(old, "n2", "n1")
@@ -103,3 +113,21 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old):
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("node", released.NODES)
+def test_the_kept_grid_works_with_one_of_its_two_nodes_upgraded(node):
+    """Its core node is n1. The checkpoint comes last, since a machine may be unable to restore it."""
+    with released.kept_grid(released.NEWEST, released.checkout(released.NEWEST)) as old:
+        new = Grid(old.name)
+        _show_checkout(old, node)
+        shift_server(new, node)
+        _upgrade(new, node)
+        [other] = set(released.NODES) - {node}
+        for grid, here in ((new, node), (old, other)):
+            released.check_snapshot(grid, here)
+            released.check_service(grid, here)
+        released.check_flow(new, node)
+        released.check_checkpoint(new, node, old.maker())

@@ -3,65 +3,39 @@
 from __future__ import annotations
 
 import json
-import lzma
-import os
 import re
-import subprocess
-import time
 from fnmatch import fnmatch
-from pathlib import Path
 
 import pytest
 
-from kits.grid import LABS, ROOT, Grid, until
-from kits.years import DAY_S, switch_off, switch_on
+from kits import released
+from kits.grid import ROOT, Grid
+from kits.released import NODES, KeptGrid
+from kits.years import DAY_S, switch_off
 
-KEPT = ROOT / "tests/released"
 FORMATS = ROOT / "docs/protocols/formats.md"
 BANK = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/objects.md").read_text(), re.DOTALL)[0]
 LATER_S = 400 * DAY_S  # nodes are certified for 30 days, servers of the fabric for 365
-NODES = ("n1", "n2")
 
 pytestmark = pytest.mark.timeout(600)  # each switches machines on, and waits for nothing else
 
 
-def _unpack(grid: Grid, archive: Path) -> int:
-    """Give the machines of a lab, which are off, what those of the kept grid had; return when that was shut down, seconds since 1970."""
-    folder = LABS / grid.name
-    unpack = ["tar", "-C", str(folder / "nodes"), "--xattrs", "--numeric-owner", "-xf", "-"]
-    subprocess.run(unpack, input=lzma.decompress(archive.read_bytes()), check=True)
-    (folder / "nodes/users.json").replace(folder / "users.json")
-    return int((folder / "nodes/made_at").read_text())
-
-
-@pytest.fixture(scope="module", params=sorted(path.name.partition(".")[0] for path in KEPT.glob("*.tar.xz")))
+@pytest.fixture(scope="module", params=released.RELEASES)
 def upgraded(request):
     """The kept grid of a released version on machines with this one, ten minutes after it was shut down there."""
-    grid = Grid(f"t5-{os.getpid()}-upgraded")
-    try:
-        grid.lab("up", "--bare", "--nodes", "2")
-        for node in NODES:
-            grid.lab("kill", node)
-        grid.made_at = _unpack(grid, KEPT / f"{request.param}.tar.xz")
-        _open(grid, 600)
+    with released.kept_grid(request.param) as grid:
         yield grid
-    finally:
-        grid.lab("down")
 
 
-def _open(grid: Grid, later_s: int) -> None:
-    """Switch the machines on, so much later than they were shut down with the old version."""
-    shift_s = grid.made_at + later_s - int(time.time())
-    for node in NODES:
-        switch_on(grid, node, shift_s)
-    for node in NODES:
-        until(
-            lambda node=node: "VO demo: connected" in grid.sh("xos status", user=None, node=node).stdout.decode(),
-            f"{node} serves the VO",
-        )
+@pytest.fixture
+def furnished(upgraded):
+    """The same, if it has a snapshot, a checkpoint, a flow and a service."""
+    if upgraded.release == released.FIRST:
+        pytest.skip(f"release {released.FIRST} had no such feature")
+    return upgraded
 
 
-def _check_files(grid: Grid) -> None:
+def _check_files(grid: KeptGrid) -> None:
     def bob(script: str) -> str:
         return grid.out(script, user="bob")
 
@@ -81,7 +55,8 @@ def _check_files(grid: Grid) -> None:
     assert grid.out("cat /xos/demo/wide/numbers", node="n2") == numbers
     assert grid.out("cat /xos/demo/fast/*", node="n2") == "fast 1\nfast 2\nfast 3\n"
     volumes = {row["name"] for row in json.loads(grid.out("xos fs volumes --json"))}
-    assert volumes == {"data", "team", "wide", "fast", "home-alice", "home-bob"}
+    newer = set() if grid.release == released.FIRST else {"results", "checkpoints-alice"}
+    assert volumes == {"data", "team", "wide", "fast", "home-alice", "home-bob"} | newer
     assert re.search(r"\(data\) +0 +1\.0G(.*\n)+bob +0 +10\.0M", grid.out("xos fs quota data"))
 
 
@@ -111,6 +86,22 @@ def test_all_is_there_on_the_same_day(upgraded):
     ]
 
 
+def test_the_snapshot_has_the_files_as_they_were(furnished):
+    released.check_snapshot(furnished, "n2")
+
+
+def test_the_checkpoint_is_restored_with_its_memory(furnished):
+    released.check_checkpoint(furnished, "n2", furnished.maker())
+
+
+def test_the_flow_goes_on_from_the_step_that_it_was_in(furnished):
+    released.check_flow(furnished, "n2")
+
+
+def test_the_service_runs_again_under_its_name(furnished):
+    released.check_service(furnished, "n2")
+
+
 def test_shared_objects_are_there_when_they_are_first_used(upgraded):
     """The account that the released version made for the VO says nothing of them."""
     upgraded.home("n1", "bank.py").write_text(BANK)
@@ -118,6 +109,7 @@ def test_shared_objects_are_there_when_they_are_first_used(upgraded):
 
 
 def test_a_volume_gets_its_second_copy_by_one_command_while_it_is_used(upgraded):
+    """Homes of the first release have one copy. Those of later releases have two, and keep them."""
     script = """
     xos fs copies home-bob
     (for n in $(seq 100000); do echo $n >&3; sync busy; test -e /tmp/copied && break; done; echo $n >/tmp/copied) 3>busy &
@@ -127,7 +119,7 @@ def test_a_volume_gets_its_second_copy_by_one_command_while_it_is_used(upgraded)
     xos run --node n2 -- sh -c "seq $(cat /tmp/copied) | cmp - busy && rm busy && cat notes/text"
     """
     assert upgraded.out(script, user="bob", timeout_s=120).splitlines() == [
-        "files of volume home-bob have 1 copy",
+        f"files of volume home-bob have {'1 copy' if upgraded.release == released.FIRST else '2 copies'}",
         "files of volume home-bob have 2 copies",
         "written by the released version",
     ]
@@ -156,11 +148,18 @@ def test_an_older_version_ends_nothing_and_says_what_to_do(upgraded):
     upgraded.out(f"{number(1)}; xos up", user=None, node="n2")
 
 
+@pytest.mark.soak
 def test_all_is_there_when_its_certificates_have_ended(upgraded):
     switch_off(upgraded, *NODES)
-    _open(upgraded, LATER_S)
+    upgraded.switch_on(LATER_S)
     _check_files(upgraded)
     _check_vo(upgraded)
+    if upgraded.release != released.FIRST:
+        released.check_snapshot(upgraded, "n1")
     assert (
         upgraded.out("echo new > new; xos run --node n2 -- cat new; xos wait $(xos sub --node n2 -- true); echo $?") == "new\n0\n"
     )
+
+
+def test_every_kept_grid_is_tried():
+    assert {path.name.partition(".")[0] for path in (ROOT / "tests/released").glob("*.tar.xz")} == {released.NEWEST, *released.OLDER}
