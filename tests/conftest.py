@@ -19,6 +19,8 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from kits.durations import Durations
+
 # A busy machine is no finding: speed is measured by bench, and the per-test timeout still holds. The examples of a test are the same each
 # time, or a submission would be refused for what was there before it; with XOS_EXPLORE they are new ones.
 settings.register_profile(
@@ -39,6 +41,7 @@ REPORT_GRACE_S = 1.0  # what remains at least of a test's time after a report: i
 
 def pytest_configure(config):
     config.addinivalue_line("markers", "log_warnings(pattern): log lines of warning level or above that match are expected")
+    config.pluginmanager.register(Durations(config), "xos-durations")
     for name in ("XOS_GRID", "XOS_AGENT_DIR"):  # a grid of the person who runs the tests must not be touched
         os.environ.pop(name, None)
     name, _, value = RUN_MARK.partition("=")
