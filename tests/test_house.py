@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from kits.lacking import LACKING
+
 ROOT = Path(__file__).resolve().parent.parent
 SRC = ROOT / "src"
 REFERENCE = ROOT / "docs" / "reference"
@@ -207,6 +209,13 @@ def swallows(handler: ast.ExceptHandler) -> bool:
     return dotted(handler.type) in {"Exception", "BaseException"} and all(isinstance(s, (ast.Pass, ast.Continue)) for s in handler.body)
 
 
+def used_names(node: ast.AST) -> list[str]:
+    """`module.name` for an attribute of a plain name, and for each name of a `from` import."""
+    if isinstance(node, ast.ImportFrom):
+        return [f"{node.module}.{alias.name}" for alias in node.names]
+    return [dotted(node)] if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) else []
+
+
 def banned(path: str, nodes: list[ast.AST]) -> Iterator[str]:
     for name, node in calls(nodes):
         if name == "time.sleep" and not path.startswith(tuple(SLEEP_ALLOWED)):
@@ -217,6 +226,8 @@ def banned(path: str, nodes: list[ast.AST]) -> Iterator[str]:
         if shell and not (isinstance(shell[0], ast.Constant) and shell[0].value is False):
             yield f"{path}:{node.lineno} uses a shell"
     for node in nodes:
+        if path != "foundation/portable.py" and (lacking := [name for name in used_names(node) if LACKING.fullmatch(name)]):
+            yield f"{path}:{node.lineno} uses {lacking[0]}, which conda-forge's Python lacks: use foundation/portable.py"
         if isinstance(node, ast.ExceptHandler) and swallows(node):
             yield f"{path}:{node.lineno} swallows exceptions"
 
@@ -229,6 +240,11 @@ def test_no_banned_calls():
     "code", ["import time\ntime.sleep(1)", "try: x()\nexcept: y()", "try: x()\nexcept Exception: pass", "subprocess.run('x', shell=True)", "eval('1')"]
 )
 def test_the_ban_catches(code):
+    assert list(banned("x.py", list(ast.walk(ast.parse(code)))))
+
+
+@pytest.mark.parametrize("code", ["os.pidfd_open(1)", "from os import memfd_create", "fcntl.F_SEAL_GROW"])
+def test_the_ban_catches_what_some_pythons_lack(code):
     assert list(banned("x.py", list(ast.walk(ast.parse(code)))))
 
 

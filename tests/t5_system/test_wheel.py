@@ -9,13 +9,14 @@ from pathlib import Path
 import pytest
 
 from kits.grid import LABS, ROOT
+from kits.lacking import REMOVE
 
 PACKAGES = next(Path(sys.prefix).glob("lib/python3*/site-packages"))
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    """The environment's folder; it lies in the checkout, which a lab's nodes see."""
+    """The environment's folder; it lies in the checkout, which a lab's nodes see. Its Python lacks what conda-forge's lacks."""
     work = tmp_path_factory.mktemp("wheel")
     names = subprocess.run(
         ["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True
@@ -34,6 +35,7 @@ def installed(tmp_path_factory):
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(place)], check=True)
     subprocess.run([*pip, "--python", str(place / "bin/python"), "install", "--no-deps", "--no-index", str(wheel)], check=True)
     (next(place.glob("lib/python3*/site-packages")) / "dependencies.pth").write_text(f"{PACKAGES}\n")  # but not this checkout
+    (next(place.glob("lib/python3*/site-packages")) / "lacking.pth").write_text(f"{REMOVE}\n")
     yield place
     shutil.rmtree(place)
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.errors import XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.doctor import Check, ok
 from xtreemos.foundation.tools import SYSTEM_PATH
 
@@ -70,7 +71,7 @@ def _format(image: int, size_bytes: int) -> None:
     program = shutil.which("mkfs.ext4", path=SYSTEM_PATH)
     if program is None:
         raise NoLoopDisk("mkfs.ext4 is not installed", "apt-get install e2fsprogs")
-    draft = os.memfd_create("disk")
+    draft = portable.memfd_create("disk")
     try:
         os.truncate(draft, size_bytes)
         words = [program, "-q", "-b", str(BLOCK_BYTES), "-m", "0", "-O", ",".join(FEATURES), "-E", "lazy_itable_init=1,nodiscard"]

@@ -25,6 +25,7 @@ from dataclasses import dataclass, field
 from typing import NoReturn
 
 from xtreemos.errors import EXIT_USAGE, NotFound, PermissionRefused, XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.paths import SEATS
 from xtreemos.lab import groups, linux, store, terminal
 from xtreemos.lab.launch import is_alive
@@ -126,7 +127,7 @@ def _open_door(request: Request) -> _Door:
     if request.user is not None:
         check_user(request.user)
     roots, system = groups.join_files(lab.name, node.name)
-    return _Door(os.pidfd_open(node.init.pid), tuple(roots), system, store.load_users(lab.name))
+    return _Door(portable.pidfd_open(node.init.pid), tuple(roots), system, store.load_users(lab.name))
 
 
 def _child(request: Request, door: _Door, pty: terminal.Pair | None, mask: terminal.Mask) -> NoReturn:

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from xtreemos.errors import TryLater
+from xtreemos.foundation import portable
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
@@ -75,7 +76,7 @@ def _nudge(paths: NodePaths) -> None:
 
 def _wait_gone(pid: int, service: str) -> None:
     try:
-        watched = os.pidfd_open(pid)
+        watched = portable.pidfd_open(pid)
     except ProcessLookupError:
         return
     try:

@@ -13,6 +13,7 @@ from typing import Final
 
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation import portable
 from xtreemos.foundation.doctor import version_of
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig
@@ -72,12 +73,12 @@ async def _wait_served(server: Path) -> None:
 def end_process(pid: int, number: int, wait_s: float) -> bool:
     """Send a process a signal that ends it; tell whether it is gone."""
     try:
-        watched = os.pidfd_open(pid)
+        watched = portable.pidfd_open(pid)
     except ProcessLookupError:
         return True
     try:
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(watched, number)
+            portable.pidfd_send_signal(watched, number)
         return bool(select.select([watched], [], [], wait_s)[0])
     finally:
         os.close(watched)

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import portable
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.document import Trust
 from xtreemos.vo.x509 import cda_dns, verify_node_x509, vo_dns
@@ -67,7 +68,7 @@ def chain_pem(chain_der: tuple[bytes, ...]) -> bytes:
 
 
 def _load(context: ssl.SSLContext, identity: Identity) -> None:
-    descriptor = os.memfd_create("tls", os.MFD_CLOEXEC)
+    descriptor = portable.memfd_create("tls", portable.MFD_CLOEXEC)
     try:
         os.write(descriptor, identity.key_pem + identity.chain_pem)
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")

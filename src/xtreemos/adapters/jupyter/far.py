@@ -19,6 +19,7 @@ from typing import Any
 
 from xtreemos.adapters.jupyter.machine import OPEN, Event
 from xtreemos.adapters.jupyter.pump import Pump
+from xtreemos.foundation import portable
 
 PORTS = ("shell_port", "iopub_port", "stdin_port", "control_port", "hb_port")
 """Of a connection file. The line calls them by their place here."""
@@ -88,7 +89,7 @@ class Far:
             print(f"{words[0]}: {error.strerror}", file=sys.stderr, flush=True)
             self._code, self._silent = 127, []
             return
-        end = os.pidfd_open(self._kernel.pid)
+        end = portable.pidfd_open(self._kernel.pid)
         self._line.watch(end, selectors.EVENT_READ, lambda _events: self._line.watch(end, 0, lambda _events: None))
 
     def _look(self) -> None:

@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from xtreemos.adapters.jupyter import far, machine, pump
 from xtreemos.errors import TryLater, UsageError, XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.tools import ToolMissing, xos_path
 
 START_S: Final = 120.0
@@ -181,7 +182,7 @@ class Near:
         if not parent.isdecimal() or int(parent) <= 1:
             return
         try:
-            end = os.pidfd_open(int(parent))
+            end = portable.pidfd_open(int(parent))
         except ProcessLookupError:
             self._is_wanted = False
             return

@@ -42,6 +42,7 @@ from xtreemos.aem.agent.ports import (
     Terminal,
 )
 from xtreemos.errors import NotFound, XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.files import unlink_own
 from xtreemos.foundation.peers import peer_ids
@@ -260,7 +261,7 @@ class _Ghost:
         if self._pid <= 0:
             return  # in another pid namespace: lives without being watched
         with contextlib.suppress(OSError):  # died already; the socket's end will tell
-            self._pidfd = os.pidfd_open(self._pid)
+            self._pidfd = portable.pidfd_open(self._pid)
             self._stat_fd = os.open(f"/proc/{self._pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
 
     async def _greet(self) -> Callable[[], Coroutine[Any, Any, Run | Done]] | None:
@@ -607,7 +608,7 @@ class _Ghost:
     def _wake(self) -> None:
         if self._pidfd >= 0:
             with contextlib.suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._pidfd, signal.SIGCONT)
+                portable.pidfd_send_signal(self._pidfd, signal.SIGCONT)
 
     def _restore_terminal(self) -> None:
         """Put back the settings if they are still exactly those the ghost made; a shell that was quicker keeps its own."""

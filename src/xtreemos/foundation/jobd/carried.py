@@ -13,6 +13,7 @@ import termios
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from xtreemos.foundation import portable
 from xtreemos.foundation.frames import WINDOW_BYTES
 from xtreemos.foundation.jobd import unread
 from xtreemos.foundation.jobd.carrier import Carrier
@@ -65,7 +66,7 @@ class Carried:
         self._read_bytes: int | None = None
         self._is_terminal = self.terminal >= 0
         self._is_held = self._has_ended = self._was_routed = False
-        self._memory = os.memfd_create("streams")
+        self._memory = portable.memfd_create("streams")
         os.ftruncate(self._memory, PAGE_BYTES + 3 * RING_BYTES)
         self._put(STDIN, Stream(saved.written, saved.written))
         for number in OUTPUTS:

@@ -15,7 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from xtreemos.foundation import carrying
+from xtreemos.foundation import carrying, portable
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.foundation.jobd.container import SAFE_FD
 from xtreemos.foundation.jobd.loop import READ, Loop
@@ -62,7 +62,7 @@ class Carrier:
             with contextlib.suppress(OSError):  # the usual 64 KiB work, too
                 fcntl.fcntl(given[1], fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
             actions = [(os.POSIX_SPAWN_DUP2, fd, number) for fd, number in zip(given, (0, *STAGE_FDS), strict=True)]
-            self._process = os.pidfd_open(os.posix_spawn(f"/proc/self/fd/{self._program}", ["xos-carrier", "node"], {}, file_actions=actions))
+            self._process = portable.pidfd_open(os.posix_spawn(f"/proc/self/fd/{self._program}", ["xos-carrier", "node"], {}, file_actions=actions))
             self._stage = os.dup(given[1])
         except OSError as cause:
             ours.close()
@@ -83,7 +83,7 @@ class Carrier:
         self._orders.close()
         self._orders = None
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._process, signal.SIGKILL)
+            portable.pidfd_send_signal(self._process, signal.SIGKILL)
         _is_ready(self._process, None)
         for load in self._loads.values():
             load.mend(self._stage)

@@ -12,10 +12,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-import signal
 from collections.abc import Callable, Iterable
 from enum import StrEnum
 from typing import Any
+
+from xtreemos.foundation import portable
 
 ROUNDS = 8
 
@@ -43,7 +44,7 @@ def signal_program(keeper: int, number: int, pids: Callable[[], Iterable[int]] |
     try:
         with open(f"/proc/{keeper}/task/{keeper}/children", encoding="ascii") as children:
             first = int(children.read().partition(" ")[0] or 0)
-        held = os.pidfd_open(first) if first else -1
+        held = portable.pidfd_open(first) if first else -1
     except (FileNotFoundError, ProcessLookupError):
         held = -1
     if held < 0:
@@ -53,7 +54,7 @@ def signal_program(keeper: int, number: int, pids: Callable[[], Iterable[int]] |
         if is_over():
             return False
         if pids is None:
-            signal.pidfd_send_signal(held, number)
+            portable.pidfd_send_signal(held, number)
         else:
             each(lambda: _in_group(pids(), group), lambda pid: os.kill(pid, number), spared=keeper)
     except ProcessLookupError:

@@ -11,7 +11,9 @@ import fcntl
 import os
 from pathlib import Path
 
-SEALS = fcntl.F_SEAL_SEAL | fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_WRITE
+from xtreemos.foundation import portable
+
+SEALS = portable.F_SEAL_SEAL | portable.F_SEAL_SHRINK | portable.F_SEAL_GROW | portable.F_SEAL_WRITE
 
 
 class SealedProgram:
@@ -43,12 +45,12 @@ class SealedProgram:
 
 
 def _sealed_copy(path: Path) -> int:
-    copy = os.memfd_create(path.name, os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+    copy = portable.memfd_create(path.name, portable.MFD_CLOEXEC | portable.MFD_ALLOW_SEALING)
     try:
         data = memoryview(path.read_bytes())
         while data:
             data = data[os.write(copy, data) :]
-        fcntl.fcntl(copy, fcntl.F_ADD_SEALS, SEALS)
+        fcntl.fcntl(copy, portable.F_ADD_SEALS, SEALS)
     except BaseException:
         os.close(copy)
         raise

@@ -25,6 +25,7 @@ import msgspec
 
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation import portable
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.mountinfo import mount_list, mount_rows, uppermost
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
@@ -343,12 +344,12 @@ def _command(pid: int) -> str:
 def _wait_ended(record: Record) -> bool:
     """Wait until the process is gone; it is killed after END_S. Returns whether it is."""
     try:
-        watched = os.pidfd_open(record.pid)
+        watched = portable.pidfd_open(record.pid)
     except ProcessLookupError:
         return True
     try:
         if record.is_alive() and not select.select([watched], [], [], END_S)[0]:
-            signal.pidfd_send_signal(watched, signal.SIGKILL)
+            portable.pidfd_send_signal(watched, signal.SIGKILL)
             select.select([watched], [], [], END_S)
     finally:
         os.close(watched)

@@ -9,6 +9,7 @@ from typing import Any
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import portable
 from xtreemos.foundation.processes import Process, look_at
 from xtreemos.foundation.proctree import pids_below
 from xtreemos.node.jobs.local import LocalJobs
@@ -60,13 +61,13 @@ class Processes:
         running = self._jobs.find(str(call.params.get("job", "")), call.caller.vo, call.caller.name)
         gone = NoSuchJob(f"job {running.job} has no process {pid}")
         try:
-            handle = os.pidfd_open(pid)  # first: the number may become another's while we look
+            handle = portable.pidfd_open(pid)  # first: the number may become another's while we look
         except OSError as error:
             raise gone from error
         try:
             if pid not in self._pids(running):
                 raise gone
-            signal.pidfd_send_signal(handle, number)
+            portable.pidfd_send_signal(handle, number)
         except ProcessLookupError as error:
             raise gone from error
         finally:

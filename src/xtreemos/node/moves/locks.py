@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ctypes
 import fcntl
 import os
 import struct
@@ -18,6 +17,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from xtreemos.foundation import portable
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.volume import Whose, ask_mount, control_of
@@ -31,9 +31,7 @@ IMAGE: Final = "filelocks.img"
 MAGIC: Final = struct.pack("=II", 0x54564319, 0x54323616)
 POSIX, BSD, OFD = 1, 2, 4
 
-_PIDFD_GETFD: Final = 438  # on all architectures
 _FLOCK: Final = struct.Struct("@hhqqi4x")
-_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Lent(msgspec.Struct, frozen=True):
@@ -127,11 +125,11 @@ def _tag_of(one: Opened) -> int:
 @contextlib.contextmanager
 def _borrowed(one: Opened) -> Iterator[int]:
     """Have a descriptor of the very open file that another process has."""
-    process = os.pidfd_open(one.pid)
+    process = portable.pidfd_open(one.pid)
     try:
-        fd = _libc.syscall(_PIDFD_GETFD, process, one.fd, 0)
-        if fd < 0:
-            raise LocksStay(f"the locks on {one.shown} cannot be looked at: {os.strerror(ctypes.get_errno())}")
+        fd = portable.pidfd_getfd(process, one.fd)
+    except OSError as error:
+        raise LocksStay(f"the locks on {one.shown} cannot be looked at: {error.strerror}") from error
     finally:
         os.close(process)
     try:

@@ -20,7 +20,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
-from xtreemos.foundation import netsockets
+from xtreemos.foundation import netsockets, portable
 from xtreemos.foundation.cgroups import cgroup_path
 from xtreemos.foundation.criu import fitness, images, obstacles
 from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
@@ -289,7 +289,7 @@ def _unsettled(netns: str | None) -> str:
 
 def _copy_tmp(what: str, disk: Path, uid: int, pids: Iterable[int], since_at: float = 0.0, *, stdin: int = subprocess.DEVNULL, stdout: int = subprocess.DEVNULL) -> str:
     """Run `tmpfiles`, which is told what `pids` have open; return why it failed, "" if it did not."""
-    with open(os.memfd_create("told"), "w+", encoding="ascii") as told:
+    with open(portable.memfd_create("told"), "w+", encoding="ascii") as told:
         json.dump({"since_at": since_at, "open": sorted(obstacles.open_files(pids))}, told)
         told.seek(0)
         words = [sys.executable, "-I", "-S", tmpfiles.__file__, what, str(disk), str(uid), str(told.fileno())]

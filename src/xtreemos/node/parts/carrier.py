@@ -15,7 +15,7 @@ from xtreemos.aem.jobspec import Part
 from xtreemos.aem.roster import Move, Roster
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation import netsockets
+from xtreemos.foundation import netsockets, portable
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.node.parts.direct import Direct
@@ -31,12 +31,11 @@ AGAIN_S = 0.2
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
 LINGER_S = 120.0  # about as long as the kernel tries to deliver them
-TCP_NOTSENT_LOWAT = 25
 
 
 def tune(sock: socket.socket) -> None:
     """Make a connection fit to carry TCP: little waits in it, and a lost packet does not slow all streams inside."""
-    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 128 * 1024)
+    sock.setsockopt(socket.IPPROTO_TCP, portable.TCP_NOTSENT_LOWAT, 128 * 1024)
     with contextlib.suppress(FileNotFoundError, PermissionError):  # this kernel has none
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
 

@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.errors import Unreachable, XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.files import write_atomically
@@ -169,10 +170,10 @@ def noted(paths: NodePaths) -> list[Connection]:
 def hang_up(connection: Connection) -> None:
     """End one connection; sshd tells its children, and the front the job."""
     with contextlib.suppress(ProcessLookupError):
-        descriptor = os.pidfd_open(connection.pid)
+        descriptor = portable.pidfd_open(connection.pid)
         try:
             if start_ticks(connection.pid) == connection.ticks:
-                signal.pidfd_send_signal(descriptor, signal.SIGTERM)
+                portable.pidfd_send_signal(descriptor, signal.SIGTERM)
         finally:
             os.close(descriptor)
 
@@ -190,10 +191,10 @@ def processes_in(space: int) -> list[int]:
 
 def _kill(pid: int, space: int) -> None:
     with contextlib.suppress(OSError):  # it is gone
-        descriptor = os.pidfd_open(pid)
+        descriptor = portable.pidfd_open(pid)
         try:
             if os.stat(f"/proc/{pid}/ns/net").st_ino == space:  # still the one we mean
-                signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+                portable.pidfd_send_signal(descriptor, signal.SIGKILL)
         finally:
             os.close(descriptor)
 
@@ -345,7 +346,7 @@ class SshDoors:
     async def _watch_adopted(self, connection: Connection) -> None:
         ended = asyncio.Event()
         try:
-            descriptor = os.pidfd_open(connection.pid)
+            descriptor = portable.pidfd_open(connection.pid)
         except ProcessLookupError:
             await self._ended(connection)
             return

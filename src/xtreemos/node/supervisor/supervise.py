@@ -25,6 +25,7 @@ import signal
 import sys
 import time
 
+from xtreemos.foundation import portable
 from xtreemos.foundation.reaping import ended_children, is_ending, start_ticks
 from xtreemos.node.supervisor.machine import Service, Start, Supervision, Terminate
 
@@ -35,7 +36,6 @@ SELF = "supervise"
 KEEP_ENV = "XOS_KEEP"
 KEEP_FDS = (3, 4)  # of the pair, in the service
 _DUP_FROM = 10
-_PIDFD_GETFD = 438  # number of the system call
 EXIT_USAGE = 2
 EXIT_ALREADY_RUNNING = 75
 _NOTICED = (signal.SIGCHLD, signal.SIGHUP, signal.SIGTERM, signal.SIGINT)
@@ -139,7 +139,7 @@ class Supervisor:
                 continue
             pid = int(facts["pid"])
             try:
-                pidfd = os.pidfd_open(pid)
+                pidfd = portable.pidfd_open(pid)
             except ProcessLookupError:
                 continue
             self._poll.register(pidfd, select.POLLIN)
@@ -152,14 +152,10 @@ class Supervisor:
 
     def _fetch_kept(self, name: str, pidfd: int) -> None:
         """Take copies of the pair from a service that an earlier supervisor started."""
-        import ctypes  # rarely needed, and large
-
-        libc = ctypes.CDLL(None, use_errno=True)
-        pair = tuple(int(libc.syscall(_PIDFD_GETFD, pidfd, fd, 0)) for fd in KEEP_FDS)
-        if min(pair) < 0:
-            _say(f"{name}: what it keeps cannot be had: {os.strerror(ctypes.get_errno())}")
-        else:
-            self._kept[name] = (pair[0], pair[1])
+        try:
+            self._kept[name] = (portable.pidfd_getfd(pidfd, KEEP_FDS[0]), portable.pidfd_getfd(pidfd, KEEP_FDS[1]))
+        except OSError as error:
+            _say(f"{name}: what it keeps cannot be had: {error.strerror}")
 
     def _drop_kept(self, name: str) -> None:
         for fd in self._kept.pop(name, ()):

@@ -29,6 +29,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.errors import XosError
+from xtreemos.foundation import portable
 from xtreemos.foundation.reaping import is_ending
 from xtreemos.xtreemfs.client.data.passthrough import Lent
 from xtreemos.xtreemfs.client.ledger import LEDGER_BYTES, Ledger
@@ -192,7 +193,7 @@ def _read(kept: Kept, mountpoint: Path) -> Left:
 
 def fresh_memory() -> tuple[int, mmap.mmap]:
     """Return memory for a ledger that can be kept, and its descriptor."""
-    fd = os.memfd_create("xtreemfs-ledger", os.MFD_CLOEXEC)
+    fd = portable.memfd_create("xtreemfs-ledger", portable.MFD_CLOEXEC)
     os.ftruncate(fd, LEDGER_BYTES)
     return fd, mmap.mmap(fd, LEDGER_BYTES)
 

@@ -15,12 +15,13 @@ import os
 import weakref
 from collections.abc import Iterator
 
+from xtreemos.foundation import portable
 from xtreemos.foundation.memory import uncleared
 
 SLOTS = 64
 IDLE_S = 10.0
 """What was not used for so long gives its memory back."""
-_SEALS = fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW | fcntl.F_SEAL_SEAL
+_SEALS = portable.F_SEAL_SHRINK | portable.F_SEAL_GROW | portable.F_SEAL_SEAL
 
 
 class _Use(weakref.ref["ctypes.Array[ctypes.c_char]"]):
@@ -104,10 +105,10 @@ class Slots:
 
         Nobody else is shown this memory, so what one process may still look at is never given to another. It cannot be made shorter: a process that maps it has nothing to fear.
         """
-        descriptor = os.memfd_create("fuse-slots", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
+        descriptor = portable.memfd_create("fuse-slots", portable.MFD_CLOEXEC | portable.MFD_ALLOW_SEALING)
         try:
             os.ftruncate(descriptor, self.size * SLOTS)
-            fcntl.fcntl(descriptor, fcntl.F_ADD_SEALS, _SEALS)
+            fcntl.fcntl(descriptor, portable.F_ADD_SEALS, _SEALS)
             self._memory = _Memory(self.size, descriptor)
             yield descriptor
         finally:

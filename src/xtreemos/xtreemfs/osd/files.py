@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final, Protocol
 
+from xtreemos.foundation import portable
 from xtreemos.foundation.files import allocate
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
 from xtreemos.xtreemfs.osd.model import Room, folders_with
@@ -153,7 +154,7 @@ class RealFile:
             return data
         space = bytearray(length)
         try:
-            count = os.preadv(self.descriptor, [space], at, os.RWF_NOWAIT)
+            count = portable.pread_nowait(self.descriptor, space, at)
         except OSError as error:
             if error.errno in (errno.EAGAIN, errno.EOPNOTSUPP):
                 return None

@@ -8,6 +8,7 @@ import os
 from weakref import WeakKeyDictionary
 
 from xtreemos.fabric.rpc import Peer, ServerCall
+from xtreemos.foundation import portable
 from xtreemos.xtreemfs.errors import HostileRequest
 
 BYTES_MAX = 256 << 20
@@ -29,7 +30,7 @@ class ShownMemory:
         try:
             (descriptor,) = call.fds
             size = os.fstat(descriptor).st_size
-            if not fcntl.fcntl(descriptor, fcntl.F_GET_SEALS) & fcntl.F_SEAL_SHRINK or size > BYTES_MAX:
+            if not fcntl.fcntl(descriptor, portable.F_GET_SEALS) & portable.F_SEAL_SHRINK or size > BYTES_MAX:
                 raise HostileRequest("that memory cannot be used")
             self._of[call.peer] = memoryview(mmap.mmap(descriptor, size, prot=mmap.PROT_READ))
         except (ValueError, OSError) as error:

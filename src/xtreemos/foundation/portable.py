@@ -1,0 +1,68 @@
+"""System calls and constants that some builds of Python lack.
+
+Python has them only if the headers that it was compiled against have them, and conda-forge compiles against glibc 2.17. The running
+kernel has them all. Where Python lacks a function, the call goes through ctypes, which is imported only then: the supervisor and jobd
+must stay small. `tests/test_house.py` keeps other modules from using the standard library's versions.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import signal
+
+MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
+F_ADD_SEALS, F_GET_SEALS = 1033, 1034
+F_SEAL_SEAL, F_SEAL_SHRINK, F_SEAL_GROW, F_SEAL_WRITE = 1, 2, 4, 8
+TCP_NOTSENT_LOWAT = 25
+
+_PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438  # numbers above 423 are the same on all architectures
+
+
+def _call_libc(function: str, *arguments: int | bytes) -> int:
+    import ctypes
+
+    converted = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
+    result = int(getattr(ctypes.CDLL(None, use_errno=True), function)(*converted))
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
+
+
+def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
+    """Return the descriptor of a new anonymous file in memory. Raises OSError."""
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, flags)
+    return _call_libc("memfd_create", os.fsencode(name), flags)  # in glibc since 2.27
+
+
+def pidfd_open(pid: int) -> int:
+    """Return a descriptor that refers to a process and becomes readable when the process ends. Raises OSError."""
+    if hasattr(os, "pidfd_open"):
+        return os.pidfd_open(pid)
+    return _call_libc("syscall", _PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    """Send a signal to the process of `pidfd`. Raises OSError."""
+    if hasattr(signal, "pidfd_send_signal"):
+        signal.pidfd_send_signal(pidfd, number)
+    else:
+        _call_libc("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def pidfd_getfd(pidfd: int, fd: int) -> int:
+    """Return a duplicate of descriptor `fd` of the process of `pidfd`. Raises OSError."""
+    return _call_libc("syscall", _PIDFD_GETFD, pidfd, fd, 0)
+
+
+def pread_nowait(fd: int, buffer: bytearray, offset: int) -> int:
+    """Read into `buffer` from the page cache only, and return the number of bytes.
+
+    Raises:
+        OSError: EAGAIN if the data is not cached; EOPNOTSUPP if the file system or this Python cannot read without waiting.
+    """
+    if not hasattr(os, "RWF_NOWAIT"):
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+    return os.preadv(fd, [buffer], offset, os.RWF_NOWAIT)
