@@ -26,11 +26,12 @@ for name in "${names[@]}"; do
 	failed+=("$name")
 done
 
-# Two files at a time (WORKERS), and in a whole run two scenarios beside them, which mostly wait (SCENARIOS; tests/kits/lanes.py). These have
-# mounts of their own: a lab would take along a copy of each mount that is there when it starts, and keep it alive.
+# Two files at a time (WORKERS), and in a whole run two scenarios beside them, which mostly wait (SCENARIOS; tests/kits/lanes.py). Each worker
+# then has mounts of its own: a lab would take along a copy of each mount that is there when it starts, and keep it alive.
 workers=(--tx "${WORKERS:-2}*popen") scenarios=${SCENARIOS:-$(($# == 0 ? 2 : 0))}
 if [ "$scenarios" != 0 ] && unshare --mount true 2>/dev/null; then
-	workers+=(--tx "$scenarios*popen//scenarios//python=unshare --mount .venv/bin/python")
+	python="python=unshare --mount .venv/bin/python"
+	workers=(--tx "${WORKERS:-2}*popen//$python" --tx "$scenarios*popen//scenarios//$python")
 fi
 XOS_FAILED_CHECKS="${failed[*]}" .venv/bin/python -m pytest -p no:cacheprovider "${workers[@]}" --dist loadgroup --no-loadscope-reorder "$@" </dev/null
 status=$?

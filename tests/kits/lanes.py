@@ -1,15 +1,18 @@
 """Which worker of pytest-xdist gets which file.
 
 Scenarios (t3) wait for most of their time, for a lease to end or a frozen server to be given up; the other tiers compute far more.
-So scenarios, and files with the mark `waits`, have workers of their own, which fill the gaps that the others leave on the processors. tools/test.sh starts them.
+So scenarios, and files with the mark `waits`, have workers of their own, which fill the gaps that the others leave on the processors.
+A worker whose lane is empty goes on with the files of the other lane, so that all workers end together. tools/test.sh starts them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from xdist.scheduler import LoadGroupScheduling  # type: ignore[import-untyped]
 from xdist.workermanage import WorkerController  # type: ignore[import-untyped]
 
-SCENARIOS = ("t3-", "waits-")  # how their groups begin: tests/conftest.py makes one of each file
+SCENARIOS = ("waits-", "t3-")  # how their groups begin: tests/conftest.py makes one of each file
 
 
 def is_for_scenarios(node: WorkerController) -> bool:
@@ -17,15 +20,15 @@ def is_for_scenarios(node: WorkerController) -> bool:
     return bool(node.gateway.spec.scenarios)
 
 
+def next_group(queue: Iterable[str], *, for_scenarios: bool) -> str:
+    """Choose a worker's next file: its own lane first, and within a lane the long `waits` files first, then the order of the queue."""
+    return min(queue, key=lambda group: (group.startswith(SCENARIOS) != for_scenarios, not group.startswith("waits-")))
+
+
 class Lanes(LoadGroupScheduling):  # type: ignore[misc]  # xdist has no types
-    """Each worker gets the next file of its kind, and ends when there is none. Where all workers are of one kind, they take all files."""
+    """Each worker gets the file that `next_group` chooses. Where no worker is for scenarios, the files go out in their order."""
 
     def _assign_work_unit(self, node: WorkerController) -> None:
-        kinds = {is_for_scenarios(one) for one in self.nodes if not one.shutting_down}
-        fitting = (group for group in self.workqueue if len(kinds) == 1 or group.startswith(SCENARIOS) == is_for_scenarios(node))
-        group = next(fitting, None)
-        if group is None:
-            node.shutdown()
-            return
-        self.workqueue.move_to_end(group, last=False)
+        if any(map(is_for_scenarios, self.nodes)):
+            self.workqueue.move_to_end(next_group(self.workqueue, for_scenarios=is_for_scenarios(node)), last=False)
         super()._assign_work_unit(node)
