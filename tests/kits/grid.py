@@ -38,12 +38,19 @@ def _default_sigpipe() -> None:
     signal.signal(signal.SIGPIPE, signal.SIG_DFL)  # python ignores it, and ghosts pass on faithfully what is ignored
 
 
+def pause_s(*, waited_s: float, check_s: float) -> float:
+    """The pause between two checks of a condition. A check that starts programs would otherwise occupy a core for all of a long wait."""
+    return max(0.05, min(2 * check_s, waited_s / 10, 1.0))
+
+
 def until(condition, what: str = "", timeout_s: float = WAIT_S):
     """Wait for the first true value of `condition()` and return it."""
-    deadline = time.monotonic() + timeout_s
+    began = asked = time.monotonic()
     while not (value := condition()):
-        assert time.monotonic() < deadline, f"did not come true: {what}"
-        time.sleep(0.05)
+        now = time.monotonic()
+        assert now < began + timeout_s, f"did not come true: {what}"
+        time.sleep(pause_s(waited_s=now - began, check_s=now - asked))
+        asked = time.monotonic()
     return value
 
 
