@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import own_lab, until
 from kits.nats import NatsGrid
 from xtreemos.errors import NotFound, TryLater
 from xtreemos.fabric.kv import ensure_bucket
@@ -67,14 +67,10 @@ def test_every_day_gets_its_backup(tmp_path, monkeypatch):
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 def test_a_core_node_that_lost_its_fabric_s_data_goes_on_from_the_backup():
-    one = Grid(f"t5-{os.getpid()}-backup")
-    try:
-        one.lab("up", "--nodes", "1")
+    with own_lab(f"t5-{os.getpid()}-backup", "--nodes", "1") as one:
         one.out("xos vo group alice before")
         one.out("xos vo backup demo", user=None)
         one.out("xos vo group alice after")
         one.out("xos down; rm -r /var/lib/xtreemos/node/fabric/alone; xos up; xos vo recover demo", user=None)
         until(lambda: b"before" in one.sh("xos vo members --json").stdout, "members are as they were")
         one.out("xos wait $(xos sub -- true)")
-    finally:
-        one.lab("down")

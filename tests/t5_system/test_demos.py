@@ -10,7 +10,7 @@ import threading
 
 import pytest
 
-from kits.grid import ROOT, WAIT_S, Grid, until
+from kits.grid import ROOT, WAIT_S, own_lab, until
 
 _, SERVE, SIGN, RAYS, CHAT = (
     block.strip() for block in re.findall(r"```sh\n(.*?)```", (ROOT / "docs/use/demos.md").read_text(), re.DOTALL)
@@ -69,13 +69,9 @@ def two(grid):
 
 @pytest.fixture(scope="module")
 def four():
-    one = Grid(f"t5-{os.getpid()}-demos")
-    try:
-        one.lab("up", "--nodes", "4", timeout_s=240)
+    with own_lab(f"t5-{os.getpid()}-demos", "--nodes", "4", timeout_s=240) as one:
         one.out(COPY)
         yield one
-    finally:
-        one.lab("down")
 
 
 def serve(grid, watch):

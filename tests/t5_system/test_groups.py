@@ -1,4 +1,4 @@
-"""A replicated object as an ordinary user has it: the page's class and commands on four machines, of which one loses its power."""
+"""A replicated object as an ordinary user has it: the page's class and commands, and in `make soak` on four machines, of which one loses its power."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from kits.grid import ROOT, WAIT_S, Grid, until
+from kits.grid import ROOT, WAIT_S, own_lab, until
 
 pytestmark = [pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
@@ -20,14 +20,26 @@ BANK = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/objects.md").read_te
 
 @pytest.fixture
 def four():
-    one = Grid(f"t5-{os.getpid()}-groups")
-    try:
-        one.lab("up", "--nodes", "4", timeout_s=240)
+    with own_lab(f"t5-{os.getpid()}-groups", "--nodes", "4", timeout_s=240) as one:
         yield one
+
+
+def test_the_counter_and_the_bank_work_as_their_pages_say(grid):
+    folder = grid.out("mktemp -dp $HOME").strip()
+    for name, text in (("counter.py", COUNTER), ("count.py", CALLS), ("bank.py", BANK)):
+        grid.home("n1", f"{folder}/{name}").write_text(text)
+    members = grid.out(f"cd {folder}; {START}").split()
+    run = f"cd {folder}; PYTHONPATH=/run/xos/app xos run -- python3"
+    try:
+        assert len(members) == 3
+        assert grid.out(f"{run} count.py && {run} count.py").split() == [str(number) for number in range(1, 11)]
+        assert grid.out(f"{run} bank.py") == "95 5\n"
     finally:
-        one.lab("down")
+        grid.sh(f"xos kill -9 {' '.join(members)}; xos wait {' '.join(members)}")
+        grid.out(f"{run} -m xtreemos.replicated --drop sim.counter && cd && rm -r {folder}")
 
 
+@pytest.mark.soak
 def test_a_counter_counts_on_when_a_machine_of_its_members_loses_its_power(four):
     four.home("n1", "counter.py").write_text(COUNTER)
     four.home("n1", "count.py").write_text(CALLS.replace("range(5)", "range(100_000)").replace("print(counter.add())", "print(counter.add(), flush=True)"))

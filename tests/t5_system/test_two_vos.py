@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from kits.grid import WALL_DOWN, WALL_UP, Grid, until
+from kits.grid import WALL_DOWN, WALL_UP, own_lab, until
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300)]
 
@@ -50,16 +50,12 @@ def join(grid):
 @pytest.fixture(scope="module")
 def both():
     """The lab, with n2 in both VOs."""
-    grid = Grid(f"t5-{os.getpid()}-two")
-    try:
-        grid.lab("up", "--nodes", "3", timeout_s=240)
+    with own_lab(f"t5-{os.getpid()}-two", "--nodes", "3", timeout_s=240) as grid:
         invite = json.loads(grid.out("xos vo create chem --admin carol --json", user=None))["invite"]
         grid.out(f"{CAROL} mkdir -m 700 $XOS_AGENT_DIR; p=correct-horse-5; printf '%s\\n%s\\n' $p $p | xos vo accept --password-stdin {invite};"
                  "echo $p | xos login --password-stdin carol@chem", user=None)  # fmt: skip
         join(grid)
         yield grid
-    finally:
-        grid.lab("down")
 
 
 def run_as_both(grid):

@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from kits.grid import LABS, Grid
+from kits.grid import LABS, own_lab
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
@@ -40,12 +40,8 @@ sys.stdin.read()
 
 @pytest.fixture(scope="module")
 def grid():
-    one = Grid(f"t5-{os.getpid()}-unkind")
-    try:
-        one.lab("up", "--nodes", "1", "--unkind")
+    with own_lab(f"t5-{os.getpid()}-unkind", "--nodes", "1", "--unkind") as one:
         yield one
-    finally:
-        one.lab("down")
 
 
 @pytest.fixture(scope="module")

@@ -8,11 +8,11 @@ import time
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import Grid, own_lab, until
 from kits.years import DAY_S, switch_off, switch_on
 
 YEAR_S = 365 * DAY_S
-PAUSES = [1] * 10 if "XOS_EACH_YEAR" in os.environ else [1, 1, 10]
+PAUSES = [1] * 10 if "XOS_EACH_YEAR" in os.environ else [1, 11]
 """Years. After the last one even the VO's authority has ended. `make soak` takes a year at a time."""
 LIFE_S = 120
 SHORT = {
@@ -30,12 +30,8 @@ pytestmark = pytest.mark.waits
 
 @pytest.fixture
 def old_grid():
-    one = Grid(f"t5-{os.getpid()}-years")
-    try:
-        one.lab("up", "--nodes", "2", "--core", "1")
+    with own_lab(f"t5-{os.getpid()}-years", "--nodes", "2", "--core", "1") as one:
         yield one
-    finally:
-        one.lab("down")
 
 
 def _check(grid: Grid) -> None:
