@@ -54,7 +54,8 @@ class Runtime:
             return self._words(request, launch, ["restore", *run, *_places(request, request.restore.images)])
         if handed_on:
             run += ["--preserve-fds", str(handed_on)]
-        return self._words(request, launch, ["run", *run])
+        # crun 1.8 makes the folders above mount points, such as /run/xos, under its umask. Under jobd's, the job could not enter them.
+        return self._words(request, [*launch, "--umask", "22"], ["run", *run])
 
     def save_argv(self, request: StartRequest, images: str, uid: int, pid: int) -> list[str]:
         """Return the command line that saves the container of `request`, whose user is `uid` and init `pid`, and leaves it as it is."""
