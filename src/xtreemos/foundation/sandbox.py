@@ -33,6 +33,7 @@ INNER_INIT = "/run/xos/init"
 INNER_FIFO_DIR = "/run/xos/events"
 OOM_SCORE = 300  # the node's own processes outlive its jobs
 TMP_BYTES = 2 << 30
+MACHINE = os.uname().machine
 
 _MASKED = (
     "/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/proc/scsi",
@@ -267,7 +268,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
             "cgroupsPath": spec.cgroup_path,
             "maskedPaths": [*_MASKED, *spec.hidden],
             "readonlyPaths": list(_READ_ONLY),
-            "seccomp": seccomp_profile(),
+            "seccomp": seccomp_profile(MACHINE),
         },
     }
 

@@ -18,6 +18,12 @@ TIOCSTI = 0x5412
 TIOCLINUX = 0x541C
 KEYCTL_JOIN_SESSION_KEYRING = 1
 
+# The filter always covers the native system calls. A program of any other architecture is killed unless that one is listed.
+ARCHITECTURES = {
+    "x86_64": ("SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"),
+    "aarch64": ("SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"),
+}
+
 # ENOSYS where the C library or programs then take another way; EPERM where the answer is simply no.
 ABSENT = ("clone3", "io_uring_setup", "io_uring_enter", "io_uring_register", "userfaultfd", "perf_event_open")
 REFUSED = (
@@ -51,11 +57,11 @@ def _differs(index: int, value: int) -> dict[str, Any]:
     return {"index": index, "value": value, "op": "SCMP_CMP_NE"}
 
 
-def seccomp_profile() -> dict[str, Any]:
-    """Return the filter: everything is allowed but what the module's header names."""
+def seccomp_profile(machine: str) -> dict[str, Any]:
+    """Return the filter for a processor as `uname -m` names it: everything is allowed but what the module's header names."""
     return {
         "defaultAction": "SCMP_ACT_ALLOW",
-        "architectures": ["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
+        "architectures": list(ARCHITECTURES.get(machine, ())),
         "syscalls": [
             _rule(ABSENT, ENOSYS),
             _rule(REFUSED, EPERM),

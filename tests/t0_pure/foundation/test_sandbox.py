@@ -101,7 +101,7 @@ def test_sandboxes_that_cannot_be_are_refused(change):
 
 
 def test_filter_names_what_the_security_note_asks_for():
-    denied = {name for rule in seccomp_profile()["syscalls"] for name in rule["names"]}
+    denied = {name for rule in seccomp_profile("x86_64")["syscalls"] for name in rule["names"]}
     assert denied >= {"keyctl", "add_key", "request_key", "bpf", "perf_event_open", "userfaultfd", "io_uring_setup", "mount", "kexec_load", "unshare",
                       "clone", "clone3", "setns", "open_by_handle_at", "init_module", "ioctl"}  # fmt: skip
     assert "ptrace" not in denied
@@ -134,3 +134,8 @@ def test_a_root_that_is_made_already_is_used_read_only_and_spares_the_bundle_its
     assert [entry.name for entry in bundle.iterdir()] == ["config.json"]
     with pytest.raises(BadSandbox):
         replace(SPEC, root="roots/7")
+
+
+def test_the_filter_names_the_architectures_of_the_machine():
+    assert seccomp_profile("aarch64")["architectures"] == ["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"]
+    assert "SCMP_ARCH_X86" in seccomp_profile("x86_64")["architectures"]

@@ -32,8 +32,9 @@ class Machine(msgspec.Struct, frozen=True):
 @functools.cache
 def this_machine() -> Machine:
     """Return what this one is."""
-    said = re.search(r"^flags\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    flags = frozenset(flag for flag in (said[1].split() if said else ()) if INSTRUCTIONS.match(flag))
+    said = re.search(r"^(flags|Features)\s*:(.*)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    is_arm = said is not None and said[1] == "Features"  # arm64 lists only the features that programs can use
+    flags = frozenset(flag for flag in (said[2].split() if said else ()) if is_arm or INSTRUCTIONS.match(flag))
     return Machine(platform.machine(), os_name(), version_of(platform.release())[:2], flags)
 
 

@@ -1,4 +1,4 @@
-/* Preloaded into CRIU (x86-64), for things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
+/* Preloaded into CRIU, for things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
  *
  * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
  * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it. The value is the process group in the foreground, which CRIU forgets if the terminal
@@ -45,10 +45,6 @@ static const char *const NAMES[] = {
     "Max msgqueue size", "Max nice priority", "Max realtime priority", "Max realtime timeout",
 };
 
-long xos_raw_syscall(long number, long a, long b, long c, long d, long e, long f);
-__asm__("xos_raw_syscall: mov %rdi,%rax\n mov %rsi,%rdi\n mov %rdx,%rsi\n mov %rcx,%rdx\n mov %r8,%r10\n mov %r9,%r8\n"
-        " mov 8(%rsp),%r9\n syscall\n ret\n");
-
 static rlim64_t value(const char *word)
 {
     return strcmp(word, "unlimited") ? strtoull(word, NULL, 10) : RLIM64_INFINITY;
@@ -79,9 +75,11 @@ long syscall(long number, ...)
     va_start(list, number);
     for (int i = 0; i < 6; i++) a[i] = va_arg(list, long);
     va_end(list);
-    long result = xos_raw_syscall(number, a[0], a[1], a[2], a[3], a[4], a[5]);
-    if (result >= 0 || result <= -4096) return result;
-    int why = (int)-result;
+    static long (*real)(long, ...);
+    if (!real) *(void **)&real = dlsym(RTLD_NEXT, "syscall");
+    long result = real(number, a[0], a[1], a[2], a[3], a[4], a[5]);
+    if (result != -1) return result;
+    int why = errno;
     if (number == SYS_prlimit64 && why == EPERM && !a[2] && a[3] && a[1] >= 0 && a[1] < (long)(sizeof NAMES / sizeof *NAMES)
         && read_limit(a[0], a[1], (struct rlimit64 *)a[3])) return 0;
     errno = why;
