@@ -53,20 +53,30 @@ def up(
             _remove(name)
             say(f"lab {name}: removed what was left of one that died with all its processes")
         store.create(replace(lab, nodes=(), bare=bare))
-        compiling = _compile_checkout()
-        members = lab.nodes
-        lab = replace(lab, nodes=(), bare=bare, switch=netns.make_switch(lab))
-        store.save(lab)
-        for node in members:
-            lab = _switch_on(lab, node)
-        for node in lab.nodes:
-            _write_hosts(lab, node)
-        say(f"lab {name}: {nodes} machines in {sites} {'site' if sites == 1 else 'sites'} are on")
-        compiling.wait()
-        if not bare:
-            _make_grid(lab, say)
-        store.save(replace(lab, ready=True))
+        try:
+            lab = _build(lab, bare=bare, say=say)
+        except BaseException:
+            say(f"lab {name} is unfinished, and its machines stay on for inspection; `xos lab down --name {name}` removes it")
+            raise
     return _closing_lines(lab)
+
+
+def _build(lab: Lab, *, bare: bool, say: Say) -> Lab:
+    """Switch on the machines of a planned lab and, unless `bare`, make the grid."""
+    compiling = _compile_checkout()
+    members = lab.nodes
+    lab = replace(lab, nodes=(), bare=bare, switch=netns.make_switch(lab))
+    store.save(lab)
+    for node in members:
+        lab = _switch_on(lab, node)
+    for node in lab.nodes:
+        _write_hosts(lab, node)
+    say(f"lab {lab.name}: {len(members)} machines in {lab.sites} {'site' if lab.sites == 1 else 'sites'} are on")
+    compiling.wait()
+    if not bare:
+        _make_grid(lab, say)
+    store.save(replace(lab, ready=True))
+    return lab
 
 
 def down(name: str) -> str:
