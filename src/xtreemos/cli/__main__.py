@@ -71,7 +71,7 @@ def main(
 
 @app.command()
 def doctor(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
-    """Check this machine: what works, what is missing, what that costs, how to mend it."""
+    """Check this machine: what works, what is missing, what that costs, how to mend it. As root, also run a trial job."""
     from xtreemos.cli.doctor import doctor as check
 
     raise typer.Exit(check(as_json))

@@ -20,6 +20,7 @@ from xtreemos.foundation.doctor_probe import examine, probe_job_rules
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.node.config import load_node
 from xtreemos.node.supervisor.supervise import read_pids
+from xtreemos.node.trial import run_trial_job
 
 _COLOURS = {"ok": "green", "warn": "yellow", "fail": "bold red"}
 _STATE_COLUMNS = 6
@@ -73,7 +74,7 @@ def _of_job_rules() -> list[Check]:
 
 def doctor(json: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    checks = [*_of_node(), *_of_job_rules(), *examine()]
+    checks = [*_of_node(), *_of_job_rules(), *examine(), run_trial_job()]
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

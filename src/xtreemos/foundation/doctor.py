@@ -308,6 +308,17 @@ def judge_userfaultfd(*, present: bool, allowed: bool) -> Check:
     return ok("userfaultfd", "usable")
 
 
+def judge_trial_job(failure: str | None) -> Check:
+    """Judge the sandbox by the reason why a trial job failed: "" if the job ran, None if it was not tried."""
+    name = "trial job"
+    if failure is None:
+        return Check(name, "warn", "skipped: only root can start a sandbox", "it is not known whether jobs start here", "sudo xos doctor")
+    if failure:
+        last = failure.strip().splitlines()[-1][:400]
+        return Check(name, "fail", f"failed: {last}", "this machine cannot run jobs", "mend the other rows first, then run `xos doctor` again")
+    return ok(name, "ran in a sandbox")
+
+
 def judge_native(missing: tuple[str, ...]) -> Check:
     """Judge our own compiled programs."""
     if missing:

@@ -45,6 +45,7 @@ GOOD = [
     doctor.judge_nats("nats-server: v2.15.0"),
     doctor.judge_sshd("/usr/sbin/sshd"),
     doctor.judge_nft((0, ""), root=True),
+    doctor.judge_trial_job(""),
     doctor.judge_job_network(filtered("forward", "accept"), "eth0"),
     doctor.judge_openness(filtered("input", "accept"), ("eth0",), (7601,)),
     doctor.judge_names(("127.0.0.1", "10.0.0.1"), frozenset()),
@@ -83,6 +84,8 @@ BAD = [
     (doctor.judge_nats(None), "fail"),
     (doctor.judge_nats("nats-server: v2.14.5"), "fail"),
     (doctor.judge_sshd(None), "warn"),
+    (doctor.judge_trial_job(None), "warn"),
+    (doctor.judge_trial_job("exec container process: Permission denied (exit code 1)"), "fail"),
     (doctor.judge_nft(None, root=True), "fail"),
     (doctor.judge_nft((1, "Operation not supported"), root=True), "fail"),
     (doctor.judge_nft((0, ""), root=True, policies=(1, "Cannot open netlink socket")), "warn"),
@@ -150,7 +153,8 @@ def test_the_first_dotted_number_is_the_version(text, version):
 
 
 def _pretend(monkeypatch, *checks):
-    monkeypatch.setattr(command, "examine", lambda: iter(checks))
+    monkeypatch.setattr(command, "examine", lambda: iter(checks[:-1]))
+    monkeypatch.setattr(command, "run_trial_job", lambda: checks[-1])
 
 
 def test_a_failed_check_sets_the_exit_code_and_is_named(monkeypatch, capsys):
@@ -204,5 +208,5 @@ def test_without_a_checkout_nobody_is_sent_to_make(check, mend):
 
 def test_every_subject_is_probed_on_this_machine():
     found = {check.name: check for check in doctor_probe.examine()}
-    assert set(found) == {check.name for check in GOOD}
+    assert {*found, "trial job"} == {check.name for check in GOOD}
     assert found["python"].state == "ok"

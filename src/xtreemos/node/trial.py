@@ -1,0 +1,132 @@
+"""The trial job of `xos doctor`: a real sandbox, started by a jobd of its own.
+
+That jobd is launched as a node's is, with the same bundle, crun, init and control group code. It has its own folder and its own
+control group, so a running node does not notice the trial.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from xtreemos.errors import Unreachable, XosError
+from xtreemos.fabric import rpc
+from xtreemos.foundation import sandbox
+from xtreemos.foundation.cgroups import cgroup_path
+from xtreemos.foundation.doctor import Check, judge_trial_job
+from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.jobd import launch
+from xtreemos.foundation.mountinfo import mount_list, mount_rows
+from xtreemos.foundation.tools import SYSTEM_PATH, modules
+from xtreemos.names import LAST_GRID_UID
+from xtreemos.node.jobs.spares import PIDS_MAX
+
+TRIAL_S_MAX = 120.0  # it takes under a second; an emulator needs thirty times as long
+END_S_MAX = 30.0
+POLL_S = 0.02
+JOB = "trial.1"
+SCRIPT = 'echo ran > "$HOME/file" && cat "$HOME/file"'
+OUTPUT = "ran\n"
+
+
+def run_trial_job() -> Check:
+    """Run a job in a sandbox and return the row for it. Nothing is left behind."""
+    if os.geteuid():
+        return judge_trial_job(None)
+    umask = os.umask(0o022)  # as a node has it: the job must get through the folders above its mount points
+    try:
+        with tempfile.TemporaryDirectory(prefix="xtreemos-trial.", dir="/run") as folder:
+            return judge_trial_job(asyncio.run(_try_in(Path(folder))))
+    except XosError as error:
+        return judge_trial_job(error.message)
+    except OSError as error:
+        return judge_trial_job(str(error))
+    finally:
+        os.umask(umask)
+
+
+async def _try_in(folder: Path) -> str:
+    """Return the reason why the job failed; empty if it ran."""
+    tag = folder.name.removeprefix("xtreemos-")  # has a dot, which no node's name has
+    view = [sys.executable, "-m", "xtreemos.node.supervisor.cgroup_view", str(folder / "cgroup1")]
+    command = ["setpriv", "--pdeathsig", "TERM", *view, *launch.command(folder, folder / "jobs", tag)]
+    env = {**os.environ, "PYTHONPATH": str(modules())}
+    jobd = await asyncio.create_subprocess_exec(*command, env=env, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, cwd="/")
+    try:
+        async with asyncio.timeout(TRIAL_S_MAX):
+            while jobd.returncode is None:
+                try:
+                    peer = await rpc.connect_unix(folder / "jobd.sock")
+                except Unreachable:  # jobd does not listen yet
+                    await asyncio.sleep(POLL_S)
+                else:
+                    return await _run_job(peer, folder, tag)
+            _, said = await jobd.communicate()
+            return said.decode(errors="replace").strip() or f"jobd ended with exit code {jobd.returncode}"
+    except TimeoutError:
+        return f"the job did not end in {TRIAL_S_MAX:.0f} s"
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            jobd.kill()
+        await _remove_groups(tag)
+        await jobd.wait()
+
+
+async def _run_job(peer: rpc.Peer, folder: Path, tag: str) -> str:
+    output = b""
+    with contextlib.closing(peer):
+        bundle = _write_bundle(folder, tag)
+        call = peer.open("start", {"job": JOB, "bundle": str(bundle), "cgroup": {"pids_max": PIDS_MAX}, "attach": True})
+        while (frame := await call.receive()).kind is not Kind.RESULT:
+            if frame.kind is Kind.DATA:
+                output += frame.body
+                call.send_ack(frame.stream, frame.offset + len(frame.body))
+    text, end = output.decode(errors="replace"), frame.body["exit"]
+    if (end["code"], text) == (0, OUTPUT):
+        return ""
+    how = end["reason"] or (f"signal {end['signal']}" if end["signal"] else f"exit code {end['code']}")
+    return f"{text.strip() or 'no output'} ({how})"
+
+
+def _write_bundle(folder: Path, tag: str) -> Path:
+    job, home, uid = folder / "jobs" / JOB, folder / "home", LAST_GRID_UID
+    job.mkdir(mode=0o700)
+    home.mkdir(mode=0o700)
+    os.chown(home, uid, uid)
+    spec = sandbox.SandboxSpec(
+        uid=uid,
+        gid=uid,
+        hostname="trial",
+        argv=("sh", "-c", SCRIPT),
+        env=(("PATH", SYSTEM_PATH), ("HOME", str(home))),
+        home=str(home),
+        cwd=str(home),
+        fifo_dir=str(job / "fifo"),
+        init_path=str(launch.init_path()),
+        cgroup_path=cgroup_path(tag, JOB),
+        system=sandbox.probe_system(),
+    )
+    return sandbox.write_bundle(job, spec)
+
+
+async def _remove_groups(tag: str) -> None:
+    """Kill what is left in the trial's control groups, and remove them from every hierarchy."""
+    mounts = [row.place for row in mount_rows(mount_list()) if row.kind in ("cgroup", "cgroup2")]
+    groups = [Path(place + cgroup_path(tag, name)) for name in (JOB, "") for place in mounts]
+    for group in groups:
+        if (group / "cgroup.kill").exists():
+            (group / "cgroup.kill").write_text("1")
+    deadline = asyncio.get_running_loop().time() + END_S_MAX
+    for group in groups:
+        while group.exists():
+            try:
+                group.rmdir()
+            except OSError:  # killed processes take a moment to leave
+                if asyncio.get_running_loop().time() > deadline:
+                    raise
+                await asyncio.sleep(POLL_S)
