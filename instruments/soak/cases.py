@@ -19,6 +19,8 @@ THREE = "{1} {2} {3}"  # fsgrid puts its mount points here
 FSX_THREE = f"{FSX} --clients {THREE} --ops <200000|3000>"
 FSDIFF = f"{PYTHON} -m instruments.fsdiff $truth {THREE} && rmdir $truth"
 JEPSEN = f"{PYTHON} -m instruments.fsjepsen register append names elect locked files --faults all --seconds <60|6> --every 2"
+INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
+INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 
 # fmt: off
@@ -37,6 +39,11 @@ CASES = (
     Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
+
+    # `pip install` on other platforms.
+    Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS} -k crun", 20),
+    Case("install-conda", f"{INSTALLS} -k conda", 30),
+    Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS} -k arm64", 20),
 
     # Jobs and services under faults.
     Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),

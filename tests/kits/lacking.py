@@ -16,7 +16,7 @@ LACKING = re.compile(
 
 REMOVE = (
     "import fcntl, mmap, os, re, select, signal, socket; "
-    'exec("for module in (fcntl, mmap, os, select, signal, socket):\\n for name in dir(module):\\n'
+    'exec("for module in (fcntl, mmap, os, select, signal, socket):\\n for name in list(vars(module)):\\n'
     f"  if re.fullmatch(pattern, module.__name__ + '.' + name): delattr(module, name)\", dict(locals(), pattern={LACKING.pattern!r}))"
 )
 """One line of Python that removes these names; it also works as a line of a .pth file."""

@@ -1,43 +1,23 @@
 """The wheel in an environment of its own, as `pip install` makes it: a whole client, with the programs that a node needs."""
 
 import json
-import shutil
+import os
 import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from kits.grid import LABS, ROOT
 from kits.lacking import REMOVE
-
-PACKAGES = next(Path(sys.prefix).glob("lib/python3*/site-packages"))
+from kits.wheel import build_wheel, environment_with
 
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
     """The environment's folder; it lies in the checkout, which a lab's nodes see. Its Python lacks what conda-forge's lacks."""
     work = tmp_path_factory.mktemp("wheel")
-    names = subprocess.run(
-        ["git", "ls-files", "-co", "--exclude-standard"], cwd=ROOT, capture_output=True, text=True, check=True
-    ).stdout
-    for name in filter(
-        lambda name: (ROOT / name).is_file() and not name.startswith(("tests/", "docs/", "bench/")), names.splitlines()
-    ):
-        (work / "tree" / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, work / "tree" / name)
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
-    subprocess.run(
-        [*pip, "wheel", "--no-deps", "--no-build-isolation", "-w", str(work), str(work / "tree")], check=True, capture_output=True
-    )
-    (wheel,) = work.glob("*.whl")
-    place = ROOT / "build" / f"test-{work.parent.name}"
-    subprocess.run([sys.executable, "-m", "venv", "--without-pip", str(place)], check=True)
-    subprocess.run([*pip, "--python", str(place / "bin/python"), "install", "--no-deps", "--no-index", str(wheel)], check=True)
-    (next(place.glob("lib/python3*/site-packages")) / "dependencies.pth").write_text(f"{PACKAGES}\n")  # but not this checkout
-    (next(place.glob("lib/python3*/site-packages")) / "lacking.pth").write_text(f"{REMOVE}\n")
-    yield place
-    shutil.rmtree(place)
+    with environment_with(build_wheel(work), ROOT / "build" / f"test-{work.parent.name}", REMOVE) as place:
+        assert subprocess.check_output([place / "bin/python", "-c", "import os; print(hasattr(os, 'pidfd_open'))"]) == b"False\n"
+        yield place
 
 
 def test_the_command_speaks_and_knows_its_exit_codes(installed):
@@ -66,3 +46,15 @@ def test_it_holds_what_a_node_needs_and_no_test_tools(installed):
     said = subprocess.run([installed / "bin/python", "-c", ask], cwd="/", capture_output=True, text=True, check=True).stdout.split()
     assert "None" not in said
     assert said[-1] == "False"
+
+
+def test_a_lab_that_fails_says_that_its_machines_are_still_on(installed):
+    """This environment has no nats-server, so the first node cannot found the grid."""
+    lab = [installed / "bin/xos", "lab"]
+    name = ["--name", f"t5-{os.getpid()}-failing"]
+    try:
+        done = subprocess.run([*lab, "up", "--nodes", "1", *name], cwd="/", capture_output=True, text=True, check=False)
+    finally:
+        subprocess.run([*lab, "down", *name], cwd="/", capture_output=True, check=True)
+    assert done.returncode == 1
+    assert f"its machines stay on for inspection; `xos lab down {' '.join(name)}` removes it" in done.stdout
