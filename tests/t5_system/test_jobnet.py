@@ -12,7 +12,7 @@ SCRIPT = r"""
 import json, os, resource, subprocess, sys
 from pathlib import Path
 from xtreemos.foundation.jobnet import JobNetPool
-from xtreemos.foundation.jobrules import JobRules
+from xtreemos.foundation.jobrules import JobRules, remove_policies
 NODE_PORTS = (7601, 7602, 7603, 7610, 7611, 7612, 7613, 7622, 7623)  # of a node with two VOs
 folder, outgoing = Path(sys.argv[1]), sys.argv[2] == "yes"
 def sh(text): subprocess.run(["sh", "-ec", text], check=True, capture_output=True)
@@ -66,6 +66,9 @@ try:
 finally:
     for s in servers: s.stdin.close(); s.wait()
     pool.destroy_all()
+    sh("ip xfrm policy add src 10.0.0.0/8 dir in action block")  # the owner's
+    remove_policies()
+    answers["policies"] = [line.split()[1] for line in subprocess.check_output(["ip", "-o", "xfrm", "policy"], text=True).splitlines()]
     answers["left"] = [l.split(":")[0].strip() for l in Path("/proc/self/net/dev").read_text().splitlines()[2:] if ":" in l and l.strip().startswith("xj")]
     answers["files"] = [p.name for p in (folder / "netns").iterdir()]
     subprocess.run(["umount", "-l", f"{folder}/world"], check=True)
@@ -125,5 +128,6 @@ def test_a_prepared_network_costs_nothing_and_one_given_back_twice_serves_one_jo
 def test_nothing_is_left_behind(answers):
     assert answers["left"] == []
     assert answers["files"] == []
+    assert answers["policies"] == ["10.0.0.0/8"]
 
 

@@ -31,12 +31,11 @@ MARK = 0x2000
 FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 
 # The kernel checks the `fwd` policy after routing, and the owner may route by marks: a packet that has a mark already keeps it and passes.
-_POLICIES = [
-    f"src {source} dir {direction} mark 0 mask {mask:#x}"
+BLOCK_UNMARKED = "".join(
+    f"xfrm policy update src {source} dir {direction} mark 0 mask {mask:#x} action block\n"
     for source in SOURCES
     for direction, mask in (("in", MARK), ("fwd", 0xFFFFFFFF))
-]
-BLOCK_UNMARKED = "".join(f"xfrm policy update {policy} action block\n" for policy in _POLICIES)
+)
 """Input for `ip -batch`."""
 
 # (protocol, multicast group), from linux/netlink.h, nfnetlink.h, xfrm.h and rtnetlink.h
@@ -107,7 +106,8 @@ table inet {TABLE} {{
 def remove_policies() -> None:
     """Stop blocking the jobs' addresses, when the node is down and no job is left."""
     try:
-        run_tool(["ip", "-batch", "-"], BLOCK_UNMARKED + "".join(f"xfrm policy delete {policy}\n" for policy in _POLICIES))
+        for source in SOURCES:  # `ip xfrm policy delete` cannot name a policy whose mark is 0
+            run_tool(f"ip xfrm policy deleteall src {source} action block priority 0".split())
     except NetworkFailed as error:
         log.debug("this kernel has no XFRM policies to remove: %s", error)
 
