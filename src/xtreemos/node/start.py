@@ -274,7 +274,8 @@ def down(paths: NodePaths) -> bool:
             mounts.take_away(str(GRID_FILES / vo))  # of a process that did not end by itself
     _tidy_mountpoints(config)
     hang_up_all(paths)
-    remove_policies()
+    if (paths.run / "netns").exists():  # else this node has never had job networks, and any policies are not its own
+        remove_policies()
     scratch.remove_all(paths)
     return True
 
