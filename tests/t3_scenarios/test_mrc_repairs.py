@@ -211,3 +211,15 @@ def test_only_administrators_are_told_what_would_be_lost(tmp_path):
             assert await world.client.call("mrc.onlyat", OnlyAt(world.client.who, "n9"), Only) == Only(0, 0)
 
     with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_a_member_is_told_how_many_files_of_their_own_volumes_would_be_lost(tmp_path):
+    async def use(osds):
+        async with World(osds).running() as world:
+            (osd,) = world.at(await world.write("f", b"x" * 100))
+            assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, osd), Only) == Only(1, 100)
+            assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, "n9"), Only) == Only(0, 0)
+            await world.client.act(b"local:bob")
+            assert await world.client.call("mrc.ownonlyat", OnlyAt(world.client.who, osd), Only) == Only(0, 0)
+
+    with_osds(tmp_path, use, "n1", "n2")

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import json
+import random
+import re
 import subprocess
 import time
 
@@ -15,8 +17,8 @@ import pytest
 from kits.grid import NOTE, Shell, until
 
 MIB = 1 << 20
-FLOW_BYTES = 96 * MIB
-NUMBERS = "import sys, time\nfor i in range({count}):\n    print(i, flush=True)\n    time.sleep(0.01)\n"
+FLOW_BYTES = 48 * MIB
+NUMBERS = 'n=0; until [ -e numbers.end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >numbers.end'
 LOST_WAIT_S = 45.0  # the agent gives a node 15 s
 
 
@@ -32,10 +34,10 @@ def kill_xosd(grid, node):
 
 
 class Flow:
-    """Feeds numbered lines at a steady pace and checks that they come back exactly."""
+    """Feeds numbered lines at a steady pace until `check`, which sees that they come back exactly."""
 
     def __init__(self, grid):
-        script = f"""python3 -c '{NUMBERS.format(count=1200)}' | xos run --node n2 -- sh -c "tee /dev/stderr" 2> errors.txt > numbers.txt; echo ${{PIPESTATUS[@]}}"""
+        script = f"""({NUMBERS}) | xos run --node n2 -- sh -c "tee /dev/stderr" 2> errors.txt > numbers.txt; echo ${{PIPESTATUS[@]}}"""
         words = grid.inside("n1", "bash", "-c", script, user="alice")
         self.grid = grid
         self.process = subprocess.Popen(words, env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
@@ -46,15 +48,19 @@ class Flow:
         return self.out.read_bytes().count(b"\n")
 
     def check(self):
+        count = self.lines()
+        until(lambda: self.lines() > count + 20, "numbers flow after the fault")
+        end = self.grid.home("n1", "numbers.end")
+        end.touch()
         assert self.process.communicate(timeout=60)[0].split() == [b"0", b"0"]
-        wanted = "".join(f"{number}\n" for number in range(1200))
+        wanted = "".join(f"{number}\n" for number in range(1, int(end.read_text()) + 1))
         assert self.out.read_text() == wanted
         assert NOTE.sub(b"", self.grid.home("n1", "errors.txt").read_bytes()).decode().replace("\r", "") == wanted
 
 
 @pytest.fixture
 def numbers(grid):
-    grid.sh("rm -f numbers.txt errors.txt")
+    grid.sh("rm -f numbers.txt numbers.end errors.txt")
     one = Flow(grid)
     yield one
     if one.process.poll() is None:
@@ -81,8 +87,9 @@ def test_killed_daemons_of_both_nodes_leave_terminals_and_pipes_untouched(grid, 
     numbers.check()
 
 
+@pytest.mark.soak
 def test_bulk_data_is_byte_exact_over_killed_daemons(grid):
-    data = (hashlib.sha512(b"seed").digest() * (FLOW_BYTES // 64))[:FLOW_BYTES]
+    data = random.Random(1).randbytes(FLOW_BYTES)  # in a repeated pattern, a block could take the place of another
     digest = hashlib.sha256(data).hexdigest()
     path = grid.home("n1", "bulk")
     path.write_bytes(data)
@@ -91,27 +98,31 @@ def test_bulk_data_is_byte_exact_over_killed_daemons(grid):
         "n1",
         "bash",
         "-c",
-        "cat bulk | xos run --node n2 -- cat | (head -c 1000000; echo started >&2; cat) | sha256sum",
+        "cat bulk | xos run --node n2 -- cat | (head -c 1000000; echo started >&2; while [ -e bulk ]; do sleep 0.05; done; cat) | sha256sum",
         user="alice",
     )
     with subprocess.Popen(words, env=grid.env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stderr.readline() == b"started\n"
-        kill_xosd(grid, "n2")()
+        wait_back = kill_xosd(grid, "n2")
+        grid.out("mv bulk bulk.read")  # the reader has waited, so most of the data is still to come
+        wait_back()
         out, said = process.communicate(timeout=90)
-    path.unlink()
+    grid.out("rm bulk.read")
     assert out.split()[0].decode() == digest, said
 
 
-def test_a_network_cut_of_five_seconds_is_healed_byte_exact_and_said(grid, numbers, own_shell):
+def test_a_short_network_cut_is_healed_byte_exact_and_said(grid, numbers, own_shell):
     own_shell.begin('stty -echo; while read line; do echo "got $line"; done; exit 5')
     own_shell.send("one\n")
     own_shell.expect_exact("got one\r\n")
     grid.lab("cut", "n2")
     try:
-        time.sleep(5)  # the length of the cut is what is tested
+        own_shell.send("two\n")
+        own_shell.expect_exact("no contact with node n2; waiting")
+        assert "got two" not in own_shell.before
     finally:
         grid.lab("heal", "n2")
-    own_shell.send("two\n")
+    own_shell.expect_exact("node n2 is back")
     own_shell.expect_exact("got two\r\n", timeout=30)
     own_shell.send("\x04")
     said = own_shell.answer()
@@ -119,6 +130,7 @@ def test_a_network_cut_of_five_seconds_is_healed_byte_exact_and_said(grid, numbe
     numbers.check()
 
 
+@pytest.mark.soak
 def test_a_frozen_node_goes_on_when_it_is_thawed(grid, own_shell):
     own_shell.begin('stty -echo; while read line; do echo "got $line"; done; exit 5')
     grid.lab("freeze", "n2")
@@ -159,6 +171,7 @@ def test_a_killed_jobd_ends_programs_with_a_word_and_75_and_retried_ones_start_a
     assert (plain.returncode, out, said.count(b"\n"), b"jobd died" in said) == (75, b"", 1, True), said
     out, said = retried.communicate(timeout=60)
     assert (retried.returncode, out) == (7, b"n2\n"), said
+    assert said.endswith(b"xos: started again on node n2\n"), "the node is up, so none of its files is away"
     done = grid.sh(f"xos wait {given_up}")
     assert (done.returncode, done.stderr) == (75, f"xos: job {given_up}: node n2 went down while it ran\n".encode()), done
     assert (grid.sh(f"xos wait {again}").returncode, grid.out(f"xos logs {again}")) == (9, "n2\n")
@@ -177,11 +190,23 @@ def busy_n1(grid):
     grid.kill_all()
 
 
+@pytest.fixture
+def single_copies(grid):
+    """A volume of alice whose files have one copy each, some of them on n2."""
+    grid.out("xos fs mkvol single --copies 1")
+    try:
+        grid.out("xos run --node n2 -- sh -c 'cd /xos/demo/single; for n in 1 2 3 4 5 6 7 8; do echo $n >$n; done; sync *'")
+        yield
+    finally:
+        grid.out("rm -f /xos/demo/single/*; xos fs rmvol single --yes")
+
+
 @pytest.mark.timeout(300)
-def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid, busy_n1):
-    """Power cut of n2 under seven programs at once: with and without terminal, input and retries."""
+def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid, busy_n1, single_copies):
+    """Power cut of n2 under eight programs at once: with and without terminal, input and retries."""
     terminal, retried = Shell(grid), Shell(grid)
     try:
+        of_bob = _begin(grid, f"xos run --retry -- sh -c 'echo $XOS_NODE; {HERE}'", user="bob")
         before = terminal.settings()
         terminal.begin("stty raw -echo; sleep 300")
         retried.sendline(f"xos run --retry -- sh -c 'stty size; echo RUN=$XOS_NODE; {HERE}; tty; exit 9'")
@@ -199,12 +224,13 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
         grid.lab("kill", "n2")
         try:
             _check_after_death(grid, terminal, before, piped, plenty)
-            retried.expect_exact("RUN=n1\r\n", timeout=LOST_WAIT_S)
+            retried.expect_exact("30 100\r\nRUN=n1\r\n", timeout=LOST_WAIT_S)
             retried.expect_exact("/dev/pts/")
             retried.answer()
             assert retried.code() == 9
             out, said = little.communicate(timeout=LOST_WAIT_S)
             assert (little.returncode, out) == (6, b"n1 input\nmore\n"), said
+            _check_told_of_files(grid, alice=said, bob=of_bob.communicate(timeout=LOST_WAIT_S)[1])
             out, said = resumed.communicate(timeout=LOST_WAIT_S)
             assert (resumed.returncode, out) == (0, b"n2\n"), f"what the lost attempt had synced in its home: {said}"
             out, said = bound.communicate(timeout=LOST_WAIT_S)
@@ -235,9 +261,19 @@ def _check_after_death(grid, terminal, settings, piped, plenty):
         assert (process.returncode, word in said) == (75, True), said
 
 
-def _begin(grid, command, lines=1):
+def _check_told_of_files(grid, **said):
+    """Each user hears of files whose only copy is on n2 if, and only if, their own volumes have some."""
+    owners = {row["name"]: row["owner"] for row in json.loads(grid.out("xos fs volumes --json"))}
+    affected = {owners[name.partition("/")[0]] for name in json.loads(grid.out("xos fs lost n2 --json"))["names"]}
+    assert "alice" in affected
+    for user, text in said.items():
+        note = rb"; [\d,]+ files? in your volumes, whose only copy is on n2, .*" if user in affected else b""
+        assert re.search(rb"started again on node n1" + note + rb"\n", text), (user, text)
+
+
+def _begin(grid, command, lines=1, user="alice"):
     """Start a command without a terminal; return it when its program has printed so many lines."""
-    process = subprocess.Popen(grid.inside("n1", "bash", "-o", "pipefail", "-c", command, user="alice"), env=grid.env,
+    process = subprocess.Popen(grid.inside("n1", "bash", "-o", "pipefail", "-c", command, user=user), env=grid.env,
                                stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE)  # fmt: skip
     for _ in range(lines):
         assert process.stdout.readline()

@@ -100,7 +100,7 @@ class Repairs(Message, frozen=True, array_like=True):
 
 
 class OnlyAt(Message, frozen=True, array_like=True):
-    """`mrc.onlyat` (administrators) -> `Only`: which files have no copy but on this OSD."""
+    """`mrc.onlyat` (administrators) -> `Only`: which files have no copy but on this OSD. `mrc.ownonlyat` (members) counts those in the caller's own volumes, without names."""
 
     who: Who
     osd: str

@@ -30,7 +30,7 @@ from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.agent.parallel import ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
-from xtreemos.aem.agent.remote import LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
+from xtreemos.aem.agent.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.reserving import Reserving
 from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
@@ -160,10 +160,17 @@ class AgentCore:
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
-            arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
+            stranded=self._stranded, arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
+
+    async def _stranded(self, node: str, lost: str) -> int:
+        try:
+            return int((await self.pool.call(node, "files.ask", {"method": "ownonlyat", "params": {"node": lost}}, ANSWER_S))["files"])
+        except XosError as error:  # the node has no grid files, or is of an earlier version
+            log.info("node %s does not say which files are only on %s: %s", node, lost, error)
+            return 0
 
     def _introduce(self, job: str, node: str, other: str) -> None:
         async def introduce() -> None:

@@ -93,6 +93,8 @@ Place = Callable[[JobSpec, int, frozenset[str], Any], Awaitable[Placement]]
 Reattach = Callable[[str, dict[str, Any]], Awaitable[ClientCall]]
 Introduce = Callable[[str, str, str], None]
 """(job, its node, another node): the job is about to move; get ready, and tell its node."""
+Stranded = Callable[[str, str], Awaitable[int]]
+"""(node to ask, lost node) -> how many files in the user's volumes have their only copy on the lost node; 0 if that is not known."""
 
 
 class RemoteRun:
@@ -110,6 +112,7 @@ class RemoteRun:
         reattach: Reattach,
         unwanted: Callable[[ClientCall, JobSpec], None],
         retryable: bool,
+        stranded: Stranded | None = None,
         introduce: Introduce = lambda _job, _node, _other: None,
         vouch: Callable[[str, str], None] = lambda _job, _node: None,
         arrived: Callable[[JobSpec], None] = lambda _spec: None,
@@ -134,6 +137,7 @@ class RemoteRun:
         self._place = place
         self._reattach = reattach
         self._unwanted = unwanted
+        self._stranded = stranded
         self._introduce = introduce
         self._vouch = vouch
         self._arrived = arrived
@@ -385,7 +389,7 @@ class RemoteRun:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
         since = time.monotonic()
         self._away = True
-        said, why = False, f"no contact with node {self.placement.node} for {LOST_S:g} s"
+        said, is_down, why = False, True, f"no contact with node {self.placement.node} for {LOST_S:g} s"
         try:
             while time.monotonic() - since < LOST_S:
                 try:
@@ -396,7 +400,7 @@ class RemoteRun:
                         continue
                     if error.code != "job-not-here":
                         raise
-                    why = f"node {self.placement.node} died"
+                    is_down, why = False, f"node {self.placement.node} died"
                     break  # the node answers and knows the job no more: it died and came back, or fenced it
                 except (Unreachable, TryLater):
                     if not said and time.monotonic() - since > SAY_AFTER_S:
@@ -409,7 +413,7 @@ class RemoteRun:
                     return True
         finally:
             self._away = self._told_away = False
-        return await self._start_again(why)
+        return await self._start_again(why, is_down=is_down)
 
     async def _attach_again(self) -> None:
         """Open the streams again; only the node's first answer counts as contact, a connection alone may yet be refused."""
@@ -425,7 +429,8 @@ class RemoteRun:
         self._tell_again()
         self._send_signals_again(int(first.body.get("signals", 0)) if isinstance(first.body, dict) else 0)
 
-    async def _start_again(self, why: str) -> bool:
+    async def _start_again(self, why: str, *, is_down: bool = False) -> bool:
+        """`is_down`: the node still does not answer, so neither does its object server."""
         spec, lost, attempt = self.spec, self.placement.node, self.placement.attempt + 1
         is_kept = spec.keep_s is not None
         is_typed = is_kept and spec.tty is not None  # what was typed since the checkpoint is not typed again
@@ -446,7 +451,7 @@ class RemoteRun:
         self._signals.clear()
         self._signal_count = 0
         self._tell_again()
-        note = "" if is_kept else f"; a file whose only copy is on {lost} is unreadable until that is back"
+        note = stranded_note(await self._stranded(self.placement.node, lost), lost) if is_down and self._stranded else ""
         await self._events.put(Message(f"xos: {'goes on' if is_kept else 'started again'} on node {self.placement.node}{note}"))
         return True
 
@@ -458,6 +463,14 @@ class RemoteRun:
         self._placed.set()
         await self._events.put(Message(text))
         await self._events.put(Ended({"code": code, "signal": None, "core": False}))
+
+
+def stranded_note(count: int, node: str) -> str:
+    """Return the warning about files whose only copy is on a lost node, to be appended to a message; "" if there are none."""
+    if not count:
+        return ""
+    files = "1 file" if count == 1 else f"{count:,} files"
+    return f"; {files} in your volumes, whose only copy is on {node}, cannot be read until {node} is back"
 
 
 def left_line(event: dict[str, Any]) -> str:

@@ -40,6 +40,7 @@ from xtreemos.xtreemfs.standing import line_of
 log = logging.getLogger(__name__)
 
 CALL_S = 15.0
+COUNT_S = 3.0  # a retried job's output waits for this count, and one metadata server may be on the lost node
 MAKE_S = 4.0  # an MRC that has not made a volume by then is left for the next one
 KNOWN_S = 10.0  # so long after it was made a volume is in the directory
 AGAIN_S = 0.5  # between tries to follow a volume whose metadata server has ended
@@ -86,6 +87,7 @@ class VolumeService:
             "snapshot": self._snapshot, "rmsnapshot": self._rmsnapshot, "snapshots": self._snapshots, "setnights": self._setnights,
             "status": self._tell_status, "events": self._events, "share": self._share, "setahead": self._setahead, "shares": self._shares,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
+            "ownonlyat": self._own_only_at,
         }  # fmt: skip
         bounded = {name: self._bounded(handler) for name, handler in table.items()}
         self._server = await rpc.serve_unix(path, bounded, mode=0o666, strangers=True)
@@ -346,6 +348,20 @@ class VolumeService:
                 silent.append(mrc)
         names = [name for row in found for name in row.names]
         return {"files": sum(row.files for row in found), "bytes": sum(row.bytes for row in found), "names": names, "silent": silent}
+
+    async def _own_only_at(self, call: ServerCall) -> Any:
+        """Count the {files} in the caller's volumes that have no copy but on an object server {node}, as far as the metadata servers answer."""
+        uid, node = self._uid(call), str(call.params.get("node"))
+
+        async def count(mrc: str) -> int:
+            try:
+                async with asyncio.timeout(COUNT_S):
+                    return calls.answer_of(await self._ask(mrc, "mrc.ownonlyat", uid, lambda who: OnlyAt(who, node)), Only).files
+            except (XosError, TimeoutError) as error:
+                log.info("%s does not say which files are only on %s: %s", mrc, node, error)
+                return 0
+
+        return {"files": sum(await asyncio.gather(*map(count, self._client.directory.state.mrcs)))}
 
     async def _snapshot(self, call: ServerCall) -> Any:
         """Make a snapshot of a volume {name}, called {snapshot} or by date and time; answers as protocol_snapshots.SnapshotRow, with its path."""

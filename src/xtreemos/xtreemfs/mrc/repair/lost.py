@@ -1,4 +1,4 @@
-"""`mrc.onlyat`: which files have all their copies at one object server, so that they are lost with it."""
+"""`mrc.onlyat`, `mrc.ownonlyat`: which files have all their copies at one object server, so that they are lost with it."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ STEP: Final = 256
 
 
 class Lost:
-    """The method; `handlers` is its table. `refuse` audits who may not ask."""
+    """The methods; `handlers` is their table. `refuse` audits who may not ask."""
 
     def __init__(self, core: Core, refuse: Callable[[str, str, str], None]) -> None:
         self._core, self._refuse = core, refuse
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.onlyat": self._only_at}
+        return {"mrc.onlyat": self._only_at, "mrc.ownonlyat": self._own_only_at}
 
     async def _only_at(self, call: ServerCall) -> Only:
         """For administrators: it names files of everybody."""
@@ -43,6 +43,14 @@ class Lost:
             if found and len(names) < NAMED_MAX:
                 names += await self._names(record, found, NAMED_MAX - len(names))
         return await core.leasing.ordered(Only(files, size, tuple(names)), call)
+
+    async def _own_only_at(self, call: ServerCall) -> Only:
+        """For any member: only the volumes that the member owns are scanned."""
+        core, m = self._core, message_of(call.params, OnlyAt)
+        actor = core.actors.get(call.peer, m.who)
+        own = [record for record in core.volumes.values() if record.owner == actor.user and not actor.guest_of]
+        sizes = [size for record in own for size in (await self._files(record, m.osd)).values()]
+        return await core.leasing.ordered(Only(len(sizes), sum(sizes)), call)
 
     async def _files(self, record: VolumeRecord, osd: str) -> dict[int, int]:
         """Return the files of a volume that are nowhere else, with their lengths."""
