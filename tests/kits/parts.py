@@ -33,7 +33,8 @@ while (data := heard.read(8192)) == block(number):
             file.write(os.environ["XOS_JOB"])
 if data == b"end":
     sender.join()
-os.write(1, f"{socket.gethostname()}:{'whole' if data == b'end' else 'broken'}\n".encode())
+is_whole = data == b"end" and number >= 16  # a ring that begins anew finds the file `end`, and stops at 0
+os.write(1, f"{socket.gethostname()}:{'whole' if is_whole else 'broken'}\n".encode())
 """
 PRELUDE = r"""
 cat >program.py

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 
 import pytest
 
@@ -19,6 +20,25 @@ while [ $i -lt 6 ]; do
 done
 END
 rm -f ../go
+"""
+
+COPIER = """
+import os, socket, sys
+def note(name, text):
+    with open(name, "a") as file:
+        file.write(text)
+        file.flush()
+        os.fsync(file.fileno())
+secret = os.urandom(8).hex()
+note("secret.first", secret)
+for line in sys.stdin:
+    if line == "4\\n":  # a connection that leaves the job prevents further checkpoints
+        door = socket.socket(socket.AF_UNIX)
+        door.connect("/run/xos/app/door.sock")
+        door.recv(1)
+    note("log", line)
+    print(line, end="", flush=True)
+note("secret.last", secret)
 """
 
 
@@ -64,20 +84,26 @@ def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_r
 
 
 def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repeats_a_byte(grid):
+    """The last checkpoint is between lines 3 and 4, and the job is lost after line 6. A start from nothing would have another secret."""
     run(
         grid,
         r"""
-        ln -sfn $PWD ../kept
+        cat >program.py; ln -sfn $PWD ../kept
         input() { seq 1 3; until [ -e more ]; do sleep 0.05; done; seq 4 6; until [ -e end ]; do sleep 0.05; done; seq 7 9; }
-        (input | xos run --keep 1s --on node==n2 -- sh -c 'while read n; do echo $n | tee -a log; done' >out 2>err; echo $? >code) >/dev/null 2>&1 &
+        (input | xos run --keep 1s --on node==n2 -- python3 program.py >out 2>err && echo 0 >code || echo $? >code) >/dev/null 2>&1 &
+        until grep -qs 3 out; do sleep 0.05; done
         """,
+        stdin=COPIER.encode(),
     )
-    until(lambda: any(row["bytes"] for row in json.loads(grid.out("xos checkpoint --json"))), "a checkpoint")
-    grid.out("cd moves/kept; touch more; until grep -q 6 out; do sleep 0.05; done")
+    at_three = time.time()
+    until(lambda: any(row["made_at"] > at_three for row in json.loads(grid.out("xos checkpoint --json"))), "a checkpoint")
+    secret = grid.out("cd moves/kept; touch more; until grep -q 6 out; do sleep 0.05; done; cat secret.first")
     grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")
-    grid.out("cd moves/kept; touch end; until [ -s code ]; do sleep 0.05; done")
-    assert grid.out("cd moves/kept; echo $(cat code out log)") == "0" + " 1 2 3 4 5 6 7 8 9" * 2 + "\n"
-    assert "it goes on as it was" in grid.out("cat moves/kept/err")
+    said = grid.out("cd moves/kept; touch end; until [ -s code ]; do sleep 0.05; done; cat err")
+    assert grid.out("cd moves/kept; echo $(cat code out log)") == "0" + " 1 2 3 4 5 6 7 8 9" * 2 + "\n", said
+    assert grid.out("cat moves/kept/secret.last") == secret
+    assert "it goes on as it was" in said
+    assert "at the checkpoint; what was written since is in" in said
     until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
 
 
@@ -86,6 +112,8 @@ def test_a_kept_job_is_listed_only_once_it_has_been_saved(grid):
         xos sub --keep 1h -- sh -c 'echo $XOS_JOB >job; sleep 1000' >/dev/null; job=$(job_of)
         xos checkpoint --json; xos checkpoint | wc -l
         saved=$(xos checkpoint $job); xos checkpoint | awk 'NR>1 {print $1}' | sed s/$saved/saved/
+        record=/xos/demo/checkpoints-alice/$job.image  # of the files at its start: not listed, so it must go by itself
+        test -e $record; xos kill $job; while [ -e $record ]; do sleep 0.05; done
     """
     assert run(grid, script) == "[]\n1\nsaved\n"
 
@@ -112,13 +140,17 @@ def test_a_job_whose_user_names_no_time_is_saved_as_often_as_its_vo_says(grid):
 
 def test_a_program_moves_saves_and_restarts_its_jobs_by_saga(grid):
     program = """
-import os, time
+import json, os, time
 from xtreemos import saga, xosaga
 from xtreemos.jobs import Jobs
 job = saga.job.Service("xos://demo").run_job("sh count")
-while not os.path.exists("job"):
+while not os.path.exists("job") or not os.path.getsize("job"):
     time.sleep(0.05)
+def node():
+    return next(row["node"] for row in json.load(os.popen("xos ps --json")) if row["job"] == open("job").read().strip())
+before = node()
 job.migrate()
+assert node() != before
 saved = job.checkpoint()
 job.cancel()
 open("../go", "w").close()

@@ -7,19 +7,15 @@ import shutil
 
 import pytest
 
-from kits.grid import LABS, Grid, until
+from kits.grid import LABS, own_lab, until
 
 pytestmark = [pytest.mark.waits, pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
 
 @pytest.fixture
 def four():
-    one = Grid(f"t5-{os.getpid()}-lost")
-    try:
-        one.lab("up", "--nodes", "4", timeout_s=240)
+    with own_lab(f"t5-{os.getpid()}-lost", "--nodes", "4", timeout_s=240) as one:
         yield one
-    finally:
-        one.lab("down")
 
 
 def lose(grid, node):
@@ -46,7 +42,7 @@ def test_a_grid_outlives_all_its_first_core_nodes_if_each_is_replaced(four):
     four.lab("start", "n3")  # which founds a grid of its own, as the unit at boot does
     replace(four, "n3", by="n3")
     assert four.pid("n3", "nats-server")
-    assert four.out(f"cat /xos/demo/{volume}/f") == "bytes\n", "another core node has its names"
+    assert four.out(f"cat /xos/demo/{volume}/f", node="n4") == "bytes\n", "another core node has its names"  # n1 has them cached
     until(lambda: "standby.demo" in four.out("cat /run/xtreemos/pids.json", user=None, node="n3"), "it keeps copies of the others' names")
 
     four.lab("kill", "n2")

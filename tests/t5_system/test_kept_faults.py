@@ -9,7 +9,7 @@ import time
 
 import pytest
 
-from kits.grid import Grid, until
+from kits.grid import Grid, own_lab, until
 
 ROUNDS = int(os.environ.get("XOS_KEEP_ROUNDS", "0"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -19,6 +19,7 @@ BACK_S = 120.0
 PROGRAM = r"""
 import hashlib, os, socket, time
 ballast, state, step = os.urandom(30 << 20), b"", 0
+print(hashlib.sha256(ballast).hexdigest(), file=open("ballast.first", "w"), flush=True)
 with open("log", "w") as log:
     while not os.path.exists("../end"):
         state, step = hashlib.sha256(state).digest(), step + 1
@@ -28,6 +29,7 @@ with open("log", "w") as log:
             file.write(state)
         os.rename("state.new", "state")
         time.sleep(0.1)
+print(hashlib.sha256(ballast).hexdigest(), file=open("ballast.last", "w"), flush=True)
 """
 CHECK = r"""
 import hashlib
@@ -43,13 +45,9 @@ pytestmark = pytest.mark.skipif(not ROUNDS, reason="a minute for each round: mak
 
 @pytest.fixture(scope="module")
 def three():
-    grid = Grid(f"kept{os.getpid()}")
-    try:
-        grid.lab("up", "--nodes", "3", "--core", "1", timeout_s=400)
+    with own_lab(f"kept{os.getpid()}", "--nodes", "3", "--core", "1", timeout_s=400) as grid:
         grid.out("cat >program.py", stdin=PROGRAM.encode())
         yield grid
-    finally:
-        grid.lab("down")
 
 
 def runs_on(grid: Grid, node: str) -> bool:
@@ -63,7 +61,10 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     how = "--keep 2s --on 'node!=n1' -- python3 ../../program.py"
     start = f"job=$(xos sub {how}) && xos wait $job && xos logs $job" if seed // len(FAULTS) % 2 else f"xos run {how}"
     grid.out(f"mkdir -p {folder}/work; cd {folder}/work; ({start}; echo $? >../code) </dev/null >../out 2>../err &")
-    job = until(lambda: grid.out("xos checkpoint | awk 'NR>1 {print $2}'").strip(), "a checkpoint", BACK_S)
+    ballast = until(lambda: grid.sh(f"cat {folder}/work/ballast.first").stdout, "the program runs", BACK_S).decode()
+    began_at = time.time()
+    rows = until(lambda: [row for row in json.loads(grid.out("xos checkpoint --json")) if row["made_at"] > began_at], "a checkpoint", BACK_S)
+    job = rows[0]["job"]
     source = grid.row(job)["node"]
     target = "n3" if source == "n2" else "n2"
     victim, left = (target, source) if fault == "kill the target" else (source, target)
@@ -81,7 +82,8 @@ def test_a_kept_program_ends_with_the_result_that_it_has_without_faults(three, s
     grid.out(f"cd {folder}; touch end; until [ -s code ]; do sleep 0.1; done", timeout_s=BACK_S)
     assert grid.out(f"cat {folder}/code") == "0\n", grid.out(f"cat {folder}/err")
     grid.out(f"cd {folder}/work; python3", stdin=CHECK.encode())
-    until(lambda: grid.out("xos checkpoint --json") == "[]\n", "its checkpoint has gone with it")
+    assert grid.out(f"cat {folder}/work/ballast.last") == ballast, "it began anew, which gives the same steps"
+    until(lambda: job not in grid.out("xos checkpoint"), "its checkpoint has gone with it")
 
 
 OWNED = r"""

@@ -91,7 +91,7 @@ def test_a_job_that_is_restarted_twice_finds_its_files_as_they_were_and_the_user
         echo mine >thesis; touch first.go; wait $!
         xos restart $id </dev/null; xos restart $id </dev/null
         cat thesis
-        xos checkpoint --remove $id >&2
-        ls ~/.snapshots 2>/dev/null | grep -c ^checkpoint- || true
+        snapshots() { ls ~/.snapshots 2>/dev/null | grep -q ^checkpoint- && echo some || echo none; }
+        snapshots; xos checkpoint --remove $id >&2; snapshots
     """
-    assert grid.out(PRELUDE + script, stdin=WRITER.encode(), timeout_s=100) == "3 3 3 ok\n" * 3 + "mine\n0\n"
+    assert grid.out(PRELUDE + script, stdin=WRITER.encode(), timeout_s=100) == "3 3 3 ok\n" * 3 + "mine\nsome\nnone\n"

@@ -27,6 +27,7 @@ def test_parts_move_one_by_one_and_at_once_and_no_byte_between_them_is_lost_or_r
     assert with_parts(grid, script) == ["p0:whole p1:whole"]
 
 
+@pytest.mark.soak
 def test_after_a_restore_that_fails_the_parts_talk_on(grid):
     for node, text in (("n2", "long enough"), ("n1", "other")):
         grid.out(f"echo {text} >/var/cache/parts-differs", user=None, node=node)

@@ -56,16 +56,17 @@ def test_a_pipeline_loses_and_repeats_no_byte_also_of_unread_input(grid):
     assert said == "n1\n"
 
 
+@pytest.mark.soak
 def test_two_jobs_of_a_pipeline_change_places_at_once_and_no_byte_between_them_is_lost_or_repeated(grid):
     script = r"""
-        xos run --retry --node n1 -- sh -c 'echo $XOS_JOB >job; n=0; until [ -e end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >last' </dev/null |
-            xos run --node n2 -- sh -c 'echo $XOS_JOB >second; cat' >out &
+        xos run --retry --node n1 -- sh -c 'echo $XOS_JOB >job; n=0; until [ -e end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >last; hostname >>hosts' </dev/null |
+            xos run --node n2 -- sh -c 'echo $XOS_JOB >second; cat; hostname >>hosts' >out &
         first=$(job_of); until [ -s second ]; do sleep 0.05; done
         xos migrate $first n2 >&2 & one=$!
         xos migrate $(cat second) n1 >&2; wait $one
-        touch end; wait; seq $(cat last) | cmp - out && echo same
+        touch end; wait; seq $(cat last) | cmp - out; cat hosts
     """
-    assert run(grid, script) == "same\n"
+    assert run(grid, script) == "n2\nn1\n"
 
 
 def test_a_detached_job_takes_its_output_its_files_and_its_limits_along(grid):
@@ -172,6 +173,7 @@ def test_a_paused_machine_sends_its_jobs_away_but_for_those_that_asked_for_it(gr
         said = grid.out("xos pause", user=None, node="n2")
         assert f"job {free} of alice has moved to n1" in said
         assert f"job {bound} of alice stays: its user has asked for this machine" in said
+        until(lambda: [(row["node"], row["state"]) for row in map(grid.row, (free, bound))] == [("n1", "running"), ("n2", "running")])
         assert b"has paused it" in grid.sh("xos run --node n2 -- true").stderr
     finally:
         grid.out("xos pause --end", user=None, node="n2")

@@ -26,6 +26,7 @@ while not is_over:
     if turn == 3 and not world.rank:
         print(os.environ["XOS_JOB"], file=open("job", "w"))
     time.sleep(0.02)
+assert turn > 3, "it began anew, and found the file `end`"
 names = world.gather(MPI.Get_processor_name())
 names and print(*names)
 """
@@ -116,6 +117,7 @@ def test_parts_of_a_detached_job_and_added_ones_move_and_a_job_is_saved_without_
         touch go; wait $ghost
         saved=$(xos checkpoint $detached)
         touch end; xos wait $detached; echo $(xos logs $detached); echo $(xos restart $saved </dev/null)
+        test $(cat job) = $job  # a start from nothing would write its own name
     """
     assert with_parts(three, script) == ["p2: was added", "p0", "p1 p0 p1", "p1 p0 p1"]
 
@@ -136,6 +138,7 @@ def test_a_shell_with_a_remote_shell_in_another_part_moves_and_is_restarted_in_a
         shell.expect_exact("goes on as it was")
         shell.sendline("four")
         shell.expect_exact("heard four")
+        assert "JOB=" not in shell.before, "it began anew"
     finally:
         shell.end()
 
@@ -150,6 +153,7 @@ def test_a_pipeline_over_parts_is_saved_with_all_its_pipes_and_sockets_full(thre
         xos checkpoint $job $job 2>&1 | grep -o 'only the parts'
         touch go; wait $ghost; seq 3000000 | md5sum | cmp - out && echo same
         xos restart $saved </dev/null | cmp - out && echo same
+        test $(cat job) = $job  # a start from nothing would write its own name
     """
     assert with_parts(three, script, program) == ["only the parts", "same", "same"]
 

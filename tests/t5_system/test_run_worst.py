@@ -18,7 +18,7 @@ from kits.grid import NOTE, Shell, until
 
 MIB = 1 << 20
 FLOW_BYTES = 48 * MIB
-NUMBERS = 'n=0; until [ -e numbers.end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >numbers.end'
+NUMBERS = "n=0; until [ -e numbers.end ]; do echo $((n += 1)); sleep 0.01; done; echo $n >numbers.end"
 LOST_WAIT_S = 45.0  # the agent gives a node 15 s
 
 

@@ -63,6 +63,6 @@ UDP_CORK = 1  # CRIU refuses it, when the other part stands still already
     script = """
         ring 2
         xos checkpoint $job 2>&1 | grep -o 'runs on where it is: part p1'
-        xos checkpoint | grep -e $job -e $(cat up1) || echo none; finish
+        xos checkpoint 2>&1 | grep -e $job -e $(cat up1) -e incomplete || echo none; finish
     """
     assert with_parts(grid, script, corked + RING) == ["runs on where it is: part p1", "none", "p0:whole p1:whole"]

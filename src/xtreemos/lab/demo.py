@@ -276,7 +276,7 @@ def moving(stage: Stage) -> str:
         stage.prompt(command)
         shell.screen.keys(command + "\r")
         first = _counts(shell.screen.wait(lambda lines: bool(_counts(lines)), "the count"))[0][0]
-        other, job = _other(first), _jobs(stage, "sh count")[0]["job"]
+        other, job = _other(first), next(row["job"] for row in _jobs(stage, "sh count") if not row["exit"])
         for node in (other, first):
             stage.run(f"xos migrate {job}")
             _wait_count(shell, node)
