@@ -1,4 +1,4 @@
-"""Real programs move three times and leave the same bytes: three, and in `make soak` a dozen or, with XOS_ALL_PROGRAMS, all of the manual's table."""
+"""Real programs move three times and leave the same bytes, for `make soak`: a dozen, and with XOS_ALL_PROGRAMS all of the manual's table."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ def test_a_shell_a_server_and_a_database_move_three_times_and_leave_the_same_byt
     assert done.stdout.count(b"| moves |") == 3
 
 
+@pytest.mark.soak
 @pytest.mark.soak
 @pytest.mark.timeout(3000 if ALL else 400)
 def test_programs_move_three_times_and_leave_the_same_bytes(grid):
