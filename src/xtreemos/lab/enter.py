@@ -58,8 +58,7 @@ class _Door:
     """What must be opened on the host before the node is entered."""
 
     pidfd: int
-    roots: tuple[int, ...]
-    system: int
+    groups: tuple[int, ...]
     passwords: Mapping[str, str] = field(repr=False)
 
 
@@ -126,15 +125,15 @@ def _open_door(request: Request) -> _Door:
         raise WrongState(f"{node.name} is frozen", f"`xos lab thaw {node.name}` wakes it")
     if request.user is not None:
         check_user(request.user)
-    roots, system = groups.join_files(lab.name, node.name)
-    return _Door(portable.pidfd_open(node.init.pid), tuple(roots), system, store.load_users(lab.name))
+    joined = tuple(groups.open_groups(lab.name, node.name))
+    return _Door(portable.pidfd_open(node.init.pid), joined, store.load_users(lab.name))
 
 
 def _child(request: Request, door: _Door, pty: terminal.Pair | None, mask: terminal.Mask) -> NoReturn:
     """Become the command. Only ever leaves by exec or exit."""
     status = 1
     try:
-        for descriptor in (*door.roots, door.system):
+        for descriptor in door.groups:
             os.write(descriptor, b"0")
         env = _root_env()
         account = _account(request) if request.user is not None else None

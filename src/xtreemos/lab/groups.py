@@ -79,7 +79,11 @@ def any_lab() -> bool:
 
 
 def make(lab_name: str, member: str) -> None:
-    """Make the member's groups in every tree, with the v2 controllers handed down to them."""
+    """Make the member's groups in every tree, with the v2 controllers enabled for them.
+
+    The member's own group enables none for its children: no process could join it then, and the first one must, since its cgroup namespace begins there.
+    The node enables them itself, as it does in the root group of a real machine.
+    """
     for tree in trees():
         group = lab_group(tree, lab_name) / member
         for folder in (group.parent, group):
@@ -87,7 +91,6 @@ def make(lab_name: str, member: str) -> None:
             if tree.is_v2:
                 _hand_down(folder.parent)
         if tree.is_v2:
-            _hand_down(group)
             (group / SYSTEM).mkdir(exist_ok=True)
 
 
@@ -106,16 +109,16 @@ def _hand_down(folder: Path) -> None:
                 raise
 
 
-def join_files(lab_name: str, member: str) -> tuple[list[int], int]:
-    """Open what a process must write "0" to in order to join: (the member's groups in all trees, its v2 `system` group)."""
-    roots: list[int] = []
-    system = -1
+def open_groups(lab_name: str, member: str) -> list[int]:
+    """Open the files to which a process writes "0" in order to join the member: one in each tree, in v2 that of `system`."""
+    folders = (lab_group(tree, lab_name) / member / (SYSTEM if tree.is_v2 else "") for tree in trees())
+    return [os.open(folder / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC) for folder in folders]
+
+
+def join_top(lab_name: str, member: str) -> None:
+    """Move this process into the member's own group in every tree. In v2 it must leave again before the node starts."""
     for tree in trees():
-        group = lab_group(tree, lab_name) / member
-        roots.append(os.open(group / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC))
-        if tree.is_v2:
-            system = os.open(group / SYSTEM / "cgroup.procs", os.O_WRONLY | os.O_CLOEXEC)
-    return roots, system
+        (lab_group(tree, lab_name) / member / "cgroup.procs").write_text("0")
 
 
 def set_frozen(lab_name: str, member: str, frozen: bool) -> None:

@@ -61,11 +61,11 @@ def _guard(report: int, work: Callable[[], None]) -> NoReturn:
 def _start(lab_name: str, member: str, namespaces: int, prepare: Callable[[], None], pid_w: int, report_w: int) -> None:
     """In the first child: join the groups, leave the namespaces, fork what becomes PID 1, tell its pid as the host sees it."""
     os.setsid()
-    roots, system = groups.join_files(lab_name, member)
-    for descriptor in roots:
-        os.write(descriptor, b"0")
+    inner = groups.open_groups(lab_name, member)
+    groups.join_top(lab_name, member)
     linux.unshare(namespaces)  # a new cgroup namespace begins at the group just joined
-    os.write(system, b"0")
+    for descriptor in inner:
+        os.write(descriptor, b"0")
     pid = os.fork()
     if pid == 0:
         os.close(pid_w)
