@@ -85,6 +85,16 @@ def test_nothing_of_the_node_or_other_jobs_is_seen(kit):
     assert inside(kit, script) == "False False 2 ['lo'] n1"
 
 
+def test_a_job_sees_its_own_control_group_alone_and_cannot_change_it(kit):
+    script = """
+os.chdir('/sys/fs/cgroup')
+print(sorted(open('cgroup.procs').read().split()) == sorted(['1', str(os.getpid())]), [name for name in os.listdir() if os.path.isdir(name)])
+for change in (lambda: open('cgroup.freeze', 'w'), lambda: os.mkdir('below')):
+    try: change()
+    except OSError as error: print(errno.errorcode[error.errno])"""
+    assert inside(kit, script).split() == ["True", "[]", "EROFS", "EROFS"]
+
+
 def test_mounts_pass_neither_in_nor_out_where_the_machines_are_shared(kit):
     kit.space.run("mount", "--make-rshared", "/")
     try:

@@ -31,6 +31,19 @@ def test_programs_that_follow_one_another_share_sandboxes_and_each_counts_only_i
     assert all(float(word.rstrip(",")) < 0.2 for word in grid.out(script).split()[1::2])
 
 
+def test_the_page_cache_is_no_memory_of_a_job_and_costs_no_sandbox(grid):
+    write = "dd if=/dev/zero of=/tmp/cached bs=1M count=40 status=none"
+    job = grid.out(f"xos sub --node n2 --memory 256M -- sh -c '{write}; head -c 8M /dev/zero >/dev/shm/held; echo ready; sleep 1000'").strip()
+    try:
+        until(lambda: grid.out(f"xos logs {job}"), "the job has written its files")
+        assert 8 << 20 <= grid.row(job)["memory_bytes"] < 24 << 20
+    finally:
+        grid.out(f"xos kill {job}")
+    started = [in_spare(grid, f'{write}; cut -d" " -f22 /proc/1/stat') for _ in range(10)]
+    grid.out("r -- rm /tmp/cached")
+    assert len(set(started)) < 10
+
+
 @pytest.mark.parametrize(
     ("leave", "look"),
     [

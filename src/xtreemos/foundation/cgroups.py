@@ -45,7 +45,7 @@ class Limits:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """What a job uses now. CPU times are totals since its start."""
+    """What a job uses now. CPU times are totals since its start; `memory_bytes` is without the page cache."""
 
     cpu_s: float
     user_s: float
@@ -166,6 +166,7 @@ class Cgroups:
         try:
             for folder in {group.v2, *(folder for _, folder in v1)}:
                 folder.mkdir(parents=True, exist_ok=True)
+            group.v2.chmod(0o755)  # whatever the umask is: the job reads its limits there
             self._limit(group, limits)
         except OSError as cause:
             self.remove(group)
@@ -216,8 +217,7 @@ class Cgroups:
             cpu = _table(_read(group.v2 / "cpu.stat"))
             pids = len(self.pids(group))
             memory = group.folder("memory")
-            name = "memory.current" if memory == group.v2 else "memory.usage_in_bytes"
-            memory_bytes = int(_read(memory / name)) if memory else _resident_bytes(self.pids(group))
+            memory_bytes = _held_bytes(_table(_read(memory / "memory.stat"))) if memory else _resident_bytes(self.pids(group))
         except OSError as error:
             if error.errno in (errno.ENOENT, errno.ENODEV):
                 return Stats(0.0, 0.0, 0.0, 0, 0)
@@ -278,6 +278,15 @@ class Cgroups:
                     raise
                 done = False
         return done
+
+
+def _held_bytes(stat: dict[str, int]) -> int:
+    """Return a group's memory without the page cache, from `memory.stat` of v2 or v1: anonymous, shared and mapped pages, as in a resident set.
+
+    The kernel counts mapped shared memory as shared and as mapped, and does not say how much that is; so the larger figure stands for both.
+    """
+    anonymous, mapped = ("anon", "file_mapped") if "anon" in stat else ("rss", "mapped_file")
+    return stat[anonymous] + max(stat["shmem"], stat[mapped])
 
 
 def _resident_bytes(pids: list[int]) -> int:

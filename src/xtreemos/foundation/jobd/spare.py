@@ -25,7 +25,7 @@ from xtreemos.foundation.peers import peer_ids
 
 START_TIMEOUT_S = 30.0
 REMOVE_RETRY_S = 0.05
-MEMORY_BYTES_MAX = 16 << 20  # what a job has read stays counted in its group, and would be shown as the next one's
+MEMORY_BYTES_MAX = 16 << 20  # shared memory that a job has left stays counted in its group, and would be shown as the next job's
 TIOCGPTN, TIOCSPTLCK = 0x80045430, 0x40045431
 SIGKILL = 9
 
