@@ -87,6 +87,13 @@ def test_a_full_disk_is_full_for_its_user_alone_and_what_is_removed_is_free_belo
     until(lambda: image.stat().st_blocks * 512 < SIZE / 10, "the space is free again")
 
 
+def test_a_disk_has_whole_blocks_only(paths, tmp_path):
+    (tmp_path / "disk").mkdir()
+    loopdisk.make_disk(tmp_path / "image", tmp_path / "disk", SIZE + 2048)
+    loopdisk.unmount(tmp_path / "disk")
+    assert (tmp_path / "image").stat().st_size == SIZE
+
+
 def test_a_disk_stays_while_programs_run_and_a_while_after_the_last_one(paths):
     node = Node(paths)
     mine = node.run("alice")["/tmp"]

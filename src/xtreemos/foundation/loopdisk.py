@@ -60,7 +60,7 @@ def make_disk(image: Path, place: Path, size_bytes: int) -> None:
     image.unlink(missing_ok=True)
     try:
         with open(image, "xb", opener=lambda path, flags: os.open(path, flags, 0o600)) as file:
-            _format(file.fileno(), size_bytes)
+            _format(file.fileno(), size_bytes - size_bytes % BLOCK_BYTES)  # the kernel logs an I/O error for a part of a block
         _mount(image, place)
     except OSError as error:
         raise NoLoopDisk(f"{error.filename or image}: {error.strerror}") from error
