@@ -105,6 +105,7 @@ def test_ssh_with_a_session_sits_down_too(node):
     said = node.out("ssh -F ~/t5-sit.cfg n2 'echo job=$XOS_JOB; pwd; bash -lc \"command -v xos\"'")
     assert said.startswith("job=\n/home/alice.demo\n/")
     assert node.sh("ssh -F ~/t5-sit.cfg n2 'exit 5'").returncode == 5
+    assert node.out("ssh -F ~/t5-sit.cfg n2 cat /proc/self/oom_score_adj") == "300\n"  # the kernel kills a login before the daemons
 
 
 def test_who_has_no_session_there_gets_one_by_xos_login_which_stays(node):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from xtreemos.errors import XosError
@@ -77,6 +78,12 @@ def nats_server_path() -> Path:
 def sshd_path() -> Path:
     """Return OpenSSH's server; absolute, since sshd insists on being started by its full path."""
     return _find("sshd", "openssh-server")
+
+
+def as_user(uid: int, gids: Sequence[int] = ()) -> list[str]:
+    """Return the arguments that root puts before a command in order to run it as a grid user, with these further groups."""
+    groups = f"--groups={','.join(map(str, gids))}" if gids else "--clear-groups"
+    return ["/usr/bin/setpriv", f"--reuid={uid}", f"--regid={uid}", groups, "--"]
 
 
 def native(name: str) -> Path | None:

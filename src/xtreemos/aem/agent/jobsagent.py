@@ -28,7 +28,6 @@ from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.daemon import run_server
-from xtreemos.foundation.sandbox import OOM_SCORE
 from xtreemos.foundation.words import bytes_of
 from xtreemos.vo.children import prove
 from xtreemos.vo.client import Issued
@@ -205,7 +204,6 @@ def main() -> int:
     """Entry point of the process."""
     grid, vo, node = sys.argv[1:]
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    Path("/proc/self/oom_score_adj").write_text(str(OOM_SCORE))
     return run_server(f"agent {os.getuid()}", JobsAgent(Path(grid), vo, node).serve(socket.socket(fileno=os.dup(0))))
 
 

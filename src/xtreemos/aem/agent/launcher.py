@@ -19,7 +19,7 @@ from typing import Any
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.paths import SEATS, NodePaths
-from xtreemos.foundation.tools import SYSTEM_PATH, modules
+from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
 
 ANSWER_S = 60.0
 
@@ -46,9 +46,12 @@ async def _by_node(directory: Path, password: str) -> dict[str, Any]:
         peer.close()
 
 
-def start_for(directory: Path, vo: str, user: str, secret: str, *, uid: int, gids: Sequence[int], given: bool) -> dict[str, Any]:
+def start_for(
+    directory: Path, vo: str, user: str, secret: str, *, uid: int, gids: Sequence[int], given: bool, before: Sequence[str] = ()
+) -> dict[str, Any]:
     """Log a grid user of this machine in, as root; answers and errors as `login`. `given`: `secret` is no password but a session, see `Session.share`.
 
+    `before`: a command that runs as root and then executes the rest of its arguments.
     The calling thread loses its session keyring: that of root is not for the agent.
     """
     with contextlib.suppress(KeyringFailed):  # then there are no keyrings
@@ -56,7 +59,7 @@ def start_for(directory: Path, vo: str, user: str, secret: str, *, uid: int, gid
     account = pwd.getpwuid(uid)
     env = {"PATH": SYSTEM_PATH, "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name, "LANG": "C.UTF-8"}
     options = ["--grid", str(directory), "--vo", vo, "--user", user, *(["--given"] if given else [])]
-    return _start(vo, options, secret, before=["setsid", "--fork"], env=env, user=uid, group=uid, extra_groups=gids, cwd="/")
+    return _start(vo, options, secret, before=["setsid", "--fork", *before, *as_user(uid, gids)], env=env, cwd="/")
 
 
 def resume(directory: Path, vo: str) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from xtreemos.foundation.paths import SEATS, NodePaths
 from xtreemos.foundation.reaping import stat_fields
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.people.policy import SshAction
+from xtreemos.node.people.scope import member_scope
 from xtreemos.node.people.sshd import front_path
 from xtreemos.vo.admission import ADDRESS_MAX, Gated
 from xtreemos.vo.audit import Audit, AuditRecord
@@ -211,6 +212,7 @@ class Seats:
                 uid=account.uid,
                 gids=self._gids(account.user, account.vo),
                 given=given,
+                before=member_scope(f"agent of {account.unix_name}"),
             )
 
         return await asyncio.get_running_loop().run_in_executor(self._threads, start)

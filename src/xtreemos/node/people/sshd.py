@@ -37,6 +37,7 @@ from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.paths import NodePaths, vo_ports
 from xtreemos.foundation.reaping import start_ticks
 from xtreemos.foundation.tools import ToolMissing, native, sshd_path
+from xtreemos.node.people.scope import member_scope
 from xtreemos.vo.client import Issued
 
 log = logging.getLogger(__name__)
@@ -304,6 +305,7 @@ class SshDoors:
             network = await self._take_net(door.vo)
             try:
                 words = [
+                    *member_scope(f"ssh connection to VO {door.vo}"),
                     str(self._front),
                     "gate",
                     network or NEW_NETWORK,

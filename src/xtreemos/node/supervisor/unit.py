@@ -16,8 +16,10 @@ from xtreemos.foundation.paths import DEFAULT_DIR, NodePaths
 
 UNIT = "xtreemos.service"
 PACKAGE = "/opt/xtreemos"
+NEW_SCOPE = ("systemd-run", "--scope", "--quiet", "--collect", "--property=OOMPolicy=continue")
+"""Runs a command in a new scope, which systemd does not stop when the kernel kills one of its processes for lack of memory."""
 SCOPE = (
-    "systemd-run", "--scope", "--quiet", "--collect", "--slice=system.slice", "--description=XtreemOS node: its processes",
+    *NEW_SCOPE, "--slice=system.slice", "--description=XtreemOS node: its processes",
     "--property=TasksMax=infinity", f"--property=Before={UNIT}",  # one written by hand: its `xos down` comes first when the machine goes down
 )  # fmt: skip
 
@@ -37,11 +39,15 @@ def place(*, booted: bool, packaged: bool, cgroups: str) -> Place:
     return "unit" if packaged else "scope"
 
 
+def is_booted() -> bool:
+    """Tell whether systemd is this machine's init, as sd_booted(3) does."""
+    return Path("/run/systemd/system").is_dir()
+
+
 def place_here(paths: NodePaths) -> Place:
     """Tell it for this process."""
-    booted = Path("/run/systemd/system").is_dir()  # sd_booted(3)
     return place(
-        booted=booted,
+        booted=is_booted(),
         packaged=sys.prefix == PACKAGE and paths.dir == DEFAULT_DIR,
         cgroups=Path("/proc/self/cgroup").read_text("ascii"),
     )

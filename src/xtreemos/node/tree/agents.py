@@ -17,7 +17,8 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.foundation.tools import SYSTEM_PATH, modules
+from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
+from xtreemos.node.people.scope import member_scope
 from xtreemos.node.supervisor.supervise import LOG_BYTES_MAX, rotate
 
 Asked = Callable[[Account, rpc.ServerCall], Awaitable[Any]]
@@ -73,9 +74,9 @@ class Agents:
             listener.bind(str(path))
             listener.listen()
             agent = [sys.executable, "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
-            as_user = ["/usr/bin/setpriv", f"--reuid={account.uid}", f"--regid={account.uid}", "--clear-groups"]
+            scope = member_scope(f"agent of the jobs of {account.unix_name}")
             subprocess.run(
-                ["setsid", "--fork", str(init_path()), "--launch", "--", *as_user, *agent],  # root makes the keyring: the user's room may be full
+                ["setsid", "--fork", *scope, str(init_path()), "--launch", "--", *as_user(account.uid), *agent],  # root makes the keyring: the user's room may be full
                 stdin=listener.fileno(),
                 stdout=written,
                 stderr=written,

@@ -1,0 +1,24 @@
+"""Keeps the processes that a node starts for a member outside of a sandbox apart from its daemons: ssh connections and agents.
+
+logind does not see them: the node's sshd does not use PAM, and an agent outlives the login that asked for it.
+"""
+
+from __future__ import annotations
+
+from xtreemos.foundation.sandbox import OOM_SCORE
+from xtreemos.node.supervisor import unit
+
+SLICE = "user-xtreemos.slice"
+"""By this name systemd gives all members together the limits of one local user (`user-.slice.d`)."""
+
+
+def member_scope(description: str) -> list[str]:
+    """Return the arguments that root puts before a member's command; the command keeps the process id.
+
+    When memory runs out, the kernel kills such a process before the daemons, as it does with jobs. Under systemd the command also gets
+    a scope of its own.
+    """
+    score = ["choom", "--adjust", str(OOM_SCORE), "--"]
+    if not unit.is_booted():
+        return score
+    return [*unit.NEW_SCOPE, f"--slice={SLICE}", f"--description=XtreemOS: {description}", "--", *score]
