@@ -2,10 +2,10 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test fresh package trial bench soak docs fmt clean distclean
+.PHONY: help setup demo check test fresh package trial vm vm-shell bench soak docs fmt clean distclean
 
 help:  ## list the targets
-	@sed -n 's/^\([a-z]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
+	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
 
 setup:  ## install what is needed: system packages, .venv, native programs, crun with CRIU
 	@tools/setup.sh
@@ -28,6 +28,14 @@ package: setup  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13
 
 trial: package  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
 	@for suite in $(SUITES); do tools/trial.sh --suite $$suite || exit 1; done
+
+SUITE ?= trixie
+vm: package  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
+	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider tests/t6_vm/test_package.py </dev/null
+
+KIND ?= package
+vm-shell: package  ## a root shell in that virtual machine: KIND=package or checkout
+	@$(PYTHON) -m kits.guest $(SUITE) $(KIND)
 
 bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py

@@ -17,8 +17,7 @@ root=$work/root home=$work/root/opt/xtreemos
 pip() { .venv/bin/python -m pip -qq --disable-pip-version-check --no-input "$@"; }
 
 mkdir -p "$work/tree" "$home"/{bin,lib/common} "$root"/{DEBIAN,usr/bin,usr/lib/systemd/system,usr/share/doc/xtreemos}
-git ls-files -co --exclude-standard -z | while IFS= read -r -d '' file; do [ ! -e "$file" ] || printf '%s\0' "$file"; done |
-	tar -c --null -T - | tar -x -C "$work/tree"
+tools/sources.sh "$work/tree"
 pip wheel --no-deps --no-build-isolation -w "$work" "$work/tree"
 
 for python in $pythons; do

@@ -60,6 +60,11 @@ CASES = (
     Case("groups", f"XOS_EXPLORE=1 {T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
     Case("services", f"XOS_SOAK_S=<600|40> XOS_SIM_FIRST={DAY} {T5}/test_services_soak.py", 40, 20),
 
+    # Debian's stock kernels with cgroup v2 and systemd, in qemu. `make vm` is the package on Debian 13.
+    Case("vm-package-debian12", "make vm SUITE=bookworm", 60),
+    Case("vm-checkout-debian12", f"XOS_SUITE=bookworm {PYTEST} -rP tests/t6_vm/test_checkout.py", 240),
+    Case("vm-checkout-debian13", f"XOS_SUITE=trixie {PYTEST} -rP tests/t6_vm/test_checkout.py", 240),
+
     # The file system.
     Case("posix", f"{FSGRID} -- {POSIX}", 30),
     Case("posix-ahead", f"{FSGRID} --ahead -- {POSIX}", 30),

@@ -1,0 +1,118 @@
+"""A virtual machine with Debian's stock kernel and systemd, in qemu without KVM and without a network. `tools/guest.sh` builds its disk.
+
+The host reaches the guest by one ssh connection over a serial port, and each command is a session of that connection. The guest's clock counts
+instructions, so a busy host causes no timeout in there. The disk is never changed: each boot starts from the same state.
+
+`python -m kits.guest SUITE KIND` opens a root shell in a guest, and prints the value of XOS_GUEST with which tests use that guest meanwhile.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+from bench.packages import install_packages
+from kits.grid import ROOT, until
+
+BOOT_S = 1200.0  # by the host's clock, as is COMMAND_S: bounds for what hangs
+COMMAND_S = 1200.0
+CONDITION_S = 60  # by the guest's clock
+DIES_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
+# Without address randomisation qemu reuses its translations, and a program starts in half the time.
+KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps"
+
+
+class Guest:
+    """A booted guest. `control` is the socket of the ssh connection to it."""
+
+    def __init__(self, control: Path) -> None:
+        self.control = control
+
+    def words(self, *options: str) -> list[str]:
+        """Return the command that opens a session as root; a script may follow."""
+        return ["ssh", "-F", "none", "-S", str(self.control), "-o", "ProxyCommand=false", *options, "root@guest"]
+
+    def sh(self, script: str, *, timeout_s: float = COMMAND_S) -> subprocess.CompletedProcess[str]:
+        """Run a bash script as root; standard error is merged into the output."""
+        return subprocess.run(
+            [*self.words(), f"exec 2>&1\n{script}"],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            errors="replace",
+            check=False,
+            timeout=timeout_s,
+        )
+
+    def out(self, script: str, *, timeout_s: float = COMMAND_S) -> str:
+        """Run a bash script whose commands must all succeed, and return its output without the last newline."""
+        done = self.sh(f"set -e\n{script}", timeout_s=timeout_s)
+        assert done.returncode == 0, f"exit code {done.returncode} of:\n{script}\n{done.stdout}{done.stderr}"
+        return done.stdout.removesuffix("\n")
+
+    def wait(self, condition: str) -> None:
+        """Wait until a shell condition holds in the guest."""
+        self.out(f"timeout {CONDITION_S} bash -c {shlex.quote(f'until {condition}; do sleep 0.2; done')}")
+
+    def kill_xosd_for_memory(self) -> None:
+        """Have the kernel's out-of-memory killer end the node's daemon, and wait until systemd has seen that and another daemon answers."""
+        xosd = "pgrep -f '[m] xtreemos.node.xosd'"
+        pid = self.out(xosd)
+        unit = self.out(f"ps -o unit= {pid}")
+        self.out(f"choom -n 1000 -p {pid}; echo f >/proc/sysrq-trigger")
+        self.wait(f"dmesg | grep -q 'Killed process {pid} '")
+        self.wait(f"journalctl --no-pager -u {unit} | grep -q 'killed by the OOM killer'")
+        self.wait(f"{xosd} | grep -qvx {pid} && xos status")
+
+
+def _qemu(folder: Path, memory_mib: int) -> list[str]:
+    return [
+        *("qemu-system-x86_64", "-nodefaults", "-display", "none", "-nic", "none", "-no-reboot", "-snapshot"),
+        *("-accel", "tcg,tb-size=1024", "-icount", "shift=0,sleep=on", "-cpu", "Westmere", "-smp", "1", "-m", str(memory_mib)),
+        *("-kernel", str(folder / "vmlinuz"), "-initrd", str(folder / "initrd.img"), "-append", KERNEL_OPTIONS),
+        *("-drive", f"file={folder}/disk.raw,format=raw,if=virtio,cache=unsafe", "-device", "virtio-rng-pci"),
+        *("-serial", f"file:{folder}/console.log", "-device", "virtio-serial-pci"),
+        *("-chardev", "stdio,id=control,signal=off", "-device", "virtserialport,chardev=control,name=control"),
+    ]
+
+
+@contextlib.contextmanager
+def booted(suite: str, kind: str) -> Iterator[Guest]:
+    """Build and boot a guest, and power it off afterwards; with XOS_GUEST=SOCKET use that guest, which is up and stays so."""
+    if kept := os.environ.get("XOS_GUEST"):
+        yield Guest(Path(kept))
+        return
+    install_packages("vm")
+    built = subprocess.run([ROOT / "tools/guest.sh", suite, kind], stdout=subprocess.PIPE, text=True, check=True)
+    folder = Path(built.stdout.strip())
+    qemu = [*DIES_WITH_PARENT, *_qemu(folder, 2048 if kind == "package" else 6144)]
+    options = (f"ProxyCommand={shlex.join(qemu)}", "StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR")
+    with tempfile.TemporaryDirectory(prefix="xos-guest-") as sockets:
+        guest = Guest(Path(sockets, "ssh"))
+        master = ["ssh", "-F", "none", "-MNS", str(guest.control), "-i", str(folder / "id_ed25519")]
+        master += [word for option in (*options, "BatchMode=yes") for word in ("-o", option)]
+        with subprocess.Popen([*DIES_WITH_PARENT, *master, "root@guest"], stdin=subprocess.DEVNULL, start_new_session=True) as ssh:
+            try:
+                until(lambda: guest.control.exists() or ssh.poll() is not None, f"the boot; see {folder}/console.log", BOOT_S)
+                assert ssh.poll() is None, f"the guest did not boot; see {folder}/console.log"
+                guest.out("systemctl is-system-running --wait || { systemctl --failed; false; }")
+                yield guest
+            finally:
+                ssh.terminate()
+
+
+def main(suite: str, kind: str) -> int:
+    """Open a shell in a new guest, which is powered off when the shell ends."""
+    with booted(suite, kind) as guest:
+        print(f"XOS_GUEST={guest.control}", flush=True)
+        return subprocess.run(guest.words(), check=False).returncode
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,167 @@
+"""The package on a stock kernel with cgroup v2 alone and systemd, used as the operators' page says."""
+
+import json
+
+import pytest
+
+from kits.guest import booted
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
+
+PASSWORD = "a-long-password-1"
+LOG_IN = f"""
+token=$(xos vo create physics --admin carol | grep -o 'xos1\\.[^ ]*')
+echo {PASSWORD} | xos vo accept "$token" --password-stdin
+echo {PASSWORD} | xos login carol@physics --password-stdin
+mkdir -p ~/.ssh; xos ssh-config >~/.ssh/config
+"""
+RUN, SUB = "xos run --cwd home", "xos sub --cwd home"
+MIB = 1 << 20
+NEIGHBOUR = """
+ip netns add neighbour
+ip link add out type veth peer name in netns neighbour
+ip address add 10.78.2.1/24 dev out; ip link set out up
+ip -n neighbour address add 10.78.2.2/24 dev in; ip -n neighbour link set in up
+systemd-run --quiet -p Type=notify -p NetworkNamespacePath=/run/netns/neighbour /usr/sbin/sshd -D -o PidFile=none
+"""
+"""A second machine inside the guest. It has no route to the jobs' addresses, so it answers a job only by the node's address translation."""
+REACHES = (
+    'for host in 10.78.2.2 10.78.1.11; do timeout 3 bash -c "exec 3<>/dev/tcp/$host/22" 2>&- && echo $host || echo no $host; done'
+)
+REACHED = ["10.78.2.2", "no 10.78.1.11"]
+
+
+@pytest.fixture(scope="module")
+def guest(suite):
+    with booted(suite, "package") as one:
+        yield one
+
+
+@pytest.fixture(scope="module")
+def node(guest):
+    """The guest as the only node of VO physics; root is logged in to it as carol."""
+    if guest.sh("systemctl is-active xtreemos").returncode:
+        assert "node n1 is up (10.78.1.11)" in guest.out("xos up")
+        guest.out(LOG_IN)
+    return guest
+
+
+def row(node, job):
+    return next(one for one in json.loads(node.out("xos ps -a --json")) if one["job"] == job)
+
+
+def begin(node, script):
+    """Submit a shell script, and return its job id when the script has printed `ready`."""
+    job = node.out(f"{SUB} -- bash -c '{script}'")
+    node.wait(f"xos logs {job} | grep -q ready")
+    return job
+
+
+@pytest.fixture
+def bystander(node):
+    """A job that must outlive the test, in its first attempt."""
+    job = begin(node, "rm -f go; echo ready; until test -e go; do sleep 1; done; echo ends")
+    yield
+    assert node.out(f"{RUN} -- touch go; xos wait {job}; xos logs {job}") == "ready\nends"
+
+
+def test_the_guest_has_cgroup_v2_alone_and_doctor_accepts_it(guest):
+    assert guest.out("findmnt -n -t cgroup,cgroup2 -o TARGET,FSTYPE; cat /proc/1/comm").split() == [
+        "/sys/fs/cgroup",
+        "cgroup2",
+        "systemd",
+    ]
+    assert "This machine can be a node" in guest.out("xos doctor")
+
+
+def test_a_lab_starts_has_controllers_and_leaves_no_group(guest):
+    try:
+        guest.out("xos lab up --nodes 1 --bare")
+        said = guest.out("xos lab exec n1 -- sh -c 'hostname; cat /proc/self/cgroup /sys/fs/cgroup/cgroup.controllers'")
+    finally:
+        guest.out("xos lab down")
+    assert said.splitlines() == ["n1", "0::/system", "cpu memory pids"]
+    assert guest.out("find /sys/fs/cgroup -maxdepth 1 -name 'xtreemos-lab.*'") == ""
+
+
+def test_a_program_runs_with_its_home_and_exit_code(node):
+    assert node.sh(f"{RUN} -- sh -c 'hostname >name; exit 7'").returncode == 7
+    assert node.out(f"{RUN} -- sh -c 'cat name; findmnt -n -o FSTYPE -T .'").split() == ["n1", "fuse.xtreemfs"]
+
+
+def test_a_program_beyond_its_memory_is_killed_and_told_why(node):
+    done = node.sh(f"{RUN} --memory 32M -- dd if=/dev/zero of=/dev/null bs=64M count=1; echo exit code $?")
+    assert "memory limit" in done.stdout
+    assert "exit code 137" in done.stdout
+
+
+def test_a_program_reads_its_own_limits_and_cannot_change_them(node):
+    script = "cd /sys/fs/cgroup; cat memory.max cpu.max pids.max; find . -mindepth 1 -type d; ! (echo max >memory.max) 2>&-"
+    said = node.out(f"{RUN} --memory 64M --cpus 0.5 -- sh -c '{script}'")
+    assert said.splitlines() == [str(64 * MIB), "50000 100000", "4096"]
+
+
+def test_the_page_cache_is_not_a_jobs_memory(node):
+    fill = "dd if=/dev/zero of=/tmp/big bs=1M count=64 status=none; dd if=/dev/zero of=/dev/shm/held bs=1M count=16 status=none"
+    job = begin(node, f"{fill}; echo ready; sleep 1000")
+    try:
+        assert 16 * MIB <= row(node, job)["memory_bytes"] < 32 * MIB
+    finally:
+        node.out(f"xos kill {job}; {RUN} -- rm /tmp/big")
+
+
+def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
+    script = "exec 3</sys/fs/cgroup/pids.max; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3"
+    job = begin(node, script)
+    node.wait(f"xos logs {job} | grep -q '^[0-9]'")
+    word = node.out(f"xos logs {job}").split()[1]
+    checkpoint = node.out(f"xos checkpoint {job}")
+    node.out(f"xos kill -9 {job}; xos wait {job} || test $? = 137; {RUN} -- touch on")
+    again = node.out(f"xos restart {checkpoint}").split()[-1]
+    assert node.out(f"xos wait {again}; xos logs {again}").split() == ["ready", word, word, "4096"]
+
+
+def test_a_login_that_runs_out_of_memory_ends_nothing_else(node, bystander):
+    node.out("DEBIAN_FRONTEND=noninteractive pam-auth-update --enable xtreemos")
+    fill = "import mmap; a = [mmap.mmap(-1, 1 << 30, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE) for _ in range(3)]"
+    look = "cat /proc/self/cgroup /proc/self/oom_score_adj"
+    daemons = node.out("cat /run/xtreemos/pids.json")
+    try:
+        said = node.out(f"""ssh n1 'exec 2>/dev/null; {look}; python3 -c "{fill}"; echo exit code $?; {look}'""").splitlines()
+        node.out(f"echo {PASSWORD} | ssh n1 xos login carol@physics --password-stdin")
+        agent = node.out("cd /proc/$(pgrep -u carol.physics -f 'xtreemos.aem.agent --grid'); cat cgroup oom_score_adj").splitlines()
+    finally:
+        node.out("DEBIAN_FRONTEND=noninteractive pam-auth-update --remove xtreemos")
+    for group, score in (said[:2], agent):
+        assert group.startswith("0::/user.slice/user-xtreemos.slice/")
+        assert score == "300"
+    assert said[-3:] == ["exit code 137", *said[:2]]
+    assert node.out("cat /run/xtreemos/pids.json") == daemons
+
+
+def test_a_daemon_that_the_kernel_kills_for_memory_ends_no_job(node, bystander):
+    supervisor = node.out("systemctl show --value -p MainPID xtreemos")
+    node.kill_xosd_for_memory()
+    assert node.out("systemctl show --value -p MainPID xtreemos") == supervisor
+
+
+def test_a_reload_of_the_owners_firewall_leaves_the_jobs_network_and_its_guard(node):
+    node.out(NEIGHBOUR)
+    job = begin(node, f"rm -f look; {REACHES}; echo ready; until test -e look; do sleep 1; done; {REACHES}")
+    node.out("systemctl restart nftables")
+    assert node.out(f"{RUN} -- bash -c '{REACHES}; touch look'").splitlines() == REACHED
+    assert node.out(f"xos wait {job}; xos logs {job}").splitlines() == [*REACHED, "ready", *REACHED]
+    assert "This machine can be a node" in node.out("xos doctor")
+
+
+def test_the_kernel_has_logged_no_io_error(node):
+    node.out(f"{RUN} -- touch /tmp/first")
+    assert "loop0" in node.out("losetup")
+    assert "I/O error" not in node.out("dmesg")
+
+
+def test_systemctl_stop_leaves_no_process_of_the_node(node):
+    """The last test, since the node stays down. A job that calls `xos` gets an agent, which outlives xosd."""
+    node.out(f"{RUN} -- xos ps; systemctl stop xtreemos")
+    assert "remains running" not in node.out("journalctl --sync; journalctl --no-pager -u xtreemos")
+    node.wait("! pgrep -f '[j]obsagent'")
