@@ -18,7 +18,8 @@ from kits.grid import until
 RUNNER = (
     "import sys; from instruments.soak.runner import Case, main; sys.exit(main([Case(*row) for row in {rows!r}], sys.argv[1:]))"
 )
-PYTEST = f"{sys.executable} -m pytest -q -p no:cacheprovider"
+NO_PLUGINS = "env PYTEST_DISABLE_PLUGIN_AUTOLOAD=1"  # they take most of the time of a start
+PYTEST = f"{NO_PLUGINS} {sys.executable} -m pytest -q -p no:cacheprovider"
 WITH_A_LAB = """
 import pathlib, signal, pytest
 
@@ -114,7 +115,7 @@ def test_the_table_has_distinct_names_and_commands_whose_files_exist():
 def test_a_marked_test_runs_in_the_soak_and_not_otherwise(tmp_path):
     (tmp_path / "test_it.py").write_text("import pytest\n@pytest.mark.soak\ndef test_long(): pass\ndef test_quick(): pass\n")
     marked = next(case for case in CASES if case.name == "marked").line(short=False)
-    for command, expected in ((PYTEST, ["test_quick"]), (marked, ["test_long"])):
-        argv = [*shlex.split(command), "-c", "pyproject.toml", "--collect-only", str(tmp_path)]
+    for command, expected in ((PYTEST, ["test_quick"]), (f"{NO_PLUGINS} {marked}", ["test_long"])):
+        argv = [*shlex.split(command), "-p", "timeout", "-c", "pyproject.toml", "--collect-only", str(tmp_path)]
         listed = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=True).stdout
         assert re.findall(r"::(test_\w+)", listed) == expected

@@ -14,6 +14,7 @@ from kits.services import WEB, furnish
 CUTS = int(os.environ.get("XOS_SERVICE_CUTS", "0"))
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 OTHERS = "--on 'node!=n1'"
+FETCH = "import urllib.request; print(urllib.request.urlopen('http://wiki:8080').read().decode(), end='')"
 WRITER = """
 n=0
 until [ -e enough ]; do
@@ -35,36 +36,46 @@ def nodes_of(grid: Grid, name: str) -> list[str]:
     return next(row["nodes"] for row in json.loads(grid.out("xos services --json")) if row["name"] == name)
 
 
+def three_copies(grid: Grid) -> str:
+    """Start the service, and return its job when one copy answers on each node. A copy is listed before it has opened its port."""
+    job = grid.out(f"xos sub --name wiki --copies 3 {OTHERS} {WEB}").split()[0]
+    until(lambda: len(nodes_of(grid, "wiki")) == 3, "three run")
+    for node in nodes_of(grid, "wiki"):
+        until(lambda node=node: grid.sh(f'xos run -n --node {node} -- python3 -c "{FETCH}"').stdout == f"{node}\n".encode(), f"{node} answers")
+    return job
+
+
 def asking(grid: Grid, least: int) -> None:
-    furnish(grid)
-    grid.out(f"rm -f lost; xos run --node n1 -- python3 client.py http://wiki:8080 {least} </dev/null >lost 2>/dev/null & until [ -e asking ]; do sleep 0.1; done")
+    grid.out(f"rm -f lost asking; xos run --node n1 -- python3 client.py http://wiki:8080 {least} </dev/null >lost 2>>/tmp/client.log & until [ -e asking ]; do sleep 0.1; done")
 
 
 def answers(grid: Grid) -> list[float]:
     said = grid.out("touch enough; until [ -s lost ]; do sleep 0.1; done; cat lost; rm enough", timeout_s=600)
-    print("lost, asked, longest wait:", said)
+    print("lost, asked, longest wait:", said, grid.out("cat /tmp/client.log"))
     return list(map(float, said.split()))
 
 
 def test_three_copies_lose_no_request_while_their_nodes_are_drained_in_turn_and_answer_after_a_power_cut(four):
     furnish(four)
-    four.out(f"xos sub --name wiki --copies 3 {OTHERS} {WEB}")
-    until(lambda: len(nodes_of(four, "wiki")) == 3, "three run")
+    job = three_copies(four)
     asking(four, 10_000)
     for node in ("n2", "n3", "n4"):
-        four.out("xos pause", user=None, node=node, timeout_s=120)
+        print(four.out("xos pause", user=None, node=node, timeout_s=120))
         until(lambda node=node: node not in nodes_of(four, "wiki"), "it is empty")
         four.out("xos pause --end", user=None, node=node)
     assert answers(four)[0] == 0
-    four.out("xos kill $(xos ps | awk 'NR>1 {print $1}')")
+    four.out(f"xos kill {job}")  # not all that `xos ps` lists: the client may be just ending
     until(lambda: not nodes_of(four, "wiki"), "they have ended")
-    four.out(f"xos sub --name wiki --copies 3 {OTHERS} {WEB}")
-    until(lambda: len(nodes_of(four, "wiki")) == 3, "three run")
+    three_copies(four)
     asking(four, 100)
     four.lab("kill", "n3")
-    assert answers(four)[0] <= 1  # the one that was under way
-    four.lab("start", "n3")
-    four.kill_all()
+    try:
+        assert answers(four)[0] <= 1  # the one that was under way
+        asking(four, 100)
+        assert answers(four)[0] == 0
+    finally:
+        four.lab("start", "n3")
+        four.kill_all()
 
 
 @pytest.mark.skipif(POSTGRES is None, reason="no PostgreSQL here")

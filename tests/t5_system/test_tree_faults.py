@@ -34,6 +34,11 @@ flock -n 9 || echo $1 >>twice
 echo $1 >>starts
 until [ -e end ]; do sleep 0.2; done
 """
+EVIDENCE = """
+exec 2>&1
+tail starts twice out code failed; xos nodes; xos ps -a | tail -n 20
+for job in $(xos ps -a | awk '/driver.sh|child.sh/ {print $1}' | tail -n 10); do echo "== $job"; timeout 10 xos logs $job | tail -n 5; done
+"""
 
 pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_TREE_FAULTS"), reason="some minutes: make soak"), pytest.mark.timeout(900)]
 
@@ -51,6 +56,7 @@ def folder(four):
     for file, text in (("loop.sh", LOOP), ("driver.sh", DRIVER), ("child.sh", CHILD)):
         four.out(f"cat >{name}/{file}", stdin=text.encode())
     yield name
+    print(four.sh(f"cd {name}; {EVIDENCE}", timeout_s=BACK_S).stdout.decode())  # pytest shows it if the test has failed
     four.kill_all()
 
 
