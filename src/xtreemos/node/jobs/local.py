@@ -390,13 +390,14 @@ class LocalJobs:
         if holder is not None and holder.arrives and (holder.vo, holder.user) == (spec.vo, spec.user):
             await self.discard(holder)
 
-    def _check_free(self, spec: JobSpec, attempt: int) -> None:
+    def _check_free(self, spec: JobSpec, attempt: int, *, is_copy: bool = False) -> None:
         """Raise NoSuchJob if the attempt's name is in use: a start must not disturb what runs, least of all another's.
 
-        A detached job of the same user may come twice: jobd then says that it is there.
+        A detached job of the same user may come twice: jobd then says that it is there. The copy of a moving job may not.
         """
         holder = self.live.get(f"{spec.job}.{attempt}")
-        if holder is not None and not (spec.detached and (holder.vo, holder.user, holder.detached) == (spec.vo, spec.user, True)):
+        may_repeat = spec.detached and not is_copy
+        if holder is not None and not (may_repeat and (holder.vo, holder.user, holder.detached) == (spec.vo, spec.user, True)):
             raise NoSuchJob(f"job {spec.job} was already given to node {self.node}", "its agent has started it by another message")
 
     def _accept_and_hand_over(self, offer: Offer) -> Any:
@@ -407,7 +408,7 @@ class LocalJobs:
 
     def enter(self, spec: JobSpec, *, attempt: int, sid: str, array: str = "", own_streams: bool = False, arrives: str = "") -> Running:
         """Count an attempt as live from now on; `let_go` if it does not start. Raises NoSuchJob: its name is in use."""
-        self._check_free(spec, attempt)
+        self._check_free(spec, attempt, is_copy=bool(arrives))
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,

@@ -42,6 +42,10 @@ def runnable(group: Path) -> int:
     return count
 
 
+def _is_here(running: Running) -> bool:
+    return running.state in ("running", "stopped") and running.exit is None and not running.is_leaving
+
+
 def _site(one: Candidate) -> Site:
     facts = one.facts
     return Site(one.node, float(facts.get("cpus", 1)), float(facts.get("busy", 0)), one.free, int(facts.get("memory_free", 0)))
@@ -81,7 +85,7 @@ class Handing:
                 log.info("no job is handed over: %s", error.line())
 
     def _here(self) -> list[Running]:
-        return [one for one in self._jobs.live.values() if one.state in ("running", "stopped") and one.exit is None]
+        return [one for one in self._jobs.live.values() if _is_here(one)]
 
     async def _measure(self) -> None:
         groups = {one.key: self._jobs.group_of(one).v2 for one in self._here() if not one.array}
@@ -94,7 +98,8 @@ class Handing:
     async def clear(self, vo: str | None = None) -> list[dict[str, Any]]:
         """Try once to move each job away, or those of one VO. Returns rows `{job, user, node, stays}`: where it is, and why if that is here."""
         async with self._clearing:
-            return [await self._send_away(one) for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo)]
+            jobs = [one for one in self._here() if one.attempt != SANDBOX and vo in (None, one.vo)]
+            return [await self._send_away(one) for one in jobs if _is_here(one)]  # a job may move or end while those before it move
 
     def begin_clearing(self, vo: str) -> asyncio.Task[None]:
         """Try again and again, until the task is cancelled: what stands in a job's way may end, and other nodes get room."""

@@ -154,6 +154,8 @@ class Saver:
             await self._busy[running.key].wait()
             if running.exit is not None:
                 raise TryLater(f"job {running.job} has moved or ended meanwhile", "see `xos ps -a`")
+        if running.is_leaving or running.has_moved:  # jobd reports the end later; a second move would replace the copy that the first one made
+            raise TryLater(f"job {running.job} has moved meanwhile", "see `xos ps -a`")
         self._busy[running.key] = asyncio.Event()
         try:
             yield
