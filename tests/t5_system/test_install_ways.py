@@ -91,4 +91,4 @@ def test_the_wheel_builds_for_arm64_and_its_programs_start(tmp_path):
     qemu = ["qemu-aarch64", "-L", "/usr/aarch64-linux-gnu"]
     assert run(*qemu, "-E", f"LD_PRELOAD={native}/libxoscriu.so", tmp_path / "calls") == "1 1"
     (native / "init").chmod(0o755)
-    assert run(*qemu, native / "init", "--launch", "--umask", "27", "--", "/bin/sh", "-c", "umask") == "0027\n"
+    assert run(*qemu, native / "init", "--launch", "--", "/bin/echo", "launched") == "launched\n"

@@ -1,12 +1,11 @@
 """The trial job of `xos doctor`, on a machine whose node runs."""
 
 import json
-import subprocess
+import os
 from pathlib import Path
 
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.launch import init_path
-from xtreemos.foundation.jobd.model import StartRequest
 from xtreemos.foundation.jobd.sealed import SealedProgram
 from xtreemos.foundation.tools import crun_path
 
@@ -41,7 +40,8 @@ def test_it_is_skipped_without_root(grid):
 
 def test_crun_does_not_inherit_the_umask_of_jobd(tmp_path):
     """Debian 12's crun depends on this; test_install_ways.py runs jobs with that crun."""
-    request = StartRequest.from_params({"job": "job.1", "bundle": f"{tmp_path}/bundle"})
-    argv = Runtime(SealedProgram(crun_path()), init_path(), Path("/nonexistent")).argv(request, join=(), console=None)
-    options = argv[argv.index("--program") + 2 : argv.index("--")]
-    assert subprocess.check_output([init_path(), "--launch", *options, "--", "/bin/sh", "-c", "umask"], umask=0o077) == b"0022\n"
+    runtime = Runtime(SealedProgram(crun_path()), init_path(), Path("/nonexistent"))
+    with (tmp_path / "umasks").open("w") as output:
+        for is_new in (True, False):
+            os.waitpid(runtime.spawn(["/bin/sh", "-c", "umask"], [output.fileno()] * 3, is_new=is_new), 0)
+    assert (tmp_path / "umasks").read_text() == "0022\n0077\n"

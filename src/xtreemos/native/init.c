@@ -43,7 +43,7 @@
  * behind their number, and then its environment, each with a NUL; with it come the descriptors 0, 1, 2 and so on. It closes the connection
  * and is that job's init, like any other. If the job has left the sandbox as it was, init connects again instead of ending.
  *
- *   init --launch [--subreaper] [--own-mounts] [--umask OCTAL] [--gid N] [--console PID] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
+ *   init --launch [--subreaper] [--own-mounts] [--gid N] [--console PID] [--group DIR]... [--keep N] [--program FD] -- PROG [ARG]...
  *
  * is an outer use: join cgroup v1 groups, take a fresh session keyring, close every descriptor above 2 (--keep N: above
  * N), then exec; with --program the file open as FD, where PROG is but its name. It runs before crun, where all of that costs microseconds.
@@ -975,7 +975,6 @@ static int launch(int argc, char **argv)
         if (i + 1 >= argc) usage(argv[i]);
         if (!strcmp(argv[i], "--group")) join_group(argv[++i]);
         else if (!strcmp(argv[i], "--gid")) { if (setgid((gid_t)number(argv[++i], 10))) die("--gid"); }
-        else if (!strcmp(argv[i], "--umask")) umask((mode_t)number(argv[++i], 8) & 0777);
         else if (!strcmp(argv[i], "--console")) show_console(number(argv[++i], 10));
         else if (!strcmp(argv[i], "--keep")) keep = (unsigned)number(argv[++i], 10);
         else if (!strcmp(argv[i], "--program")) program = (int)number(argv[++i], 10);

@@ -54,8 +54,7 @@ class Runtime:
             return self._words(request, launch, ["restore", *run, *_places(request, request.restore.images)])
         if handed_on:
             run += ["--preserve-fds", str(handed_on)]
-        # crun 1.8 makes the folders above mount points, such as /run/xos, under its umask. Under jobd's, the job could not enter them.
-        return self._words(request, [*launch, "--umask", "22"], ["run", *run])
+        return self._words(request, launch, ["run", *run])
 
     def save_argv(self, request: StartRequest, images: str, uid: int, pid: int) -> list[str]:
         """Return the command line that saves the container of `request`, whose user is `uid` and init `pid`, and leaves it as it is."""
@@ -86,9 +85,14 @@ class Runtime:
         terminal = {"CRIU_TAKE_TERMINAL": str(saved.foreground), "CRIU_TERMINAL_SIZE": f"{request.rows} {request.cols}"}
         return self.criu_env(request, options) | (terminal if request.stdio is Stdio.PTY else {}) | {"CRIU_FREEZE_FILE": str(group / "cgroup.freeze")}
 
-    def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None) -> int:
-        """Start `argv` with `fds` as 0, 1, 2, ... and crun's program open; return its process id. `fds` stay open here."""
+    def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None, *, is_new: bool = False) -> int:
+        """Start `argv` with `fds` as 0, 1, 2, ... and crun's program open; return its process id. `fds` stay open here.
+
+        `is_new`: the command makes a new container. crun 1.8 makes the folders above mount points, such as /run/xos, under its umask,
+        and under jobd's the job could not enter them.
+        """
         raised: list[int] = []
+        before = os.umask(0o022 if is_new else 0o077)  # jobd has one thread
         try:
             raised += [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, SAFE_FD) for fd in (*fds, self.crun.open())]
             actions = [(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in zip((*range(len(fds)), PROGRAM_FD), raised, strict=True)]
@@ -96,6 +100,7 @@ class Runtime:
         except OSError as cause:
             raise StartFailed(f"cannot start {argv[0]}: {cause.strerror}", "see `xos doctor`") from cause
         finally:
+            os.umask(before)
             for fd in raised:
                 os.close(fd)
 

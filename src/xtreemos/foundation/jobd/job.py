@@ -166,7 +166,7 @@ class Job:
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
-            child = self._runtime.spawn(argv, inner, self._prepare_restore(inner, outer))
+            child = self._runtime.spawn(argv, inner, self._prepare_restore(inner, outer), is_new=self.request.restore is None)
         except (OSError, XosError, msgspec.MsgspecError) as cause:
             error = cause if isinstance(cause, XosError) else StartFailed(f"job {self.request.job}: {cause}")
             self._abort(outer, console)

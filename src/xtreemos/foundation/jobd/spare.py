@@ -58,7 +58,7 @@ class Spare:
         inner, outer = plumbing(self._request, [])
         try:
             self._listen()
-            child = self._runtime.spawn(self._runtime.argv(self._request, join=self.group.join_folders, console=None), inner)
+            child = self._runtime.spawn(self._runtime.argv(self._request, join=self.group.join_folders, console=None), inner, is_new=True)
         except (OSError, XosError) as error:
             self._fail(str(error), outer)
             return
