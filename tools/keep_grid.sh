@@ -111,7 +111,7 @@ for node in n1 n2; do
 done
 cp "$states/users.json" "$kept/"
 date +%s >"$kept/made_at"
-PYTHONPATH=tests .venv/bin/python -m kits.released >"$kept/maker.json"
+PYTHONPATH=tests .venv/bin/python -m kits.released "${xos%/.venv/bin/xos}" >"$kept/maker.json"
 tar -C "$kept" --sparse --xattrs --numeric-owner -cf - . | xz -9e >"tests/released/$1.tar.xz"
 rm -r "$kept"
 ls -l "tests/released/$1.tar.xz"

@@ -1,6 +1,6 @@
 """The released versions, and the grids that they left in tests/released (`tools/keep_grid.sh`).
 
-`python -m kits.released` prints what a checkpoint that is made on this machine depends on.
+`python -m kits.released CHECKOUT` prints what a checkpoint depends on that this machine makes with that checkout.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import json
 import lzma
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,17 +34,22 @@ RESUMED_S = 120.0  # a job that ran when the grid was shut down counts as lost f
 
 
 class Maker(msgspec.Struct, frozen=True):
-    """What a checkpoint needs of a machine. Each checkpoint has the sandbox's init in it, which `toolchain` links statically."""
+    """What a checkpoint needs of a machine. It refers to the sandbox's init, which `toolchain` links statically."""
 
     machine: fitness.Machine
     toolchain: str
+    init_sha256: str
 
 
-def this_maker() -> Maker:
-    """Describe this machine."""
+def _sha256(path: Path) -> str:
+    return hashlib.sha256(path.read_bytes()).hexdigest()
+
+
+def this_maker(software: Path = ROOT) -> Maker:
+    """Describe this machine with a checkout on it."""
     version = subprocess.check_output(["cc", "--version"], text=True).splitlines()[0]
     libc = Path(subprocess.check_output(["cc", "-print-file-name=libc.a"], text=True).strip())
-    return Maker(fitness.this_machine(), f"{version} with libc.a {hashlib.sha256(libc.read_bytes()).hexdigest()[:12]}")
+    return Maker(fitness.this_machine(), f"{version} with libc.a {_sha256(libc)[:12]}", _sha256(software / "build/bin/init"))
 
 
 def checkout(release: str) -> Path:
@@ -127,16 +133,17 @@ def check_service(grid: Grid, node: str) -> None:
 
 
 def check_checkpoint(grid: Grid, node: str, maker: Maker) -> None:
-    """The program prints a word that only its saved memory has. Skips if that fails on a machine that is unlike `maker`."""
+    """The program prints a word that only its saved memory has. Skips on a machine that cannot restore what `maker` saved."""
     [row] = json.loads(grid.out("xos checkpoint --json", node=node))
-    script = f"cd saved; test ! -e word && touch go && job=$(xos restart {row['id']}) && xos wait $job && xos logs $job"
-    done, here = grid.sh(script, node=node), this_maker()
-    if done.returncode and (why := fitness.misfit(maker.machine, here.machine)):
+    here = this_maker()
+    if why := fitness.misfit(maker.machine, here.machine):
         pytest.skip(f"this machine cannot restore the kept checkpoint: {why}")
-    if done.returncode and here.toolchain != maker.toolchain:
-        pytest.skip(f"the kept checkpoint has an init that was built by {maker.toolchain}; this machine has {here.toolchain}")
-    assert (done.returncode, done.stdout) == (0, b"ready\nonly in memory\n"), done
+    if here.init_sha256 != maker.init_sha256 and here.toolchain != maker.toolchain:
+        pytest.skip(f"the kept checkpoint needs an init that was built by {maker.toolchain}; this machine has {here.toolchain}")
+    assert here.init_sha256 == maker.init_sha256, "init has changed, so CRIU refuses the release's checkpoints"
+    script = f"cd saved; test ! -e word && touch go && job=$(xos restart {row['id']}) && xos wait $job && xos logs $job"
+    assert grid.out(script, node=node) == "ready\nonly in memory\n"
 
 
 if __name__ == "__main__":
-    print(msgspec.json.encode(this_maker(), order="sorted").decode())
+    print(msgspec.json.encode(this_maker(Path(sys.argv[1])), order="sorted").decode())

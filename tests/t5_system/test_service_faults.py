@@ -12,6 +12,7 @@ from kits.grid import Grid, own_lab, until
 from kits.services import WEB, furnish
 
 CUTS = int(os.environ.get("XOS_SERVICE_CUTS", "0"))
+REQUESTS = int(os.environ.get("XOS_SERVICE_REQUESTS", "10000"))  # at least; the client asks until the last node was drained
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 OTHERS = "--on 'node!=n1'"
 FETCH = "import urllib.request; print(urllib.request.urlopen('http://wiki:8080').read().decode(), end='')"
@@ -58,7 +59,7 @@ def answers(grid: Grid) -> list[float]:
 def test_three_copies_lose_no_request_while_their_nodes_are_drained_in_turn_and_answer_after_a_power_cut(four):
     furnish(four)
     job = three_copies(four)
-    asking(four, 10_000)
+    asking(four, REQUESTS)
     for node in ("n2", "n3", "n4"):
         print(four.out("xos pause", user=None, node=node, timeout_s=120))
         until(lambda node=node: node not in nodes_of(four, "wiki"), "it is empty")

@@ -166,9 +166,8 @@ def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, 
         _mount("tmpfs", "/dev/shm", *quiet, "mode=1777", f"size={spec.tmp_bytes}"),  # noqa: S108  # the job's own
         _mount("mqueue", "/dev/mqueue", *quiet),
         _mount("sysfs", "/sys", *quiet, "ro"),
-        _mount(
-            "cgroup", "/sys/fs/cgroup", *quiet, "ro"
-        ),  # the job's own group only: runtimes size their heaps and thread pools by its limits
+        # The job's own group only: runtimes size their heaps and thread pools by its limits.
+        _mount("cgroup", "/sys/fs/cgroup", *quiet, "ro"),
         _mount("tmpfs", "/run", "nosuid", "nodev", "mode=755", "size=64m"),
         _bind(spec.init_path, INNER_INIT),
         _bind(spec.fifo_dir, INNER_FIFO_DIR, writable=True),
