@@ -111,7 +111,7 @@ def test_the_page_cache_is_not_a_jobs_memory(node):
 
 
 def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
-    script = "exec 3</sys/fs/cgroup/pids.max; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3"
+    script = "exec 3</sys/fs/cgroup/pids.max; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3; ls -d /sys/fs/cgroup/*/ 2>&- || true"
     job = begin(node, script)
     node.wait(f"xos logs {job} | grep -q '^[0-9]'")
     word = node.out(f"xos logs {job}").split()[1]

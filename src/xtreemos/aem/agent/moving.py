@@ -165,8 +165,8 @@ class Moving:
             found = await self._ask("checkpoint.list", {})
             for name in (row["id"] for row in found if row.get("incomplete")):
                 await say(f"checkpoint {name} is incomplete and cannot be restored; unless it is still being written: xos checkpoint --remove {name}")
-            rows = [row for row in found if not row.get("incomplete")]
-            await write(json.dumps(rows, indent=1) + "\n" if chosen.json else checkpoints_table(rows))
+            whole = [row for row in found if not row.get("incomplete")]
+            await write(json.dumps(found, indent=1) + "\n" if chosen.json else checkpoints_table(whole))
         return 0
 
     async def _save(self, row: dict[str, Any], *, drop: bool) -> Any:

@@ -38,6 +38,7 @@ from xtreemos.node.parts import layout, packets
 
 TMP_NAME = "tmp.tar"
 UNSETTLED = "has a connection that is not accepted yet, or closed with bytes on their way, to part"
+WAITING_MAX = 2  # requests for one job: a periodic checkpoint, and one of its user
 LOOKED_AT_MAX = 256  # jobs of one listing: each look takes about a millisecond
 
 
@@ -72,6 +73,8 @@ class Saver:
         self._trouble = "it is just starting"
         self._busy: dict[str, asyncio.Event] = {}
         """Attempt -> set when the save, move or restore that is under way has ended."""
+        self._waiting: list[str] = []
+        """The attempt of each request that waits for its turn."""
 
     async def look_at_tools(self, *, has_files: bool) -> None:
         """Find out whether this machine can save jobs."""
@@ -145,13 +148,17 @@ class Saver:
         """Wait to be the only one who saves, moves or restores a job; its image is removed afterwards.
 
         Raises:
-            TryLater: the job has moved or ended during the wait, or it is a busy part of a parallel job. Parts do not wait, because
-                two checkpoints of one parallel job could each hold a part that the other needs.
+            TryLater: the job has moved or ended during the wait, too many requests wait, or it is a busy part of a parallel job.
+                Parts do not wait, because two checkpoints of one parallel job could each hold a part that the other needs.
         """
         while running.key in self._busy:
-            if running.part is not None:
+            if running.part is not None or self._waiting.count(running.key) >= WAITING_MAX:
                 raise TryLater(f"job {running.job} is being saved or moved just now", "try again")
-            await self._busy[running.key].wait()
+            self._waiting.append(running.key)
+            try:
+                await self._busy[running.key].wait()
+            finally:
+                self._waiting.remove(running.key)
             if running.exit is not None:
                 raise TryLater(f"job {running.job} has moved or ended meanwhile", "see `xos ps -a`")
         if running.is_leaving or running.has_moved:  # jobd reports the end later; a second move would replace the copy that the first one made
@@ -178,8 +185,9 @@ class Saver:
         return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running))
 
     def _places(self, running: Running) -> frozenset[str]:
+        """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
         config = json.loads((self.jobs.bundle_of(running) / "config.json").read_bytes())
-        return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"])
+        return frozenset(f"{mount['type']} {mount['destination']}" for mount in config["mounts"] if mount["type"] != "cgroup")
 
     @contextlib.asynccontextmanager
     async def held(self, running: Running, about: Image) -> AsyncIterator[Held]:
