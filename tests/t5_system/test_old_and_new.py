@@ -30,11 +30,14 @@ rm -f to from; echo $here >to
 [ "$(xos run --node $there -- sh -c 'cat to; hostname >from')" = $here ] || fail a file written here
 [ "$(cat from)" = $there ] || fail a file written there
 """
-MOVE_TO_N3 = """
-job=$(xos sub -n --node n2 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname')
+MOVE = """
+rm -f begun moved
+job=$(xos sub -n --node $1 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname; find /sys/fs/cgroup -mindepth 1 -type d')
 until [ -e begun ]; do sleep 0.1; done
-xos migrate $job n3 >&2 && touch moved && xos wait $job && xos logs $job
+xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs $job
 """
+"""The job must see no other job's control group afterwards."""
+CONNECT_TO_N1 = "xos run -n --node n3 -- bash -c 'timeout 20 bash -c \"exec 3<>/dev/tcp/n1/9\" 2>&1 | grep -om1 refused'"
 
 pytestmark = pytest.mark.waits
 
@@ -102,7 +105,8 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
     else:
         new.out(f"job=$(xos sub --after {first} -- true) && xos wait $job", node="n3")
-        assert old.out(MOVE_TO_N3, node="n2") == "n2\nn3\n"
+        assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
+        assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     _check(old, "n2", "n1")
@@ -113,6 +117,9 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"
+    if release == released.NEWEST:
+        _upgrade(old, "n3")
+        assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 
 
 @pytest.mark.soak

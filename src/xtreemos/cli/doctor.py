@@ -6,7 +6,7 @@ import asyncio
 import json as json_module
 import os
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from textwrap import wrap
 
 from rich.console import Console
@@ -60,21 +60,25 @@ def _of_node() -> list[Check]:
         return full
 
 
-def _of_job_rules() -> list[Check]:
-    """Return the row for a running node's packet filter. The kernel is asked, because jobs also run while xosd is dead."""
-    paths = node_paths()
-    if os.geteuid() or not read_pids(str(paths.run)):
-        return []
+def _gives_network() -> bool:
+    """Tell whether this machine's jobs have a network, as they do unless the node's settings say otherwise."""
     try:
-        has_network = load_node(paths).network != "none"
-    except XosError:  # `_of_node` reports a node that cannot read its settings
-        has_network = True
-    return [probe_job_rules()] if has_network else []
+        return load_node(node_paths()).network != "none"
+    except (XosError, PermissionError):  # `_of_node` reports a node that cannot read its settings
+        return True
+
+
+def _of_machine() -> list[Check]:
+    """Return the rows for the machine. The kernel is asked for a running node's rules, because jobs also run while xosd is dead."""
+    if not _gives_network():
+        return [replace(row, state="warn") if (row.name, row.state) == ("nft", "fail") else row for row in examine()]
+    is_running = os.geteuid() == 0 and read_pids(str(node_paths().run))
+    return [*([probe_job_rules()] if is_running else []), *examine()]
 
 
 def doctor(json: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    checks = [*_of_node(), *_of_job_rules(), *examine(), run_trial_job()]
+    checks = [*_of_node(), *_of_machine(), run_trial_job()]
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

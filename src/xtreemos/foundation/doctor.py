@@ -246,9 +246,9 @@ def judge_job_rules(rules: Rules) -> Check:
     """Judge by the machine's packet filters whether a running node has its rules for jobs."""
     name = "jobs' rules"
     if not rules.has_job_rules():
-        detail = f"the node runs, but the table inet {TABLE} is missing or incomplete"
+        detail = f"the node runs, but its tables inet {TABLE}* are missing or incomplete"
         return Check(name, "fail", detail, "running jobs have no network, and no job starts", "xos up --restart")
-    return ok(name, f"the table inet {TABLE} is loaded")
+    return ok(name, f"the tables inet {TABLE}* are loaded")
 
 
 def judge_job_network(rules: Rules | None, way_out: str) -> Check:

@@ -169,7 +169,7 @@ def _probe_nft() -> Check:
 
 def probe_job_rules() -> Check:
     """Check the rules that are loaded now; for root of a machine whose node runs and gives its jobs a network."""
-    return doctor.judge_job_rules(Rules(_listed("table", "inet", jobrules.TABLE) or []))
+    return doctor.judge_job_rules(Rules([one for table in jobrules.CHAINS for one in _listed("table", "inet", table) or []]))
 
 
 def _listed(*subject: str) -> list[dict[str, Any]] | None:

@@ -18,7 +18,7 @@ from ipaddress import ip_address, ip_network
 from typing import Any, Literal
 
 from xtreemos.foundation.jobnet import PREFIX, address_of
-from xtreemos.foundation.jobrules import CHAINS, TABLE
+from xtreemos.foundation.jobrules import CHAINS
 from xtreemos.foundation.paths import NODE_PORTS
 
 Fate = Literal["accept", "drop"] | None
@@ -68,12 +68,12 @@ class Rules:
                     self.sets[one["family"], one["table"], one["name"]] = one.get("elem", [])
 
     def has_job_rules(self) -> bool:
-        """Tell whether every chain of the node's own table is there and has rules."""
-        return all(self.chains.get(("inet", TABLE, name)) for name in CHAINS)
+        """Tell whether every chain of the node's own tables is there and has rules."""
+        return all(self.chains.get(("inet", table, name)) for table, names in CHAINS.items() for name in names)
 
     def dropping(self, probe: Packet) -> list[Chain]:
         """Return the base chains that surely drop the packet; our own are left out."""
-        others = (chain for chain, (hook, _policy) in self.hooks.items() if hook == probe.hook and chain[0] in _FAMILIES and chain[1] != TABLE)
+        others = (chain for chain, (hook, _policy) in self.hooks.items() if hook == probe.hook and chain[0] in _FAMILIES and chain[1] not in CHAINS)
         return [chain for chain in others if {fate or self.hooks[chain][1] for fate in self._fates(chain, probe, 0)} == {"drop"}]
 
     def _fates(self, chain: Chain, probe: Packet, depth: int) -> set[Fate]:

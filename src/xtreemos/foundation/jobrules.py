@@ -1,12 +1,15 @@
 """The packet filter of a node's job networks, and how it survives a reload of the owner's firewall.
 
-The rules are one nftables table, which `flush ruleset` removes at any time. Two mechanisms deal with that:
+The rules are nftables tables, which `flush ruleset` removes at any time. Two mechanisms deal with that:
 
-- `JobRules` receives the kernel's netlink notifications, so it knows without running a program whether the table must be loaded again.
+- `JobRules` receives the kernel's netlink notifications, so it knows without running a program whether the tables must be loaded again.
 - Until then, and while xosd is dead, the network fails closed. XFRM policies (ip-xfrm(8)), which are no part of nftables, block every
-  packet from a job's address that lacks a mark. Only our table sets that mark.
+  packet from a job's address that lacks a mark. Only our rules set that mark.
 
-The table does not have nftables' `owner` flag. With that flag, a ruleset that the owner saved by `nft list ruleset` could not be loaded
+The mark is set by a table of its own. A released version, which knows nothing of the policies, replaces only the filter's table; so its
+jobs keep their network when an owner goes back to it.
+
+The tables do not have nftables' `owner` flag. With that flag, a ruleset that the owner saved by `nft list ruleset` could not be loaded
 while the node runs, and the machine would lose its own firewall.
 """
 
@@ -25,9 +28,10 @@ from xtreemos.foundation.paths import NODE_PORTS
 log = logging.getLogger(__name__)
 
 TABLE = "xtreemos_jobs"
-CHAINS = ("input", "forward", "output", "mark_input", "mark_forward", "services", "leaving")
+MARKS_TABLE = f"{TABLE}_marks"
+CHAINS = {TABLE: ("input", "forward", "output", "services", "leaving"), MARKS_TABLE: ("input", "prerouting", "forward")}
 SOURCES = (SUBNET, "10.245.0.0/24")  # a job's own address, and the second address of a part of a parallel job
-MARK = 0x2000
+MARK = 0x20  # outside the masks of kube-proxy, Calico, Tailscale and CNI's portmap
 FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
 
 # The kernel checks the `fwd` policy after routing, and the owner may route by marks: a packet that has a mark already keeps it and passes.
@@ -37,6 +41,7 @@ BLOCK_UNMARKED = "".join(
     for direction, mask in (("in", MARK), ("fwd", 0xFFFFFFFF))
 )
 """Input for `ip -batch`."""
+_DELETE_MARKS = f"table inet {MARKS_TABLE} {{}}\ndelete table inet {MARKS_TABLE}\n"
 
 # (protocol, multicast group), from linux/netlink.h, nfnetlink.h, xfrm.h and rtnetlink.h
 _NFTABLES, _XFRM_POLICY, _IPV4_NETCONF = (12, 7), (6, 4), (0, 24)
@@ -68,7 +73,6 @@ table inet {TABLE} {{
   }}
   chain forward {{
     type filter hook forward priority -5; policy accept;
-    {from_jobs} meta mark {MARK:#x} meta mark set 0
     iifname "{PREFIX}*" oifname "{PREFIX}*" drop
     iifname "{PREFIX}*" ip saddr != {SUBNET} drop
     iifname "{PREFIX}*" meta nfproto ipv6 drop
@@ -83,14 +87,6 @@ table inet {TABLE} {{
     oifname "{PREFIX}*" ct state established,related accept
     oifname "{PREFIX}*" drop
   }}
-  chain mark_input {{
-    type filter hook input priority 1000; policy accept;
-    {from_jobs} meta mark set meta mark | {MARK:#x}
-  }}
-  chain mark_forward {{
-    type filter hook prerouting priority 1000; policy accept;
-    {from_jobs} meta mark 0 meta mark set {MARK:#x}
-  }}
   chain services {{
     type nat hook prerouting priority -100; policy accept;
     iifname "{PREFIX}*" ip daddr {SERVICES} meta l4proto tcp redirect to :{SERVICE_PORT}
@@ -98,6 +94,21 @@ table inet {TABLE} {{
   chain leaving {{
     type nat hook postrouting priority 100; policy accept;
     ip saddr {SUBNET} oifname != "{PREFIX}*" masquerade
+  }}
+}}
+{_DELETE_MARKS}
+table inet {MARKS_TABLE} {{
+  chain input {{
+    type filter hook input priority 1000; policy accept;
+    {from_jobs} meta mark set meta mark | {MARK:#x}
+  }}
+  chain prerouting {{
+    type filter hook prerouting priority 1000; policy accept;
+    {from_jobs} meta mark 0 meta mark set {MARK:#x}
+  }}
+  chain forward {{
+    type filter hook forward priority -1000; policy accept;
+    {from_jobs} meta mark {MARK:#x} meta mark set 0
   }}
 }}
 """
@@ -108,6 +119,7 @@ def remove_policies() -> None:
     try:
         for source in SOURCES:  # `ip xfrm policy delete` cannot name a policy whose mark is 0
             run_tool(f"ip xfrm policy deleteall src {source} action block priority 0".split())
+        run_tool(["nft", "-f", "-"], _DELETE_MARKS)
     except NetworkFailed as error:
         log.debug("this kernel has no XFRM policies to remove: %s", error)
 
@@ -142,7 +154,7 @@ def _notifications(listener: socket.socket) -> Iterator[tuple[int | None, bytes]
 
 
 class JobRules:
-    """The table, the XFRM policies and IP forwarding in the caller's network namespace. One thread at a time may use it."""
+    """The tables, the XFRM policies and IP forwarding in the caller's network namespace. One thread at a time may use it."""
 
     def __init__(self, *, outgoing: bool, node_ports: Sequence[int] = (), private: Sequence[str] = ()) -> None:
         """The arguments are those of `ruleset`."""
@@ -163,7 +175,7 @@ class JobRules:
         return self._is_stale
 
     def load(self) -> None:
-        """Replace the table in one transaction, then set the policies and switch forwarding on. Raises NetworkFailed."""
+        """Replace the tables in one transaction, then set the policies and switch forwarding on. Raises NetworkFailed."""
         self.is_stale()  # consumes the notifications of earlier changes
         self._is_stale = False
         try:
@@ -200,13 +212,13 @@ class JobRules:
         return self._outgoing and FORWARDING.read_text().strip() == "0"
 
     def _count_transactions(self) -> int:
-        """Count the transactions that have changed our table since the last call. Lost notifications count as several."""
+        """Count the transactions that have changed our tables since the last call. Lost notifications count as several."""
         count, is_counted = 0, False
         for kind, body in self._received(_NFTABLES):
             if kind is None:
                 count += 2
             elif kind == _NFT_NEWGEN:
                 is_counted = False
-            elif not is_counted and TABLE.encode() + b"\0" in body:
+            elif not is_counted and any(table.encode() + b"\0" in body for table in CHAINS):
                 count, is_counted = count + 1, True
         return count

@@ -257,6 +257,7 @@ def down(paths: NodePaths) -> bool:
     """Stop the supervisor and with it everything it keeps; returns whether anything ran."""
     running = supervise.read_pids(str(paths.run))
     if not running:
+        _unblock_job_addresses(paths)  # all processes of the node may have been killed
         return False
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
@@ -274,10 +275,14 @@ def down(paths: NodePaths) -> bool:
             mounts.take_away(str(GRID_FILES / vo))  # of a process that did not end by itself
     _tidy_mountpoints(config)
     hang_up_all(paths)
-    if (paths.run / "netns").exists():  # else this node has never had job networks, and any policies are not its own
-        remove_policies()
+    _unblock_job_addresses(paths)
     scratch.remove_all(paths)
     return True
+
+
+def _unblock_job_addresses(paths: NodePaths) -> None:
+    if (paths.run / "netns").exists():  # else this node has never had job networks, and any policies are not its own
+        remove_policies()
 
 
 def guess_address() -> str:
