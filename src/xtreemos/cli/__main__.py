@@ -6,6 +6,8 @@ only if there is no agent, the package was built without a C compiler, or somebo
 
 from __future__ import annotations
 
+import copy
+import gc
 import os
 import signal
 import sys
@@ -25,10 +27,14 @@ if __name__ == "__main__" and sys.argv[1:2] == ["batch"] and sys.argv[2:] and sy
 
     sys.exit(commands.main(sys.argv[2:]))
 
+if __name__ == "__main__":
+    gc.disable()  # loading modules leaves next to no garbage, but would start many collections
+
 from typing import Annotated, NoReturn
 
 import typer
 from typer.exceptions import TyperException
+from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.cli import agent_commands, context, event, fs, node, owner, session, shell
@@ -120,6 +126,23 @@ def _with_paths(words: list[str]) -> list[str]:
         raise UsageError(str(error)) from error
 
 
+def narrowed(group: typer.Typer, words: list[str]) -> typer.Typer | None:
+    """Return a copy of a group with only the command that the words name, or None if they name none.
+
+    Typer builds the parser of every command that it knows, which takes longer than most commands do.
+    """
+    part = copy.copy(group)
+    part.registered_commands = [
+        one for one in group.registered_commands if one.callback and [one.name or get_command_name(one.callback.__name__)] == words[:1]
+    ]
+    part.registered_groups = []
+    for one in map(copy.copy, group.registered_groups):
+        if one.typer_instance and (not one.name or [one.name] == words[:1]):  # a group without a name lends its commands to this one
+            one.typer_instance = narrowed(one.typer_instance, words[1:] if one.name else words)
+            part.registered_groups += [one] if one.typer_instance else []
+    return part if part.registered_commands or part.registered_groups else None
+
+
 def run() -> None:
     """Entry point: one line for an error, never a traceback for what a user did."""
     words = sys.argv[1:]
@@ -128,7 +151,7 @@ def run() -> None:
     if agent_commands.is_agent_command(words):
         agent_commands.run(["xos", *words])
     try:
-        sys.exit(app(_with_paths(words), prog_name="xos", standalone_mode=False))
+        sys.exit((narrowed(app, words) or app)(_with_paths(words), prog_name="xos", standalone_mode=False))
     except TyperException as error:
         _fail_by_usage(error)
     except typer.Abort:
@@ -146,4 +169,6 @@ def run() -> None:
 
 
 if __name__ == "__main__":
+    gc.freeze()
+    gc.enable()
     run()

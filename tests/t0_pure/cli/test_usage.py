@@ -8,8 +8,9 @@ import subprocess
 import sys
 
 import pytest
+from typer.main import get_command
 
-from xtreemos.cli.__main__ import run
+from xtreemos.cli.__main__ import app, narrowed, run
 
 
 def type_words(monkeypatch, words: str) -> int:
@@ -42,6 +43,21 @@ def test_help_and_version_are_no_errors_of_a_line(monkeypatch, capsys, words, co
     said = capsys.readouterr()
     assert "xos" in said.out + said.err
     assert "xos: " not in said.err
+
+
+def paths_of(command, above=()):
+    """Return the words of every command below a group."""
+    below = getattr(command, "commands", None)
+    return [path for name, one in below.items() for path in paths_of(one, (*above, name))] if below else [above]
+
+
+def test_only_the_parser_of_the_named_command_is_built():
+    everything = paths_of(get_command(app))
+    assert ("vo", "resource", "invite") in everything
+    for path in everything:
+        assert paths_of(get_command(narrowed(app, [*path, "--help"]))) == [path]
+    assert narrowed(app, ["--help"]) is narrowed(app, ["vo", "bogus"]) is None
+    assert paths_of(get_command(app)) == everything
 
 
 def test_ctrl_c_while_the_program_loads_ends_it_without_a_word(tmp_path):
