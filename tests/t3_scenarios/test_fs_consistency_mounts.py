@@ -181,6 +181,7 @@ except OSError as error:
 """
 
 
+@pytest.mark.soak
 def test_a_page_changed_in_a_mapping_before_its_machine_slept_goes_over_nothing_that_others_wrote(grid, request):
     here, there = grid.mounts[:2]
     name = request.node.name
@@ -208,7 +209,7 @@ def test_a_page_changed_in_a_mapping_before_its_machine_slept_goes_over_nothing_
     assert (there.path / name / "f").read_bytes() == (b"\0" * 100 + b"theirs").ljust(8192, b"\0")
 
 
-@pytest.mark.parametrize("look", [lambda fd: fcntl.lockf(fd, fcntl.LOCK_EX), os.fstat], ids=["locks", "asks"])
+@pytest.mark.parametrize("look", [lambda fd: fcntl.lockf(fd, fcntl.LOCK_EX), pytest.param(os.fstat, marks=pytest.mark.soak)], ids=["locks", "asks"])
 def test_who_locks_or_asks_about_a_file_after_its_mount_was_frozen_reads_what_others_wrote(grid, request, look):
     here, there = grid.mounts[:2]
     name = request.node.name

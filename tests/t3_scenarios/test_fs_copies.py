@@ -39,7 +39,7 @@ def copies_of(path):
     return os.getxattr(path, "xtreemfs.copies").decode().split()
 
 
-@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGSTOP])
+@pytest.mark.parametrize("how", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.soak)])
 def test_a_server_that_dies_under_writes_costs_two_seconds_once_and_no_byte(how):
     with FsGrid(osds=2, mounts=2, policy=TWO) as grid:
         here, there = grid.paths
@@ -56,6 +56,7 @@ def test_a_server_that_dies_under_writes_costs_two_seconds_once_and_no_byte(how)
             assert (there / name).read_bytes() == data
 
 
+@pytest.mark.soak
 def test_a_writer_that_waits_for_a_dead_machine_learns_meanwhile_that_its_server_is_silent():
     with FsGrid(osds=2, mounts=2, policy=TWO) as grid:
         here, there = grid.paths

@@ -18,7 +18,7 @@ SESSION_S = 7.0
 """Who waits for the end of a dead mount's session waits at least so long: it was renewed less than 3 s before."""
 
 
-@pytest.fixture(params=[False, True], ids=["synchronous", "ahead"])
+@pytest.fixture(params=[False, pytest.param(True, marks=pytest.mark.soak)], ids=["synchronous", "ahead"])
 def grid(request):
     with FsGrid(osds=1, mounts=2, policy=VolumePolicy(ahead=request.param)) as made:
         yield made

@@ -44,7 +44,7 @@ def test_who_goes_by_lengths_sees_that_files_were_lost_with_the_power(grid):
     assert (here / "f7").read_bytes() == TEXT
 
 
-@pytest.mark.parametrize("down", [(0, 1, 2), (1,)], ids=["all", "one"])
+@pytest.mark.parametrize("down", [(0, 1, 2), pytest.param((1,), marks=pytest.mark.soak)], ids=["all", "one"])
 def test_a_striped_file_keeps_all_that_was_synced(down):
     synced = bytes(64 << 10) + b"x" * (128 << 10)
     with power_grid(osds=3, mounts=1, policy=VolumePolicy(width=3, object_bytes=64 << 10)) as grid:

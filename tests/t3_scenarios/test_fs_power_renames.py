@@ -53,11 +53,11 @@ def lose_all_power(grid: CutGrid, *clients: MountProcess) -> None:
 
 @pytest.mark.parametrize(("grid", "way"), [
     (VolumePolicy(), "moved"),
-    (VolumePolicy(), "moved elsewhere"),
-    (VolumePolicy(), "exchanged"),
-    (VolumePolicy(), "client too"),
+    pytest.param(VolumePolicy(), "moved elsewhere", marks=pytest.mark.soak),
+    pytest.param(VolumePolicy(), "exchanged", marks=pytest.mark.soak),
+    pytest.param(VolumePolicy(), "client too", marks=pytest.mark.soak),
     (VolumePolicy(ahead=True), "moved"),
-    (VolumePolicy(width=2, object_bytes=16384), "moved elsewhere"),
+    pytest.param(VolumePolicy(width=2, object_bytes=16384), "moved elsewhere", marks=pytest.mark.soak),
 ], ids=["moved", "moved by another node", "exchanged", "with the client", "ahead", "striped"], indirect=["grid"])  # fmt: skip
 def test_what_took_the_place_of_an_old_file_is_whole_when_the_power_goes(grid, way):
     here, there = grid.paths
@@ -70,7 +70,7 @@ def test_what_took_the_place_of_an_old_file_is_whole_when_the_power_goes(grid, w
     assert [patiently((there / f"f{number}").read_text) for number in range(COUNT)] == [NEW] * COUNT
 
 
-@pytest.mark.parametrize("late", [False, True], ids=["at once", "when it has the length that is left"])
+@pytest.mark.parametrize("late", [False, pytest.param(True, marks=pytest.mark.soak)], ids=["at once", "when it has the length that is left"])
 def test_a_file_whose_bytes_are_lost_does_not_take_the_place_of_another(grid, late):
     old, new = grid.paths[0] / "old", grid.paths[0] / "new"
     write_synced(old)

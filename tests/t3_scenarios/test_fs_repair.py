@@ -135,6 +135,7 @@ def test_a_server_is_lost_for_good_and_every_file_has_two_copies_again():
         assert lacking(grid).copied >= 1
 
 
+@pytest.mark.soak
 def test_another_server_is_lost_while_copies_are_made():
     with hasty(osds=5, policy=VolumePolicy(copies=3)) as grid:
         contents = write(grid.paths[0])
@@ -178,6 +179,7 @@ def test_a_file_is_written_without_pause_while_it_is_copied():
         check_each_copy(grid, names, grid.osds[0], grid.osds[2])
 
 
+@pytest.mark.soak
 def test_copies_leave_room_for_those_who_write_and_go_on_when_there_is_some():
     with hasty(osds=2) as grid:
         contents = {f"f{number}": os.urandom(5 << 20) for number in range(16)}
@@ -194,6 +196,7 @@ def test_copies_leave_room_for_those_who_write_and_go_on_when_there_is_some():
         assert all((grid.paths[0] / name).read_bytes() == data for name, data in contents.items())
 
 
+@pytest.mark.soak
 def test_the_metadata_server_is_killed_again_and_again_while_copies_are_made():
     with hasty() as grid:
         contents = write(grid.paths[0], 150)
@@ -232,7 +235,7 @@ def test_a_server_that_is_back_gets_what_has_changed_or_gives_its_room_back():
         wait_for(lambda: not columns(grid, "n2", ino), "an old copy that goes")
 
 
-@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("copies", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_files_that_were_moved_after_they_were_written_can_be_synced(copies):
     with hasty(osds=copies + 1, policy=VolumePolicy(copies=copies)) as grid, (grid.paths[0] / "open").open("wb", buffering=0) as file:
         file.write(b"bytes")
@@ -247,7 +250,7 @@ def test_files_that_were_moved_after_they_were_written_can_be_synced(copies):
         assert {path.read_bytes() for path in grid.add_mount().path.iterdir()} == {b"bytes"}
 
 
-@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("copies", [pytest.param(1, marks=pytest.mark.soak), 2])
 def test_a_server_is_emptied_and_may_go(copies):
     with hasty(policy=VolumePolicy(copies=copies)) as grid:
         contents = write(grid.paths[0])
@@ -308,6 +311,7 @@ def test_damage_is_mended_from_the_good_copy():
         check_each_copy(grid, contents, *grid.osds)
 
 
+@pytest.mark.soak
 def test_a_new_copy_knows_what_snapshots_have():
     with hasty() as grid:
         then = write(grid.paths[0], 12)

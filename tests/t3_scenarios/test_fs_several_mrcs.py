@@ -107,7 +107,7 @@ def freeze(server: Process) -> None:
     server.pause()
 
 
-@pytest.mark.parametrize("hurt", [end, freeze])
+@pytest.mark.parametrize("hurt", [pytest.param(end, marks=pytest.mark.soak), freeze])
 def test_volumes_of_one_server_do_not_wait_for_the_other(grid, hurt):
     top, away = grid.paths[0], grid.mrcs[1]
     (top / "b" / "f").write_text("before")

@@ -245,6 +245,7 @@ def change(path, data, at=0):
         os.fsync(file.fileno())
 
 
+@pytest.mark.soak
 @pytest.mark.log_warnings(".")
 def test_of_files_with_two_copies_either_server_may_be_gone():
     with FsGrid(osds=2, mounts=3, together=True, policy=VolumePolicy(copies=2)) as grid:

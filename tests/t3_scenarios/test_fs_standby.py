@@ -139,6 +139,7 @@ def test_names_survive_the_disk_of_their_server():
         wait_for(lambda: "n1" in {one.node for one in record(grid).standbys}, "the new disk has a copy")
 
 
+@pytest.mark.soak
 def test_a_sync_goes_on_when_the_server_of_the_names_dies_with_a_copy():
     """The bytes have arrived, so the lease is idle by the time that another server can be told which copy is not synced."""
     with FsGrid(osds=2, policy=VolumePolicy(copies=2)) as grid:

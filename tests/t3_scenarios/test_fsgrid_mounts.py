@@ -795,6 +795,7 @@ def test_a_mount_that_ends_in_good_order_has_nothing_fenced():
         assert [(path / f"f{number}").stat().st_size for number in (1, 399)] == [1, 399]
 
 
+@pytest.mark.soak
 def test_a_sparse_file_stays_sparse_when_its_writers_node_dies(background):
     code = "fd = os.open(a[0], os.O_WRONLY | os.O_CREAT)\nos.ftruncate(fd, 1 << 20)\nprint('begun', flush=True)\nsys.stdin.read()"
     with FsGrid(osds=1, mounts=2) as grid:

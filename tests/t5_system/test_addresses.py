@@ -21,7 +21,7 @@ def move(grid, node, old, new):
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs", 2 * WAIT_S)
 
 
-@pytest.mark.parametrize("node", ["n2", "n1"])
+@pytest.mark.parametrize("node", [pytest.param("n2", marks=pytest.mark.soak), "n1"])
 def test_a_machine_gets_another_address_and_all_goes_on(grid, node):
     """n1 is the only core node: whoever knows it, knows it by its address."""
     new = AT[node].replace(".1.1", ".1.5")

@@ -35,6 +35,7 @@ def test_a_program_does_not_start_where_its_working_folder_does_not_answer_and_a
     assert own_shell.do(f"xos wait {job}; xos logs {job}; cd; rmdir t5-away", 60).split()[-1] == "/home/alice.demo/t5-away"
 
 
+@pytest.mark.soak
 def test_who_works_in_a_home_still_does_after_somebody_listed_the_volumes_while_its_server_was_away(grid):
     with contextlib.closing(Shell(grid, node="n2")) as shell:
         shell.do("cd")

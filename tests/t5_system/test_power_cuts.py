@@ -1,4 +1,4 @@
-"""Machines of a lab of four lose their power under programs. One cut is in `make test`; those with XOS_POWER_CUTS are for `make soak`."""
+"""Machines of a lab of four lose their power under programs. For `make soak`; the longer series needs XOS_POWER_CUTS."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ def survive(series, cut, capsys, meanwhile=lambda: None):
     assert outcome.problems == []
 
 
+@pytest.mark.soak
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
     """A core node dies whose names they use: another one serves these."""
 

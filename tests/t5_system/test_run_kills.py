@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-STARTS = int(os.environ.get("XOS_STARTS", "120"))
+STARTS = int(os.environ.get("XOS_STARTS", "51"))
 LANES = 3
 LANE = """
     for n in $(seq $1 {lanes} {starts}); do

@@ -50,7 +50,7 @@ class Together:
         until(lambda: self.grid.sh("xos nodes").stdout.count(b"\n") > len(self.before), "every node answers")
 
 
-@pytest.mark.parametrize("when", ["all run", "they start"])
+@pytest.mark.parametrize("when", [pytest.param("all run", marks=pytest.mark.soak), "they start"])
 def test_every_xosd_dies_at_one_instant_and_all_programs_and_jobs_end_right_and_once(grid, when):
     names = sorted(row["node"] for row in json.loads(grid.out("xos nodes --json")))
     strike = Together(grid, names)

@@ -75,6 +75,7 @@ def test_a_core_node_serves_a_vo_that_it_joined_by_an_ordinary_token_also_after_
     assert not both.pid("n2", "mrc.chem")
 
 
+@pytest.mark.soak
 def test_a_core_node_that_is_just_starting_does_not_say_that_it_is_none(both):
     both.lab("kill", "n2")
     both.lab("start", "n2")
@@ -138,6 +139,7 @@ def test_commands_go_to_the_vo_of_the_last_log_in_or_to_the_one_that_was_chosen_
     assert (refused.returncode, refused.stderr) == (69, b"xos: you are not logged in to VO chem, but to demo; log in first: xos login USER@chem\n")
 
 
+@pytest.mark.soak
 def test_who_joins_behind_a_firewall_hears_at_once_that_others_cannot_reach_the_machine(both):
     both.out("xos leave chem --yes", user=None, node="n2")
     until(lambda: both.sh("xos status", user=None, node="n2").returncode == 0, "xosd of n2 has started again")
