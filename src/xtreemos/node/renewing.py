@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 import select
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 
 END_S: Final = 10.0
 SERVED_S: Final = 30.0  # until an object or metadata server that was started anew listens: most often two
+ATTEMPTS_PER_STATUS: Final = 30  # xosd is asked only about a server that is late
 WRITE_BACK_S: Final = 5.0
 HANDS_OVER: Final = (6, 9)  # Linux; an older one cannot send a new mount process what the last one has not answered
 
@@ -44,7 +46,7 @@ def renew_files(paths: NodePaths, config: NodeConfig) -> None:
     if version_of(os.uname().release) < HANDS_OVER:
         log.warning("the mount process stays: handing over the files that programs have open needs Linux 6.9; `xos down` and `xos up` replace it")
         return
-    asyncio.run(_write_back(servers, [folder / "mount.sock" for folder in folders]))
+    asyncio.run(_write_back(paths, servers, [folder / "mount.sock" for folder in folders]))
     renew(paths, "mount", number=signal.SIGHUP)
 
 
@@ -52,19 +54,34 @@ def _running(paths: NodePaths, kind: str) -> list[int]:
     return [int(row["pid"]) for name, row in supervise.read_pids(str(paths.run)).items() if name.partition(".")[0] == kind]
 
 
-async def _write_back(servers: list[Path], mounts: list[Path]) -> None:
+async def _write_back(paths: NodePaths, servers: list[Path], mounts: list[Path]) -> None:
     """Have mount processes send what programs wrote until now, once the servers listen. One of an older version does not by itself."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(SERVED_S):
-            await asyncio.gather(*(_wait_served(server) for server in servers))
+            await asyncio.gather(*(_wait_served(paths, server) for server in servers))
     await asyncio.gather(*(tell(mount, "fs.flush", limit_s=WRITE_BACK_S) for mount in mounts))
 
 
-async def _wait_served(server: Path) -> None:
-    while True:
+async def _unserved_vos(paths: NodePaths) -> set[str]:
+    """Return the VOs that xosd cannot serve; none while xosd does not answer."""
+    try:
+        peer = await rpc.connect_unix(paths.admin_socket)
+        try:
+            return {row["vo"] for row in (await peer.call("status", timeout_s=END_S))["unserved"]}
+        finally:
+            peer.close()
+    except XosError:
+        return set()
+
+
+async def _wait_served(paths: NodePaths, server: Path) -> None:
+    """Wait until a server listens, unless xosd cannot serve its VO: such a server never will."""
+    for attempt in itertools.count(1):
         try:
             (await rpc.connect_unix(server)).close()
         except XosError:
+            if attempt % ATTEMPTS_PER_STATUS == 0 and server.parent.name in await _unserved_vos(paths):
+                return
             await asyncio.sleep(0.1)
         else:
             return

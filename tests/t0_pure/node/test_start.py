@@ -11,6 +11,7 @@ import pytest
 
 from xtreemos.cli.node import disk_folders, storage_bytes, storage_vo
 from xtreemos.errors import UsageError
+from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import renewing, start
 from xtreemos.node.config import NodeConfig, load_node, save_node
@@ -127,7 +128,7 @@ def test_nobody_waits_for_an_object_server_that_is_not_there(paths):
 def test_mounts_are_written_back_before_their_processes_are_replaced_and_stay_where_no_other_could_go_on(monkeypatch, paths, hands_over):
     done = []
 
-    async def write_back(_servers, mounts):
+    async def write_back(_paths, _servers, mounts):
         done.append([mount.parent.name for mount in mounts])
 
     monkeypatch.setattr(renewing, "HANDS_OVER", (1,) if hands_over else (999,))
@@ -137,6 +138,24 @@ def test_mounts_are_written_back_before_their_processes_are_replaced_and_stay_wh
     renewing.renew_files(paths, load_node(paths))
     servers = [(kind, signal.SIGTERM) for kind in ("mrc", "osd", "standby")]
     assert done == [*servers, *([["demo"], ("mount", signal.SIGHUP)] if hands_over else [])]
+
+
+def test_a_restart_does_not_wait_for_the_file_servers_of_a_vo_that_cannot_be_served(monkeypatch, paths):
+    monkeypatch.setattr(renewing, "ATTEMPTS_PER_STATUS", 1)
+    paths.run.mkdir(parents=True)
+
+    async def status(_call):
+        return {"unserved": [{"vo": "chem", "reason": "its keys are damaged"}]}
+
+    async def claim():
+        xosd = await rpc.serve_unix(paths.admin_socket, {"status": status})
+        served, unserved = (asyncio.create_task(renewing._wait_served(paths, paths.run / "fs" / vo / "osd.sock")) for vo in ("demo", "chem"))
+        await asyncio.wait_for(unserved, 60)
+        assert not served.done()
+        served.cancel()
+        await xosd.close()
+
+    asyncio.run(claim())
 
 
 def test_copies_of_names_are_kept_where_there_is_more_than_one_core_node(paths, monkeypatch):
