@@ -58,5 +58,5 @@ def switch_on(grid: Grid, node: str, shift_s: int, lives: Mapping[str, Mapping[s
 def shift_server(grid: Grid, node: str) -> None:
     """Give the nats-server of the grid's checkout the shifted clock of a machine that `switch_on` has started."""
     server = Path(grid.python).with_name("nats-server")
-    mounts = f"touch {REAL_SERVER} && mount --bind {server} {REAL_SERVER} && mount --bind /etc/nats-server {server}"
+    mounts = f"{{ test -e {REAL_SERVER} || touch {REAL_SERVER}; }} && mount --bind {server} {REAL_SERVER} && mount --bind /etc/nats-server {server}"
     grid.out(mounts, user=None, node=node)
