@@ -224,9 +224,10 @@ def kills(count: int, *, seed: int) -> tuple[int, Counter[str], list[str]]:
     """The second part: returns (kills, by kind, what was wrong)."""
     made: Counter[str] = Counter()
     done = 0
+    plan_s = min(KILLS_PLAN_S, max(4.0, count / len(KILLED)) * KILLS_EVERY_S)  # a small count needs no round of full length
     while made.total() < count:
         plans = [
-            Plan(workload, KILLS_PLAN_S, workers, KILLS, KILLS_EVERY_S, seed + made.total(), pause_s)
+            Plan(workload, plan_s, workers, KILLS, KILLS_EVERY_S, seed + made.total(), pause_s)
             for workload, (workers, pause_s) in KILLED.items()
         ]
         for report in run(plans, keep=Path(tempfile.gettempdir()) / "fsjepsen"):
