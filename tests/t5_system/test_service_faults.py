@@ -38,12 +38,12 @@ def nodes_of(grid: Grid, name: str) -> list[str]:
 
 
 def three_copies(grid: Grid) -> str:
-    """Start the service, and return its job when one copy answers on each node. A copy is listed before it has opened its port."""
-    job = grid.out(f"xos sub --name wiki --copies 3 {OTHERS} {WEB}").split()[0]
+    """Start the service, and return its jobs when one copy answers on each node. A copy is listed before it has opened its port."""
+    jobs = grid.out(f"xos sub --name wiki --copies 3 {OTHERS} {WEB}").replace("\n", " ")
     until(lambda: len(nodes_of(grid, "wiki")) == 3, "three run")
     for node in nodes_of(grid, "wiki"):
         until(lambda node=node: grid.sh(f'xos run -n --node {node} -- python3 -c "{FETCH}"').stdout == f"{node}\n".encode(), f"{node} answers")
-    return job
+    return jobs
 
 
 def asking(grid: Grid, least: int) -> None:
@@ -58,14 +58,14 @@ def answers(grid: Grid) -> list[float]:
 
 def test_three_copies_lose_no_request_while_their_nodes_are_drained_in_turn_and_answer_after_a_power_cut(four):
     furnish(four)
-    job = three_copies(four)
+    jobs = three_copies(four)
     asking(four, REQUESTS)
     for node in ("n2", "n3", "n4"):
         print(four.out("xos pause", user=None, node=node, timeout_s=120))
         until(lambda node=node: node not in nodes_of(four, "wiki"), "it is empty")
         four.out("xos pause --end", user=None, node=node)
     assert answers(four)[0] == 0
-    four.out(f"xos kill {job}")  # not all that `xos ps` lists: the client may be just ending
+    four.out(f"xos kill {jobs}")  # not all that `xos ps` lists: the client may be just ending
     until(lambda: not nodes_of(four, "wiki"), "they have ended")
     three_copies(four)
     asking(four, 100)
