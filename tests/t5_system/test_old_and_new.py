@@ -32,7 +32,7 @@ rm -f to from; echo $here >to
 """
 MOVE = """
 rm -f begun moved
-job=$(xos sub -n --node $1 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname; find /sys/fs/cgroup -mindepth 1 -type d')
+job=$(xos sub -n --node $1 -- sh -c 'hostname; touch begun; until [ -e moved ]; do sleep 0.1; done; hostname; find /sys/fs/cgroup -mindepth 1 -type d 2>&- || true')
 until [ -e begun ]; do sleep 0.1; done
 xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs $job
 """
