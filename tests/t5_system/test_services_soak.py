@@ -56,6 +56,10 @@ class Users:
     def told(self, *who):
         return [json.loads(line) for line in (self.folder / "-".join(who)).read_text().split("\n")[:-1]]
 
+    def latest(self, *who):
+        """The last line of a program; [None] if it has just been started and has printed nothing yet."""
+        return (self.told(*who) or [[None]])[-1]
+
     def progress(self):
         return [len(self.told(*who)) for who in (*self.once, (USER_NODE, "read"), (USER_NODE, "listen"), (USER_NODE, "share"))]
 
@@ -138,7 +142,7 @@ def check_objects(users):
     nodes = (*CORES, USER_NODE)
 
     def agreed():
-        last = [users.told(node, "share")[-1] for node in nodes]
+        last = [users.latest(node, "share") for node in nodes]
         return all(one == last[0] for one in last) and last[0][0] == "sees" and last[0][-1] == len(nodes) and last[0]
 
     _sees, _last, locked, atomic, _ended = until(agreed, "all copies are the same", SETTLE_S)
@@ -151,7 +155,7 @@ def check_objects(users):
 def check_ring(users):
     ring = [[place, sorted([(place - 1) % 4, (place + 1) % 4])] for place in range(4)]
     until(
-        lambda: sorted((users.told(node, "part")[-1] for node in (*CORES, USER_NODE)), key=str) == ring,
+        lambda: sorted((users.latest(node, "part") for node in (*CORES, USER_NODE)), key=str) == ring,
         "the ring is whole",
         SETTLE_S,
     )
