@@ -279,6 +279,7 @@ class Saver:
         if running.arrives and image.roster is not None:
             layout.note(folder.parent, image.roster)
         images.adapt(folder, place, uid_was=image.uid)
+        folder.with_name("groups").write_text(" ".join(map(str, whose.groups)))  # native/preload/criu.c opens the job's files with them
         for name in SPOOL_NAMES.values() if running.detached else ():
             (folder / name).replace(folder.parent / "spool" / name)
         if (folder / TMP_NAME).exists():
