@@ -333,13 +333,15 @@ def test_a_node_comes_up_where_a_dead_mount_was_left(grid):
 
 @pytest.mark.parametrize("frozen", [False, True])
 def test_a_node_that_is_down_leaves_nothing_mounted_and_none_of_its_processes(grid, frozen):
-    grid.out("xos run --node n2 -- true")
+    job = grid.out("xos run --node n2 -- true; xos sub --node n2 -- sleep 4711").strip()
+    until(lambda: grid.row(job).get("state") == "running", "the job runs")
     if frozen:  # so it is killed in the end
         grid.out("pkill -STOP -f [x]treemfs.client", user=None, node="n2")
     grid.out("xos down", user=None, node="n2")
     try:
         assert fs_mounts(grid, "n2") == []
-        assert "xtreemfs" not in grid.out("ps -eo args", user=None, node="n2")
+        left = grid.out("ps -eo args", user=None, node="n2")
+        assert ("xtreemfs" in left, "sleep 4711" in left, "/run/xos/init" in left) == (False, False, False)
     finally:
         grid.out("xos up", user=None, node="n2")
     until(lambda: grid.sh("xos run --node n2 -- pwd").stdout == b"/home/alice.demo\n", "n2 is back")

@@ -162,6 +162,8 @@ def test_the_kernel_has_logged_no_io_error(node):
 
 def test_systemctl_stop_leaves_no_process_of_the_node(node):
     """The last test, since the node stays down. A job that calls `xos` gets an agent, which outlives xosd."""
-    node.out(f"{RUN} -- xos ps; systemctl stop xtreemos")
+    begin(node, "xos ps; echo ready; sleep 1000")
+    node.out("systemctl stop xtreemos")
+    assert node.out("grep populated /sys/fs/cgroup/xtreemos-n1/cgroup.events; ip xfrm policy") == "populated 0"
     assert "remains running" not in node.out("journalctl --sync; journalctl --no-pager -u xtreemos")
     node.wait("! pgrep -f '[j]obsagent'")

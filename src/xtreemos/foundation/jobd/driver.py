@@ -77,7 +77,7 @@ class Watch:
 
 
 class Jobd:
-    """The parent of jobs. `serve` returns at SIGTERM; running jobs then lose their parent and end as `jobd died`."""
+    """The parent of jobs. `serve` returns at SIGTERM; running jobs are then killed, and end as `jobd died`."""
 
     def __init__(self, socket_path: Path, jobs_dir: Path, runtime: Runtime, cgroups: Cgroups) -> None:
         self._loop = Loop()
@@ -90,8 +90,9 @@ class Jobd:
         self._carrier = Carrier(self._loop, runtime.init.with_name("node-carrier"))
         self._links: dict[int, Link] = {}
         self._spares: dict[str, Spare] = {}
-        end_spares(socket_path.with_name(SPARES), cgroups)
-        self._jobs.update(recover(jobs_dir, runtime, cgroups))
+        self._jobs_dir = jobs_dir
+        self._spares_dir = socket_path.with_name(SPARES)
+        self._jobs.update(self._end_all())
         self._listener = _listen(socket_path)
         self._loop.register(self._listener.fileno(), READ, self._on_connect)
         self._methods: dict[str, Callable[[Connection, Frame, Any], None]] = {
@@ -112,8 +113,15 @@ class Jobd:
         }
 
     def serve(self) -> None:
-        """Serve until told to stop."""
+        """Serve until told to stop. No job outlives that: jobs are outside of the node's systemd unit, so nobody else would end them."""
         self._loop.run()
+        self._end_all()
+
+    def _end_all(self) -> dict[str, FormerJob]:
+        """Kill all jobs and spare sandboxes of this node, and return the jobs with their exit records."""
+        self._cgroups.kill(self._cgroups.adopt(""))  # all at once: one that hangs in the kernel must not delay the others
+        end_spares(self._spares_dir, self._cgroups)
+        return recover(self._jobs_dir, self._runtime, self._cgroups)
 
     def _on_connect(self, _events: int) -> None:
         sock, _ = self._listener.accept()
