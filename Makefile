@@ -30,6 +30,9 @@ trial: package  ## the package on machines with a real systemd: SUITES="bookworm
 	@for suite in $(SUITES); do tools/trial.sh --suite $$suite || exit 1; done
 
 SUITE ?= trixie
+ifneq ($(and $(filter vm vm-shell,$(MAKECMDGOALS)),$(filter-out bookworm trixie,$(SUITE))),)
+$(error SUITE must be bookworm or trixie, not '$(SUITE)')
+endif
 vm: package  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
 	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider tests/t6_vm/test_package.py </dev/null
 

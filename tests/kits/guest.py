@@ -109,6 +109,7 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
 
 def main(suite: str, kind: str) -> int:
     """Open a shell in a new guest, which is powered off when the shell ends."""
+    print("The guest is built and booted now, which takes several minutes.", flush=True)
     with booted(suite, kind) as guest:
         print(f"XOS_GUEST={guest.control}", flush=True)
         return subprocess.run(guest.words(), check=False).returncode
