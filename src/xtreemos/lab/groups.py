@@ -199,8 +199,8 @@ def _abort_mounts(group: Path) -> bool:
         with contextlib.suppress(OSError):
             numbers |= _fuse_connections(thread)
     for number in numbers - _fuse_connections(Path("/proc/self")):
-        script = 'mount -t fusectl fusectl /sys/fs/fuse/connections && echo 1 > "/sys/fs/fuse/connections/$0/abort"'
-        subprocess.run(["unshare", "--mount", "sh", "-c", script, number], check=False, stderr=subprocess.DEVNULL)  # gone: it has ended
+        script = 'mountpoint -q "$1" || mount -t fusectl fusectl "$1"; echo 1 > "$1/$0/abort"'  # systemd has mounted it already
+        subprocess.run(["unshare", "--mount", "sh", "-c", script, number, "/sys/fs/fuse/connections"], check=False, stderr=subprocess.DEVNULL)  # gone: it has ended
     return False
 
 
