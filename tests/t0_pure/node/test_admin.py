@@ -11,13 +11,14 @@ import pytest
 from xtreemos.cli import context, node
 from xtreemos.node.admin import Admin
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.jobs.guard import Guard
 
 
 @pytest.mark.parametrize("grows", [True, False])
 def test_vos_that_are_not_open_yet_are_shown(monkeypatch, capsys, tmp_path, grows):
     config = NodeConfig(name="n1", address="10.0.0.1", core=True, vos=["demo", "physics"])
     jobs = SimpleNamespace(running_count=0, free=1, life="1@2")
-    daemon = MagicMock(config=config, vos={}, unserved={}, jobs=jobs, grows=grows, opened=asyncio.Event(), paths=SimpleNamespace(run=tmp_path, private=tmp_path), fabric_disk=None, scratch=SimpleNamespace(trouble=""), policy=SimpleNamespace(trouble=lambda: ""), moving=SimpleNamespace(doubt=""))
+    daemon = MagicMock(config=config, vos={}, unserved={}, jobs=jobs, grows=grows, opened=asyncio.Event(), paths=SimpleNamespace(run=tmp_path, private=tmp_path), fabric_disk=None, scratch=SimpleNamespace(trouble=""), policy=SimpleNamespace(trouble=lambda: ""), moving=SimpleNamespace(doubt=""), guard=Guard("n1", None))
     monkeypatch.setattr("xtreemos.node.admin.load_node", lambda _paths: config)
     monkeypatch.setattr("xtreemos.node.admin.servers.services", lambda *_words: [])
     monkeypatch.setattr(context, "node_status", lambda: Admin(daemon)._status(None))

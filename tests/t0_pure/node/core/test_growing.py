@@ -285,6 +285,7 @@ def test_agents_reach_their_programs_while_the_grid_grows(monkeypatch, tmp_path)
     monkeypatch.setattr(growing, "grow", grow)
     node = MagicMock(config=msgspec.structs.replace(FOUNDER, network="none"), grid=None, grows=True, opened=asyncio.Event(), paths=NodePaths(tmp_path))
     node.moves.saver.look_at_tools = heard
+    node.guard = xosd.Guard("n1", None)
     node.spawn = lambda work, name: (started.append(name), work.close())
     asyncio.run(xosd.Xosd._start(node))
     assert done == ["port", "follows jobd", "grown"]
