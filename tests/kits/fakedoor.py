@@ -55,9 +55,12 @@ class FakeDoor:
             ready.set()
             await self.stop.wait()
             beats.cancel()
+            # A server that closes while it accepts a connection leaks the socket. So accepting stops first, and the server closes last.
+            self.loop.remove_reader(server.sockets[0].fileno())
+            while len(asyncio.all_tasks()) > 1:
+                self.cut_now()
+                await asyncio.sleep(0)
             server.close()
-            self.cut_now()
-            await asyncio.sleep(0)
 
         thread = threading.Thread(target=self.loop.run_until_complete, args=(main(),))
         thread.start()

@@ -85,7 +85,7 @@ def test_a_start_without_end_is_given_up_by_killing_what_is_still_there(tmp_path
     monkeypatch.setattr(jobd.os, "kill", lambda *args: killed.append(args))
     make_fifo(tmp_path / "fifo", 0)
     (tmp_path / "pid").write_text(str(container))
-    fake = Later(calls=[], spawn=lambda *_: runtime)
+    fake = Later(calls=[], spawn=lambda *_, is_new: runtime)
     job = jobd.Job(
         fake, fake, fake, fake, StartRequest.from_params({"job": "j.1", "bundle": f"{tmp_path}/bundle", "stdio": "pipes"}), print
     )

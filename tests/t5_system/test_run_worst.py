@@ -193,9 +193,11 @@ def busy_n1(grid):
 @pytest.fixture
 def single_copies(grid):
     """A volume of alice whose files have one copy each, some of them on n2."""
+    write = "xos run --node n2 -- sh -c 'cd /xos/demo/single; rm -f *; for n in 1 2 3 4 5 6 7 8; do echo $n >$n; done; sync *'"
     grid.out("xos fs mkvol single --copies 1")
     try:
-        grid.out("xos run --node n2 -- sh -c 'cd /xos/demo/single; for n in 1 2 3 4 5 6 7 8; do echo $n >$n; done; sync *'")
+        # After the faults of earlier tests, new files avoid n2's object server for a while.
+        until(lambda: '"single/' in grid.out(f"{write}; xos fs lost n2 --json"), "some files are on n2 alone", 120)
         yield
     finally:
         grid.out("rm -f /xos/demo/single/*; xos fs rmvol single --yes")
@@ -206,7 +208,7 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
     """Power cut of n2 under eight programs at once: with and without terminal, input and retries."""
     terminal, retried = Shell(grid), Shell(grid)
     try:
-        of_bob = _begin(grid, f"xos run --retry -- sh -c 'echo $XOS_NODE; {HERE}'", user="bob")
+        of_bob = until(lambda: _begin_on_n2(grid, "bob"), "a program of bob runs on n2")
         before = terminal.settings()
         terminal.begin("stty raw -echo; sleep 300")
         retried.sendline(f"xos run --retry -- sh -c 'stty size; echo RUN=$XOS_NODE; {HERE}; tty; exit 9'")
@@ -249,6 +251,15 @@ def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid
     finally:
         terminal.end()
         retried.end()
+
+
+def _begin_on_n2(grid, user):
+    """Start a retried program that may run anywhere. Return it if it runs on n2; on n1 it ends at once."""
+    process = _begin(grid, f"xos run --retry -- sh -c 'echo $XOS_NODE; {HERE}'", lines=0, user=user)
+    if process.stdout.readline() == b"n2\n":
+        return process
+    process.communicate(timeout=60)
+    return None
 
 
 def _check_after_death(grid, terminal, settings, piped, plenty):
