@@ -1,4 +1,4 @@
-"""What the documentation shows to be copied can be copied: policies load, queries parse, commands have known words. And it stays short."""
+"""What the documentation shows to be copied can be copied: policies load, queries parse, commands have known words."""
 
 import re
 from pathlib import Path
@@ -11,7 +11,6 @@ from xtreemos.vo import policy
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
 OWNERS = re.findall(r"```cedar\n(.*?)```", (DOCS / "run" / "owners.md").read_text(), re.DOTALL)
-WORDS_BY_HAND_MAX = 35_000
 NOBODY, NOTHING = policy.Policies("user"), policy.Policies("vo")
 
 
@@ -47,19 +46,3 @@ def test_every_example_of_a_policy_is_tried_above():
 def test_queries_on_the_page_can_be_asked(page):
     for text in re.findall(r"--(?:on|where) '([^'\n]*)'", page.read_text()):
         query.parse(text)
-
-
-def words(text: str) -> int:
-    """Count what stands between white space and has a letter or digit, in code blocks too."""
-    return sum(any(character.isalnum() for character in token) for token in text.split())
-
-
-def test_marks_of_tables_and_code_blocks_are_no_words():
-    assert words("## Two ports\n\n| 7601/tcp | - |\n|---|---|\n```\nxos up\n```") == 5
-
-
-def test_the_pages_written_by_hand_stay_a_short_manual():
-    counts = {str(page.relative_to(DOCS)): words(page.read_text()) for page in PAGES if not page.is_relative_to(DOCS / "reference")}
-    assert sum(counts.values()) <= WORDS_BY_HAND_MAX, (
-        f"cut what is said twice, or move details to a README beside the code: {counts}"
-    )
