@@ -202,6 +202,48 @@ def test_every_test_that_the_documentation_names_is_there():
     assert not [name for name in sorted(named) if f"def {name}(" not in tests]
 
 
+def untested_claims(page: str, tests: str) -> Iterator[str]:
+    """Yield the lines of a page that claim a restriction and name no existing test.
+
+    A claim is a row of a table that has a column "cannot", or any other line with that word.
+    """
+    in_claims = False
+    for line in page.splitlines():
+        if not line.startswith("|"):
+            in_claims = False
+        cells = [cell.strip() for cell in line.strip("|").split("|")]
+        if line.startswith("|") and "cannot" in cells:
+            in_claims = True
+        elif in_claims and not re.fullmatch(r"[|:\- ]+", line):
+            named = re.findall(r"`(test_\w+)`", cells[-1])
+            if not named or any(f"def {name}(" not in tests for name in named):
+                yield line
+        elif re.search(r"\bcannot\b", line):
+            yield line
+
+
+def test_every_claim_of_security_names_its_test():
+    tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
+    untested = list(untested_claims((ROOT / "docs" / "security.md").read_text(), tests))
+    assert not untested, "write each restriction as a row `| who | cannot | shown by |` that names its test, or list it as not stopped"
+
+
+@pytest.mark.parametrize(
+    ("line", "is_found"),
+    [
+        ("| a job | leave | `test_there` |", False),
+        ("| a job | leave | |", True),
+        ("| a job | leave | `test_there`, `test_gone` |", True),
+        ("| `test_there` | leave | by design |", True),
+        ("\nA job cannot leave.", True),
+        ("\n| who | can |\n|---|---|\n| a job | leave |", False),
+    ],
+)
+def test_a_claim_without_a_test_is_found(line, is_found):
+    page = f"| who | cannot | shown by |\n|---|---|---|\n{line}\n"
+    assert bool(list(untested_claims(page, "def test_there("))) == is_found
+
+
 def swallows(handler: ast.ExceptHandler) -> bool:
     """Tell whether a handler hides everything: bare, or `except Exception` with nothing in it."""
     if handler.type is None:
