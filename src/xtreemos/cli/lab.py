@@ -20,7 +20,7 @@ Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 @app.command()
 def up(
     nodes: Annotated[int, typer.Option(help="How many nodes.")] = 3,
-    sites: Annotated[int, typer.Option(help="How many sites; nodes go round them in turn.")] = 1,
+    sites: Annotated[int, typer.Option(help="How many sites; nodes go round them in turn. Site sK has the owner orgK.")] = 1,
     name: Name = DEFAULT_NAME,
     core: Annotated[int | None, typer.Option(help="How many nodes carry the fabric: 1 or 3; 3 by default if there are 3.")] = None,
     bare: Annotated[bool, typer.Option(help="Machines only: start none of our software on them.")] = False,

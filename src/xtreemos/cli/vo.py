@@ -25,6 +25,20 @@ app.add_typer(resource, name="resource")
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Vo = Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")]
+Site = Annotated[str | None, typer.Option("--site", metavar="SITE", help="Where the machine stands, for `--on site==SITE`.")]
+Owner = Annotated[str | None, typer.Option("--owner", metavar="OWNER", help="Whose machine it is, for `--on owner==OWNER`.")]
+Labels = Annotated[list[str] | None, typer.Option("--label", metavar="LABEL", help="A label such as audited, for `--on label==LABEL`; may be repeated.")]
+
+
+def _given(site: str | None, owner: str | None, labels: list[str] | None) -> dict[str, Any]:
+    """Return the attested attributes that a command line names."""
+    return {name: value for name, value in (("site", site), ("owner", owner), ("labels", labels)) if value is not None}
+
+
+def _node_line(row: dict[str, Any]) -> str:
+    values = {"site": row.get("site"), "owner": row.get("owner"), "labels": ",".join(row.get("labels", ()))}
+    attested = "".join(f"  {name}={value}" for name, value in values.items() if value)
+    return f"{row['node']:<20} {'core' if row['core'] else 'resource':<10} {' '.join(row['addresses'])}{attested}"
 
 
 def _need_log_in(vo: str) -> None:
@@ -43,8 +57,11 @@ def create(
     name: Annotated[str, typer.Argument(metavar="NAME")],
     admin: Annotated[str, typer.Option(metavar="USER", help="Name of its first administrator.")],
     as_json: Json = False,
+    site: Site = None,
+    owner: Owner = None,
+    label: Labels = None,
 ) -> None:
-    """Found a VO on this grid (root of the founding node); prints the administrator's invitation."""
+    """Found a VO on this grid (root of the founding node); prints the administrator's invitation. Site, owner and labels are this machine's."""
 
     def check() -> None:
         context.need_root()
@@ -52,7 +69,7 @@ def create(
         check_user(admin)
 
     context.guarded(check)
-    answer = context.run(context.admin_call("vo.create", {"vo": name, "admin": admin}))
+    answer = context.run(context.admin_call("vo.create", {"vo": name, "admin": admin, "attested": _given(site, owner, label)}))
     _print(
         answer,
         as_json,
@@ -119,9 +136,7 @@ def show(as_json: Json = False, vo: Vo = None) -> None:
     """Show your VO: its members and machines."""
     answer = {**_cda("members", {}, vo), **_cda("node_list", {}, vo)}
     rows = [f"{row['user']:<20} {row['state']:<10} {','.join(row['roles'])}" for row in answer["members"]]
-    rows += [
-        f"{row['node']:<20} {'core' if row['core'] else 'resource':<10} {' '.join(row['addresses'])}" for row in answer["nodes"]
-    ]
+    rows += map(_node_line, answer["nodes"])
     _print(answer, as_json, "\n".join(rows))
 
 
@@ -416,9 +431,13 @@ def resource_invite(
     core: Annotated[bool, typer.Option("--core", help="The machine shall carry the fabric and the VO's issuing keys.")] = False,
     as_json: Json = False,
     vo: Vo = None,
+    site: Site = None,
+    owner: Owner = None,
+    label: Labels = None,
 ) -> None:
     """Make a one-time token with which a machine's owner lets it join (administrators)."""
-    answer = _cda("resource_invite", {"core": core}, vo)
+    given = _given(site, owner, label)
+    answer = _cda("resource_invite", {"core": core, "attested": given} if given else {"core": core}, vo)  # earlier core nodes do not know `attested`
     _print(answer, as_json, f"on the machine, its owner says:\n  xos join {'--core ' if core else ''}{answer['token']}")
 
 
@@ -426,8 +445,28 @@ def resource_invite(
 def resource_list(as_json: Json = False, vo: Vo = None) -> None:
     """List the machines of your VO, up or not."""
     rows = _cda("node_list", {}, vo)["nodes"]
-    text = "\n".join(f"{row['node']:<20} {'core' if row['core'] else 'resource':<10} {' '.join(row['addresses'])}" for row in rows)
-    _print(rows, as_json, text)
+    _print(rows, as_json, "\n".join(map(_node_line, rows)))
+
+
+@resource.command("set")
+def resource_set(
+    node: Annotated[str, typer.Argument(metavar="NODE")],
+    site: Site = None,
+    owner: Owner = None,
+    label: Labels = None,
+    no_labels: Annotated[bool, typer.Option("--no-labels", help="Take all labels away.")] = False,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Change a machine's site, owner or labels (administrators); its jobs go on. The labels replace the old ones, and `--site ''` takes the site away."""
+    from xtreemos.foundation.attested import Attested
+
+    if label and no_labels:
+        context.fail(UsageError("--no-labels goes with no --label", "give the labels, or --no-labels"))
+    if not (given := _given(site, owner, [] if no_labels else label)):
+        context.fail(UsageError("nothing to change", "give --site, --owner, --label or --no-labels"))
+    answer = _cda("attest_node", {"node": node, **given}, vo)
+    _print(answer, as_json, f"{node} has {Attested(site=answer['site'], owner=answer['owner'], labels=tuple(answer['labels']))}")
 
 
 @resource.command("remove")

@@ -45,7 +45,7 @@ _OPS: dict[str, Callable[[Any, Any], bool]] = {
 KEYWORDS = frozenset({"and", "or", "not"})
 _ARCHS = {"amd64": "x86_64", "x64": "x86_64", "x86-64": "x86_64", "arm64": "aarch64"}
 """What others call a machine that `arch` calls so."""
-ALIASES = {"mem": "memory", "cpu": "cpus", "cores": "cpus", "tag": "tags", "runtime": "runtimes", "gpu": "gpus", "name": "node"}
+ALIASES = {"mem": "memory", "cpu": "cpus", "cores": "cpus", "tag": "tags", "runtime": "runtimes", "gpu": "gpus", "name": "node", "label": "labels"}
 
 
 def number(text: str) -> float | int | None:

@@ -320,7 +320,7 @@ def _make_grid(lab: Lab, say: Say) -> None:
 
 def _join(lab: Lab, node: Node) -> None:
     """Make a machine a resource, by a token that the administrator makes on a node that is on."""
-    product.join(lab, node, product.invite_node(lab, _speaker(lab), user_names()[0], core=node.core))
+    product.join(lab, node, product.invite_node(lab, _speaker(lab), user_names()[0], node))
 
 
 def _speaker(lab: Lab) -> Node:

@@ -40,9 +40,14 @@ def boot(lab: Lab, node: Node) -> None:
     _xos(lab, node, ["up"])
 
 
+def _attested(node: Node) -> list[str]:
+    """Return the options that give a machine its site, and the owner that each site has."""
+    return ["--site", f"s{node.site}", "--owner", f"org{node.site}"]
+
+
 def create_vo(lab: Lab, node: Node, admin: str) -> str:
     """Found the VO and return the invitation of its administrator."""
-    return str(_json(lab, node, ["vo", "create", VO, "--admin", admin, "--json"])["invite"])
+    return str(_json(lab, node, ["vo", "create", VO, "--admin", admin, *_attested(node), "--json"])["invite"])
 
 
 def accept(lab: Lab, node: Node, invitation: str, password: str) -> None:
@@ -55,9 +60,9 @@ def invite_user(lab: Lab, node: Node, admin: str, user: str) -> str:
     return str(_json(lab, node, ["vo", "invite", f"{user}@{VO}", "--json"], user=admin)["invite"])
 
 
-def invite_node(lab: Lab, node: Node, admin: str, *, core: bool) -> str:
-    """Let the administrator make a one-time token with which one machine may join."""
-    words = ["vo", "resource", "invite", *(["--core"] if core else []), "--json"]
+def invite_node(lab: Lab, node: Node, admin: str, invited: Node) -> str:
+    """Let the administrator make a one-time token with which the `invited` machine may join."""
+    words = ["vo", "resource", "invite", *(["--core"] if invited.core else []), *_attested(invited), "--json"]
     return str(_json(lab, node, words, user=admin)["token"])
 
 

@@ -10,12 +10,15 @@ import time
 from pathlib import Path
 from typing import Any, Protocol
 
+import msgspec
+
 from xtreemos.aem.nodejobs import NodeJobs
 from xtreemos.aem.nodestore import NodeStore
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation.attested import Attested, checked
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
 from xtreemos.node.address import moving, reaching
@@ -148,13 +151,14 @@ class Admin:
         }  # fmt: skip
 
     async def _vo_create(self, call: ServerCall) -> Any:
-        """`vo.create {vo, admin}` of root: founds a VO on this grid and makes this node its first resource; answers the administrator's invitation."""
+        """`vo.create {vo, admin, attested?}` of root: founds a VO on this grid and makes this node its first resource, with that site, owner and labels; answers the administrator's invitation."""
         node = self.node
         vo, admin = check_vo(str(call.params.get("vo"))), check_user(str(call.params.get("admin")))
         if node.grid is None or node.system is None:
             raise UsageError("this node is not the founding node of a grid", "run it there")
         if vo in node.config.vos:
             raise UsageError(f"VO {vo} exists already", "see `xos vo list`")
+        attested = checked(msgspec.convert(call.params.get("attested", {}), Attested))
         founding = found_vo(vo, int(time.time()), fabric_ca=node.grid.fabric_ca_pem)
         folder = node.vo_folder(vo)
         save(folder, founding.secrets)
@@ -172,7 +176,7 @@ class Admin:
         save_credential(folder, joining.provisional(founding.secrets, node.config.name))
         runtime = await joining.open_first(node.config.name, entry, folder, node.grid, node.system)
         assert runtime.cda is not None
-        issued = await joining.join_self(runtime.cda, trust, node.paths, node.config)
+        issued = await joining.join_self(runtime.cda, trust, node.paths, node.config, attested)
         save_credential(folder, issued)
         invitation = await runtime.cda.call("invite", Caller("local", uid=0), {"user": admin, "roles": ["admin", "member"]})
         await runtime.close()

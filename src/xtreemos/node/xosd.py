@@ -603,6 +603,7 @@ class Xosd:
             "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
             "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
             "services", "claim_service", "release_service",
+            "attest_node",
         )  # fmt: skip
         table = {f"cda.{name}": self._cda(name) for name in names}
         anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})

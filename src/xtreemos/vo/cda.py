@@ -16,6 +16,7 @@ import msgspec
 
 from xtreemos.errors import InternalError, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
+from xtreemos.foundation import attested
 from xtreemos.vo import accepting, heads, machines, members, ruling, services, sessions, topics, topicshares
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
@@ -164,12 +165,14 @@ class Cda:
 
 
 def _about(params: Any) -> dict[str, str]:
-    """Whom the call is about, and which roles or groups they get, for the audit: cut short and printable, since strangers choose it."""
+    """Whom the call is about, and which roles, groups or attested attributes they get, for the audit: cut short and printable, since strangers choose it."""
     if not isinstance(params, Mapping):
         return {}
     subject = next((params[key] for key in ("user", "node", "sid") if isinstance(params.get(key), str)), "")
     about = {"subject": _short(subject)} if subject else {}
     words = next((params[key] for key in ("roles", "groups") if isinstance(params.get(key), list | tuple)), None)
+    values = params["attested"] if isinstance(params.get("attested"), Mapping) else params
+    about |= {key: _short(str(values[key])) for key in attested.NAMES if key in values}
     return about if words is None else {**about, "set": _short(",".join(map(str, words[:WORDS_MAX])))}
 
 

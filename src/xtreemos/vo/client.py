@@ -10,12 +10,14 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from ssl import SSLError
 from typing import Any, Protocol
 
 from xtreemos.errors import NotFound, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import moment
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
@@ -23,7 +25,7 @@ from xtreemos.vo.grid import VoEntry, split_endpoint
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tls import Identity, chain_pem, client_context, identify_node
 from xtreemos.vo.tokens import Token
-from xtreemos.vo.x509 import cda_dns
+from xtreemos.vo.x509 import attested_in, cda_dns
 
 CALL_S = 30.0
 CONNECT_S = 4.0
@@ -44,6 +46,11 @@ class Issued:
     def identity(self) -> Identity:
         """Our TLS side."""
         return Identity(self.trust, chain_pem(self.credentials.x509), self.keys.x509_pem())
+
+    @cached_property
+    def attested(self) -> Attested:
+        """The site, owner and labels in a node's certificate."""
+        return attested_in(self.credentials.x509[0]) if self.credentials.x509 else Attested()
 
     def is_void(self, now: float) -> bool:
         """Tell whether the credentials prove nothing (any more): they have ended, or the VO's document has other keys than theirs."""

@@ -19,6 +19,7 @@ from xtreemos import names
 from xtreemos.fabric import jwt
 from xtreemos.fabric.errors import BadKey
 from xtreemos.fabric.nkeys import KeyKind, KeyPair, decode_public
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo import ssh
 from xtreemos.vo import x509 as certificates
 from xtreemos.vo.errors import BadCredential
@@ -145,7 +146,9 @@ class Issuer:
             valid_before=before,
         )
         alternatives = certificates.node_alternatives(self.vo, node.name, core=node.core)
-        leaf = self._leaf(f"{node.name} of {self.vo}", keys, alternatives, serial, after, before, roles, server=True)
+        leaf = self._leaf(
+            f"{node.name} of {self.vo}", keys, alternatives, serial, after, before, roles, server=True, attested=node.attested
+        )
         seed = self._keys.secrets.nats_roles[role]
         return Credentials(
             vo=self.vo,
@@ -183,6 +186,7 @@ class Issuer:
         roles: Sequence[str],
         *,
         server: bool,
+        attested: Attested | None = None,
     ) -> tuple[bytes, ...]:
         issuer = self._keys.issuing(before)
         leaf = certificates.make_leaf(
@@ -195,5 +199,6 @@ class Issuer:
             not_before=after,
             not_after=before,
             roles=roles,
+            attested=attested,
         )
         return certificates.der(leaf), certificates.der(issuer[0])

@@ -6,6 +6,7 @@ is consumed by compare-and-set before anything is issued. Who re-joins under a n
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -15,6 +16,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.foundation.attested import Attested, checked
 from xtreemos.vo import pop
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_issue, kinds
@@ -48,6 +50,7 @@ class ResourceInviteParams(msgspec.Struct, forbid_unknown_fields=True):
 
     core: bool = False
     life_s: int = JOIN_S
+    attested: Attested = Attested()
 
 
 class JoinParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -86,6 +89,14 @@ class RemoveParams(NodeParams, forbid_unknown_fields=True):
     force: bool = False
 
 
+class AttestParams(NodeParams, forbid_unknown_fields=True):
+    """The attributes that change; the others stay. An empty value takes the attribute away."""
+
+    site: str | msgspec.UnsetType = msgspec.UNSET
+    owner: str | msgspec.UnsetType = msgspec.UNSET
+    labels: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+
+
 class MoveParams(msgspec.Struct, forbid_unknown_fields=True):
     """Where others reach the node that asks, from now on."""
 
@@ -100,7 +111,7 @@ class Machines:
         self.node_extra = node_extra
 
     async def resource_invite(self, caller: Caller, params: ResourceInviteParams) -> dict[str, Any]:
-        """Make a one-time token for a machine; answers `{token, expires_at, core}`."""
+        """Make a one-time token for a machine, which gets the `attested` site, owner and labels; answers `{token, expires_at, core}`."""
         desk, now = self.desk, self.desk.now()
         token = make_token("join", vo=desk.vo, endpoints=desk.endpoints, ca=desk.keys.secrets.root_sha256, rng=desk.rng)
         life_s = max(60, min(params.life_s, JOIN_S))
@@ -110,6 +121,7 @@ class Machines:
             expires_at=now + life_s,
             made_by=str(caller),
             core=params.core,
+            attested=checked(params.attested),
         )
         await desk.registry.tokens.create(token.id, record, ttl_s=life_s)
         return {"token": token.text(), "expires_at": record.expires_at, "core": params.core}
@@ -156,10 +168,11 @@ class Machines:
             joined_at=now,
             expires_at=issue.expires_at,
             issues=(issue,),
+            attested=token.record.attested or (held.record.attested if held else Attested()),
         )
         await self._enter(node, held)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
-        await self._tell(node, params.keys.ssh)
+        await self._tell(node.name, params.keys.ssh)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
 
     async def _extra(self, name: str, addresses: tuple[str, ...], params: JoinParams, *, core: bool) -> dict[str, Any]:
@@ -186,15 +199,46 @@ class Machines:
             await self.desk.revoke(f"revoked.sid.{held.record.sid}", held.record.issues, f"node {node.name} joined again")
             await self.desk.publish_account()
 
-    async def _tell(self, node: Node, ssh_host_key: str) -> None:
-        public = PublicNode(
-            name=node.name,
-            addresses=node.addresses,
-            core=node.core,
-            joined_at=node.joined_at,
-            ssh_host_key=ssh_host_key,
-        )
-        await self.desk.registry.public_nodes.put(node.name, public)
+    async def _tell(self, name: str, ssh_host_key: str | None = None) -> None:
+        """Make a node's public record agree with its private one; without `ssh_host_key` the published key stays.
+
+        The private record is read again after each write, so that a slow renewal cannot bring back values that were changed meanwhile.
+        """
+        registry, told = self.desk.registry, None
+
+        def public(node: Node, shown: PublicNode | None) -> PublicNode:
+            return PublicNode(
+                name=node.name,
+                addresses=node.addresses,
+                core=node.core,
+                joined_at=node.joined_at,
+                ssh_host_key=ssh_host_key or (shown.ssh_host_key if shown else ""),
+                attested=node.attested,
+            )
+
+        while (held := await registry.nodes.get(name)) != told:
+            if held is None:
+                await registry.public_nodes.delete(name)
+            else:
+                await registry.public_nodes.change(name, functools.partial(public, held.record))
+            told = held
+
+    async def attest_node(self, _caller: Caller, params: AttestParams) -> dict[str, Any]:
+        """Change a node's site, owner or labels; answers `{node, site, owner, labels}`. The node then renews its certificate by itself.
+
+        Nothing is revoked, so its jobs go on. Whoever relies on the values checks the registry, which voids those in the old certificate.
+        """
+        name = names.check_node(params.node)
+        changes = {key: value for key in ("site", "owner", "labels") if (value := getattr(params, key)) is not msgspec.UNSET}
+
+        def decide(node: Node | None) -> Node:
+            if node is None:
+                raise NoSuchMember(f"VO {self.desk.vo} has no node {name}", "see `xos vo resource list`")
+            return msgspec.structs.replace(node, attested=checked(msgspec.structs.replace(node.attested, **changes)))
+
+        node = await self.desk.registry.nodes.change(name, decide)
+        await self._tell(name)
+        return {"node": name, **msgspec.structs.asdict(node.attested)}
 
     def _check_consent(self, params: JoinParams | ReadmitParams, *, core: bool, now: int) -> str:
         """The owner agreed to this VO, this name, these keys, now; returns the owner's key."""
@@ -231,7 +275,7 @@ class Machines:
             await desk.registry.nodes.replace(node.name, held, node)
         except RevisionMismatch as error:
             raise Replayed("the node's record changed meanwhile", hint="try again") from error
-        await self._tell(node, params.keys.ssh)
+        await self._tell(node.name, params.keys.ssh)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
@@ -245,7 +289,7 @@ class Machines:
             await registry.nodes.replace(caller.name, held, msgspec.structs.replace(held.record, addresses=addresses))
         except RevisionMismatch as error:
             raise Replayed("the node's record changed meanwhile", hint="try again") from error
-        await registry.public_nodes.put(caller.name, msgspec.structs.replace(shown.record, addresses=addresses))
+        await self._tell(caller.name)
         return {}
 
     async def readmit_node(self, _caller: Caller, params: ReadmitParams) -> dict[str, Any]:
@@ -268,7 +312,7 @@ class Machines:
             held.record, sid=challenge.sid, consent=params.consent, generation=0, expires_at=issue.expires_at, issues=(issue,)
         )
         await self._enter(node, held)
-        await self._tell(node, params.keys.ssh)
+        await self._tell(node.name, params.keys.ssh)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
@@ -307,7 +351,7 @@ class Machines:
             )
 
     async def node_list(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key}]}`, sorted by name."""
+        """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name."""
         found = await self.desk.registry.public_nodes.all()
         return {
             "nodes": [
@@ -317,6 +361,7 @@ class Machines:
                     "core": node.core,
                     "joined_at": node.joined_at,
                     "ssh_host_key": node.ssh_host_key,
+                    **msgspec.structs.asdict(node.attested),
                 }
                 for node in found
             ]
@@ -358,6 +403,7 @@ def table(desk: Desk, node_extra: NodeExtra | None) -> dict[str, Method]:
     reader = kinds("user", "node", "local")
     return {
         "resource_invite": Method(admin, ResourceInviteParams, machines.resource_invite, admin=True),
+        "attest_node": Method(admin, AttestParams, machines.attest_node, admin=True),
         "join_node": Method(anybody, JoinParams, machines.join_node),
         "readmit_node": Method(anybody, ReadmitParams, machines.readmit_node),
         "renew_node": Method(node, RenewParams, machines.renew_node),

@@ -9,6 +9,8 @@ from typing import Final, Literal, Self, TypeVar
 
 import msgspec
 
+from xtreemos.foundation.attested import Attested
+
 SKEW_S: Final = 60
 """Credentials are backdated by this much, for clocks that differ."""
 CREDENTIAL_S_MAX: Final = 12 * 3600
@@ -132,6 +134,8 @@ class Node(Record, frozen=True, kw_only=True):
     expires_at: int
     generation: int = 0
     issues: tuple[Issue, ...] = ()
+    attested: Attested = Attested()
+    """Site, owner's name and labels, as an administrator gave them."""
 
 
 class Accepted(Record, frozen=True, kw_only=True):
@@ -220,6 +224,7 @@ class PublicNode(Record, frozen=True, kw_only=True):
     core: bool
     joined_at: int
     ssh_host_key: str = ""
+    attested: Attested = Attested()
 
 
 class TokenRecord(Record, frozen=True, kw_only=True):
@@ -232,6 +237,7 @@ class TokenRecord(Record, frozen=True, kw_only=True):
     user: str = ""
     roles: tuple[str, ...] = ()
     core: bool = False
+    attested: Attested = Attested()
 
 
 class Revocation(Record, frozen=True, kw_only=True):

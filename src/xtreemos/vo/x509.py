@@ -14,6 +14,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Final
 
+import msgspec
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
@@ -22,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.attested import Attested
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.model import CREDENTIAL_S_MAX, NODE_CREDENTIAL_S, SKEW_S
@@ -31,6 +33,8 @@ ROOT_S: Final = 100 * 365 * 86400
 ISSUING_S: Final = 10 * 365 * 86400
 ROLES_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612384571")
 """Our own extension (arc 2.25 is for UUIDs): JSON list of the session's roles. Not critical: peers may ignore it."""
+ATTESTED_OID: Final = x509.ObjectIdentifier("2.25.243168745012864912357812093475612384572")
+"""A node's site, owner and labels as a JSON object. Not critical: earlier versions ignore it."""
 CERTIFICATE_BYTES_MAX: Final = 8192
 _USER_URI = re.compile(r"spiffe://([a-z_][a-z0-9_-]{0,30})/user/([a-z_][a-z0-9_-]{0,30})/session/([0-9a-f]{32})")
 _NODE_URI = re.compile(r"spiffe://([a-z_][a-z0-9_-]{0,30})/node/([a-z0-9][a-z0-9-]{0,62})")
@@ -131,6 +135,7 @@ def make_leaf(
     not_before: int,
     not_after: int,
     roles: Sequence[str] = (),
+    attested: Attested | None = None,
 ) -> x509.Certificate:
     """Make an end-entity certificate: clientAuth, with `server` serverAuth as well."""
     usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if server else [])]
@@ -151,7 +156,20 @@ def make_leaf(
     if roles:
         encoded = json.dumps(sorted(roles)).encode()
         builder = builder.add_extension(x509.UnrecognizedExtension(ROLES_OID, encoded), critical=False)
+    if attested:
+        builder = builder.add_extension(x509.UnrecognizedExtension(ATTESTED_OID, msgspec.json.encode(attested)), critical=False)
     return builder.sign(issuer[1], hashes.SHA256())
+
+
+def attested_in(leaf_der: bytes) -> Attested:
+    """Return the site, owner and labels in a node's certificate, which the caller has verified. Raises BadCredential."""
+    try:
+        extension = x509.load_der_x509_certificate(leaf_der).extensions.get_extension_for_oid(ATTESTED_OID).value
+        return msgspec.json.decode(extension.public_bytes(), type=Attested)
+    except x509.ExtensionNotFound:
+        return Attested()
+    except (*_UNREADABLE, msgspec.MsgspecError) as error:
+        raise BadCredential("bad certificate", "attested attributes") from error
 
 
 def node_alternatives(vo: str, node: str, *, core: bool) -> list[x509.GeneralName]:

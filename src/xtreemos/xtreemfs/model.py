@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation.attested import Attested
 
 NUMBER_BITS = 40
 """An inode number is `volume id << 40 | number in the volume`: unique in the VO, and the FUSE node id, so no table maps them."""
@@ -401,12 +402,14 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     used_bytes: int = -1
     """What its files take, with their sums; others may use the same disks. -1: it does not say."""
     site: str = ""
-    """Where its machine stands, and whose it is, as far as the owner says: copies of a file are kept apart by that."""
+    """Where its machine stands, and whose it is: replicas are kept apart by these. They are the `attested` values, or the owner's own word where none was given."""
     owner: str = ""
     leaving: bool = False
     """Its files move to others. `state` is `away` all the time, so that it gets no new ones."""
     relays: tuple[str, ...] = ()
     """Endpoints by which it is reached, if its node can only call out."""
+    attested: Attested = Attested()
+    """Site, owner and labels of its node, copied from the VO's registry and never from the OSD. Only these may decide where bytes are allowed."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

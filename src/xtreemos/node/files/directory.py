@@ -20,6 +20,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import standing
@@ -61,7 +62,7 @@ class DirService:
     async def _watch(self, call: ServerCall) -> Any:
         """`dir.watch {vo}` of root: EVENTs `[key, value]` of all records, then `"synced"`, then each change, until the caller goes. A record that is gone has the value nil.
 
-        A watcher that is 4,096 changes behind is ended, and starts afresh.
+        An OSD's record has the site, owner and labels that the registry gives its node now, even if the OSD is down. A watcher that is 4,096 changes behind is ended, and starts afresh.
         """
         runtime = self._runtime(str(call.params.get("vo")))
         await runtime.synced.wait()
@@ -70,17 +71,25 @@ class DirService:
         def tell(key: str, value: bytes | None) -> None:
             if key.partition(".")[0] in KINDS or key == CLOCK_KEY:
                 changes.put_nowait((key, value))
+            elif key.startswith("node.") and (osd := f"osd.{key.partition('.')[2]}") in runtime.public:
+                changes.put_nowait((osd, runtime.public[osd]))
+
+        def send(key: str, value: bytes | None) -> None:
+            if key.startswith("osd.") and value is not None:
+                with contextlib.suppress(msgspec.MsgspecError):  # the watcher reports a record that cannot be read
+                    value = with_attested(value, runtime.attested(key.partition(".")[2]))
+            call.send_event([key, value])
 
         runtime.watchers.add(tell)
         try:
             for key, value in list(runtime.public.items()):
                 if key.partition(".")[0] in KINDS:
-                    call.send_event([key, value])
+                    send(key, value)
             if runtime.clock_record:
                 call.send_event([CLOCK_KEY, runtime.clock_record])
             call.send_event("synced")
             while changes.qsize() < WAITING_MAX:
-                call.send_event(list(await changes.get()))
+                send(*await changes.get())
                 await call.peer.drain()
         finally:
             runtime.watchers.discard(tell)
@@ -157,6 +166,13 @@ def without_new_files(value: bytes) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(record, state="full")) if record.state == "online" else value
 
 
+def with_attested(value: bytes, attested: Attested) -> bytes:
+    """Return an OSD's record with its node's attested values. Where none was given, the owner's word stays as a hint for `--spread`."""
+    record = msgspec.json.decode(value, type=OsdRecord)
+    site, owner = attested.site or record.site, attested.owner or record.owner
+    return msgspec.json.encode(msgspec.structs.replace(record, site=site, owner=owner, attested=attested))
+
+
 def names_of(public: Mapping[str, bytes]) -> list[str]:
     """Return what `xos status` says of who keeps the names of files, by a VO's records."""
     state = State()
@@ -229,7 +245,7 @@ async def _read_soon(runtime: VoRuntime, key: str) -> tuple[Bucket, Entry | None
 
 
 async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
-    """Write a record on a core node. A volume's id never changes while the volume lives; when an OSD was heard is our word, not its own.
+    """Write a record on a core node. A volume's id never changes while the volume lives; when an OSD was heard, and its site, owner and labels, are our word, not its own.
 
     Raises:
         FsError(EEXIST): another volume has that name. Unreachable: not known whether it was written.
@@ -238,7 +254,7 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
     bucket = await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET)
     if key.startswith("osd."):
         heard = msgspec.structs.replace(msgspec.json.decode(value, type=OsdRecord), beat_at=int(time.time()))
-        value = msgspec.json.encode(heard)
+        value = with_attested(msgspec.json.encode(heard), runtime.attested(heard.node))
     if not key.startswith("volume."):
         await bucket.put(key, value)
         return

@@ -15,6 +15,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import ConnectionLost
 from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.core.replacing import Place
@@ -67,10 +68,12 @@ async def open_first(
     return runtime
 
 
-async def join_self(cda: Cda, trust: Trust, paths: NodePaths, config: NodeConfig) -> Issued:
+async def join_self(cda: Cda, trust: Trust, paths: NodePaths, config: NodeConfig, attested: Attested) -> Issued:
     """Let the founding node join its own VO, by the very calls that any other node makes."""
     anybody, local = Caller("anonymous", vo=trust.vo), Caller("local", uid=0)
-    token = parse_token((await cda.call("resource_invite", local, {"core": True}))["token"])
+    token = parse_token(
+        (await cda.call("resource_invite", local, {"core": True, "attested": msgspec.to_builtins(attested)}))["token"]
+    )
     found = await cda.call("challenge", anybody, {"purpose": "join", "subject": config.name})
     keys = SessionKeys.fresh()
     public, proofs = keys.public(), keys.prove(trust.vo, found["sid"], found["challenge"])

@@ -35,6 +35,7 @@ from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.stream import Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import query
+from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
@@ -132,6 +133,8 @@ class VoRuntime:
         """The whole public bucket, for the directory service of XtreemFS."""
         self.watchers: set[Callable[[str, bytes | None], None]] = set()
         self.synced = asyncio.Event()
+        self._attested_changed = asyncio.Event()
+        """Set when this node's record in the registry was written: its site, owner or labels may differ from its certificate's."""
 
     @classmethod
     async def open(cls, *, node: str, entry: VoEntry, folder: Path, core: bool) -> VoRuntime:
@@ -350,6 +353,12 @@ class VoRuntime:
             table[name] = (PublicUser if kind == "user" else PublicNode).from_bytes(event.value)
         except msgspec.MsgspecError:
             log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
+        if event.key == f"node.{self.node}":
+            self._attested_changed.set()
+
+    def attested(self, node: str) -> Attested:
+        """Return a node's site, owner and labels as the registry has them now."""
+        return self.nodes[node].attested if node in self.nodes else Attested()
 
     @property
     def rules(self) -> str:
@@ -421,6 +430,7 @@ class VoRuntime:
                 void = self.issued.is_void(time.time())
                 if void and error.code == Revoked.code and not self.is_out:
                     await self.turned_away()
+                self._attested_changed.set()
                 await asyncio.sleep((RETRY_VOID_S if void else RETRY_S) * random.uniform(0.5, 1.5))
                 continue
             self._take(with_newest(issued, self.issued.trust))  # a core node of an earlier version may have an older document
@@ -428,14 +438,22 @@ class VoRuntime:
                 self.fabric.renew()
 
     async def _wait_due(self) -> None:
-        """Wait until the credentials are to be renewed, a second at least; a node that is cut off asks whether that is because the VO has other keys."""
+        """Wait until the credentials are to be renewed, a second at least; a node that is cut off asks whether that is because the VO has other keys.
+
+        They are also due when an administrator has changed the node's site, owner or labels.
+        """
         await asyncio.sleep(1.0)
         while (left_s := self.issued.due_s(time.time())) > 0:
+            if self._attested_changed.is_set():
+                self._attested_changed.clear()
+                if self.node in self.nodes and self.attested(self.node) != self.issued.attested:
+                    return
             client = self.core()
             if self.fabric.cut_s() > CUT_S and await client.learn():
                 self.take_trust(client.trust)
             else:
-                await asyncio.sleep(min(left_s, DUE_LOOK_S))
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self._attested_changed.wait(), min(left_s, DUE_LOOK_S))
 
     async def _renewed(self) -> Issued:
         """Get new credentials. Also for a node that was off until its own had ended: a year is no reason to lose a grid.

@@ -12,6 +12,7 @@ from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.foundation.attested import Attested
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.files import directory
 from xtreemos.xtreemfs.directory import State
@@ -21,6 +22,9 @@ from xtreemos.xtreemfs.nodedirectory import NodeDirectory, applied
 
 MRC = {"vo": "demo", "key": "mrc.n1", "value": msgspec.json.encode(MrcRecord(node="n1", address="", keys=()))}
 OSD = {"key": "osd.n2", "value": msgspec.json.encode(OsdRecord(node="n2", address=""))}
+NOTHING = Attested()
+AT_S2 = Attested(site="s2", owner="uni-b", labels=("cheap",))
+BOASTS = OsdRecord(node="n2", address="", site="s1", owner="uni-a", attested=Attested(site="s1", owner="uni-a", labels=("audited",)))
 
 
 def written(monkeypatch, *nodes):
@@ -79,7 +83,42 @@ def test_when_an_object_server_was_heard_is_said_by_who_heard_it(monkeypatch):
     assert abs(rows["osd.n2"].beat_at - time.time()) < 60
 
 
-def ask_for(key, value, *, serves=True):
+@pytest.mark.parametrize(("attested", "site", "owner"), [(AT_S2, "s2", "uni-b"), (NOTHING, "s1", "uni-a")])
+def test_a_disk_has_the_attested_values_of_the_registry_whatever_its_node_writes(monkeypatch, attested, site, owner):
+    """Without attested values, as after an upgrade, the node's own site and owner still serve `--spread`."""
+    rows = {}
+
+    async def put(key, value):
+        rows[key] = msgspec.json.decode(value, type=OsdRecord)
+
+    async def bucket(_fabric, _name):
+        return SimpleNamespace(put=put)
+
+    monkeypatch.setattr(directory, "open_bucket", bucket)
+    ask_for("osd.n2", msgspec.json.encode(BOASTS), attested=attested)
+    assert (rows["osd.n2"].attested, rows["osd.n2"].site, rows["osd.n2"].owner) == (attested, site, owner)
+
+
+def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_no_new_record():
+    async def scene():
+        registry, events = {"n2": NOTHING}, asyncio.Queue()
+        runtime = SimpleNamespace(synced=asyncio.Event(), watchers=set(), clock_record=b"", attested=registry.get)
+        runtime.public = {"osd.n2": msgspec.json.encode(BOASTS)}
+        runtime.synced.set()
+        call = SimpleNamespace(params={"vo": "demo"}, send_event=events.put_nowait, peer=SimpleNamespace(drain=runtime.synced.wait))
+        watch = asyncio.create_task(directory.DirService({"demo": runtime}, "n1").local_methods()["dir.watch"](call))
+        assert applied(State(), *await events.get()).osds["n2"].attested == NOTHING
+        assert await events.get() == "synced"
+        registry["n2"] = AT_S2
+        for tell in runtime.watchers:
+            tell("node.n2", b"")
+        assert applied(State(), *await events.get()).osds["n2"].attested == AT_S2
+        watch.cancel()
+
+    asyncio.run(asyncio.wait_for(scene(), 30))
+
+
+def ask_for(key, value, *, serves=True, attested=NOTHING):
     """Have node n2 ask a core node to write a record."""
 
     async def served_cda():
@@ -87,6 +126,7 @@ def ask_for(key, value, *, serves=True):
             raise TimeoutError
 
     runtime = SimpleNamespace(vo="demo", fabric=None, secrets=object(), nodes={"n2": None}, synced=asyncio.Event(), served_cda=served_cda)
+    runtime.attested = lambda _node: attested
     runtime.synced.set()
     call = SimpleNamespace(caller=Caller("node", vo="demo", name="n2"), params={"key": key, "value": value})
     asyncio.run(directory.DirService({"demo": runtime}, "n1").put_remote(call))

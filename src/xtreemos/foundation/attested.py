@@ -1,0 +1,75 @@
+"""The attributes that a VO's administrator gives a node, and how a query is judged with them. Pure.
+
+Whatever a node says about itself is a hint. Its `site`, `owner` and `labels` come from the VO's registry or from the node's
+certificate, and `node` is the name that its certificate proves.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.errors import UsageError
+from xtreemos.foundation.attributes import tests
+from xtreemos.foundation.query import Query
+
+NAMES: Final = ("site", "owner", "labels")
+LABELS_MAX: Final = 16
+_WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:/+-]{0,63}")
+
+
+class Attested(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The attested attributes of one node. An empty `site` or `owner` was not given; the value is false if nothing was."""
+
+    site: str = ""
+    owner: str = ""
+    labels: tuple[str, ...] = ()
+
+    def __bool__(self) -> bool:
+        return bool(self.site or self.owner or self.labels)
+
+    def facts(self) -> dict[str, Any]:
+        """Return the attributes as a query sees them. A node with any attested value has a list of labels, even an empty one."""
+        if not self:
+            return {}
+        return {name: value for name, value in (("site", self.site), ("owner", self.owner)) if value} | {
+            "labels": list(self.labels)
+        }
+
+    def __str__(self) -> str:
+        parts = [f"{name} {value}" for name, value in (("site", self.site), ("owner", self.owner)) if value]
+        parts += [f"labels {','.join(self.labels)}"] if self.labels else []
+        return ", ".join(parts) or "no site, owner or labels"
+
+
+def checked(values: Attested) -> Attested:
+    """Return the values with sorted, distinct labels. Raises UsageError for a value that a query could not name."""
+    labels = tuple(sorted(set(values.labels)))
+    for word in (*filter(None, (values.site, values.owner)), *labels):
+        if not _WORD.fullmatch(word):
+            raise UsageError(
+                f"{word[:80]!r} cannot be a site, an owner or a label",
+                "use up to 64 letters, digits and _ . : / + -, beginning with a letter or digit",
+            )
+    if len(labels) > LABELS_MAX:
+        raise UsageError(f"a node has at most {LABELS_MAX} labels, not {len(labels)}")
+    return msgspec.structs.replace(values, labels=labels)
+
+
+def named(asked: Query) -> set[str]:
+    """Return the attested attributes that a query names, apart from `node`."""
+    return {test.name for test in tests(asked) if test.name in NAMES}
+
+
+def over(hints: Mapping[str, Any], node: str, values: Attested) -> dict[str, Any]:
+    """Return a node's facts: its hints, with the attested values in place of whatever it claims for them."""
+    return {name: value for name, value in hints.items() if name not in NAMES} | values.facts() | {"node": node}
+
+
+def matches(asked: Query, node: str, values: Attested, hints: Mapping[str, Any] | None = None) -> bool:
+    """Judge a whole query about a node. A node that lacks an attested attribute matches no query that names it, even negated."""
+    facts = over(hints or {}, node, values)
+    return named(asked) <= facts.keys() and asked.matches(facts)
