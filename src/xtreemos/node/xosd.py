@@ -88,6 +88,7 @@ from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.services.authority import Authority
 from xtreemos.node.services.exposing import Door
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
@@ -623,7 +624,7 @@ class Xosd:
             "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),
         }
-        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving, self.reservations)
+        rooms = (self.service, self.moves, Processes(self.jobs), self.displays, self.relay, self.parts, self.serving, self.reservations, Authority(self.vos))
         return self.trees.methods(table | {name: handler for room in rooms for name, handler in room.methods().items()} | own)
 
     def _cda(self, name: str) -> Handler:

@@ -185,6 +185,11 @@ class Service(Record, frozen=True, kw_only=True):
     job: str
     alone: bool = False
 
+    @property
+    def is_public(self) -> bool:
+        """Whether all members may connect, so that a node need not prove for whom it calls."""
+        return self.share in ("vo", "world")
+
     def admits(self, user: PublicUser) -> bool:
         """Tell whether a member may connect."""
         return user.state == "active" and (user.name == self.user or self.share in ("vo", "world", *(f"group:{group}" for group in user.groups)))

@@ -72,7 +72,7 @@ def test_a_submission_counts_only_on_the_node_that_runs_its_job(monkeypatch):
             return [{"job": jobs[0], "node": "n2", "state": state}]
 
         monkeypatch.setattr(rights.JobsClient, "known", known)
-        runtime = SimpleNamespace(fabric=None, verify_submission=lambda record: Submission(spec(detached=True), LOGIN, record))
+        runtime = SimpleNamespace(port=None, verify_submission=lambda record: Submission(spec(detached=True), LOGIN, record))
         return asyncio.run(rights._word(runtime, Asked(job, b"", b"", submission=b"signed"), node))
 
     assert word("n2", "running").detached

@@ -99,7 +99,7 @@ class Agent:
     async def _serve(self) -> None:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets)
-        services = Services(self.pool, detached, self.session.cda.call, self.local.name)
+        services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
         self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config, services=services)
         self.core.offer(self.commands.start)
         handlers = {"cda": self._cda, "files": self._files, "logout": self._logout, "prolong": self._prolong, "sit": self._sit, "whoami": self._whoami}

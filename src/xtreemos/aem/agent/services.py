@@ -16,7 +16,7 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.detached import Detached
-from xtreemos.aem.agent.dialing import Dialer
+from xtreemos.aem.agent.dialing import AskCore, Dialer
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, NodePool
 from xtreemos.aem.agent.ports import Hello
 from xtreemos.aem.agent.tables import has_ended
@@ -50,11 +50,11 @@ def _is_own(port: int, to_port: int) -> bool:
 class Services:
     """Of one log-in; `here`: this machine's node, if it is one."""
 
-    def __init__(self, pool: NodePool, detached: Detached, cda: Cda, here: str) -> None:
+    def __init__(self, pool: NodePool, detached: Detached, cda: Cda, ask_core: AskCore, here: str) -> None:
         self._pool = pool
         self._detached = detached
         self._cda = cda
-        self._dialer = Dialer(pool, here)
+        self._dialer = Dialer(pool, here, ask_core)
 
     async def _records(self) -> dict[str, dict[str, Any]]:
         return {row["name"]: row for row in (await self._cda("services", {}))["services"]}
@@ -140,7 +140,7 @@ class Services:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
-            await self._dialer.join(sock, name, {})
+            await self._dialer.join(sock, name)
         except XosError as error:
             await say(error.line())
 

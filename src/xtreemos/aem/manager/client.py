@@ -130,6 +130,15 @@ class JobsClient:
             if len(page) < FLOW_ROWS_MAX:
                 return jobs
 
+    async def service(self, name: str) -> list[str] | None:
+        """Return the nodes on which one's own jobs of a service are placed; None if the manager is too old to say."""
+        try:
+            return list((await self._ask("service", {"name": name}))["nodes"])
+        except RemoteError as error:
+            if error.code != UsageError.code:
+                raise
+            return None
+
     async def submission(self, job: str) -> JobSpec | None:
         """Return what was submitted as this job or its array; None if the VO's log has dropped it."""
         wire = (await self._ask("submission", {"job": job}))["spec"]

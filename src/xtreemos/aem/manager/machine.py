@@ -614,12 +614,19 @@ class Machine:
                 start = params.get("start")
                 jobs = self._steps.page(event.user, str(params.get("flow")), max(0, start) if isinstance(start, int) else 0, model.FLOW_ROWS_MAX)
                 return {"jobs": [self.view(job) for job in jobs]}
+            case "service":
+                return {"nodes": self._serving(event.user, str(params.get("name")))}
             case "submission":  # the log has it under the asker's own name only
                 self._send.append(ReadSubmission(event.reply, event.user, check_job(str(params.get("job")))))
                 return None
             case "kill":
                 return self._kill(event, self._mine(event, params.get("job")), params.get("signal", model.SIGKILL), tree=params.get("tree") is True)
         raise UsageError(f"the job manager has no method {event.query.method[:40]!r}")
+
+    def _serving(self, user: str, service: str) -> list[str]:
+        """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off."""
+        placed = (job for node in self._nodes.values() for job in node.jobs.values())
+        return sorted({job.row.node for job in placed if (job.row.user, job.need.service) == (user, service) and not job.row.cancelled})
 
     def _mine(self, event: Asked, job_id: Any) -> Job:
         job = self._jobs.get(job_id) if isinstance(job_id, str) else None

@@ -109,7 +109,7 @@ class Door:
             sock.close()
             return
         try:
-            await self._dialer(self._vo).join(_Client(reader, asyncio.StreamWriter(transport, protocol, reader, loop)), self._exposed.service, {})
+            await self._dialer(self._vo).join(_Client(reader, asyncio.StreamWriter(transport, protocol, reader, loop)), self._exposed.service)
         except XosError as error:
             log.info("service %s: %s", self._exposed.service, error)
         finally:

@@ -1,6 +1,6 @@
 """The way from this node's jobs to services. Each name has an address in their /etc/hosts, and the node's rules bring connections to it here.
 
-Where a connection comes from tells its job and user; where it was meant for, the service. The service's node believes a ticket of that user, not us.
+Where a connection comes from tells its job and user; where it was meant for, the service. The service's node believes a core node's proof of that user, not us.
 """
 
 from __future__ import annotations
@@ -15,8 +15,10 @@ import socket
 import struct
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from xtreemos.aem.agent.dialing import Dialer
+from xtreemos.aem.agent.answers import Answers
+from xtreemos.aem.agent.dialing import Dialer, Proofs
 from xtreemos.aem.agent.nodes import NodePool, gather
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
@@ -27,9 +29,11 @@ from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import serviceproof
 from xtreemos.vo.document import Trust
-from xtreemos.vo.model import Service
+from xtreemos.vo.model import SKEW_S, Service
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +63,7 @@ class Reaching:
         self._dialers: dict[str, tuple[Trust, Dialer]] = {}
         self._tickets: dict[tuple[str, str], dict[str, bytes]] = {}
         """By VO and user, then by session, the newest last: each ends with its session."""
+        self._proofs = Answers(serviceproof.LIFE_S - SKEW_S)
         self._joined = Tasks()
         self._open = collections.Counter[tuple[str, str]]()
 
@@ -79,7 +84,7 @@ class Reaching:
         runtime = self._vos[vo]
         if vo not in self._dialers or self._dialers[vo][0] is not runtime.issued.trust:
             pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric))
-            self._dialers[vo] = runtime.issued.trust, Dialer(pool, self._jobs.node)
+            self._dialers[vo] = runtime.issued.trust, Dialer(pool, self._jobs.node, runtime.ask_core)
         return self._dialers[vo][1]
 
     def hosts(self, vo: str) -> tuple[Bind, ...]:
@@ -153,23 +158,44 @@ class Reaching:
             sock.close()
 
         self._open[whose] += 1
-        self._joined.start(self._join(sock, running, record.name), f"{running.key} to {record.name}").add_done_callback(over)
+        self._joined.start(self._join(sock, running, record), f"{running.key} to {record.name}").add_done_callback(over)
 
     def _ticket(self, running: Running) -> bytes:
         if not running.detached:
             kept = self._tickets.get((running.vo, running.user), {})
-            return kept.get(running.sid) or next(reversed(kept.values()), b"")  # another session may have attached to it
-        tasks = (one for one in self._jobs.live.values() if one.array == running.job) if running.attempt == SANDBOX else iter(())
-        return self._jobs.spec_of(next(tasks, running)).files
+            if running.sid in kept or not running.ancestors:
+                return kept.get(running.sid) or next(reversed(kept.values()), b"")  # another session may have attached to it
+        return self._jobs.spec_of(running).files
 
-    async def _join(self, sock: socket.socket, running: Running, name: str) -> None:
+    async def _ask_proof(self, running: Running, name: str) -> Any:
+        word = {"submission": submission_of(self._jobs, running)} if running.detached else {"ticket": self._ticket(running)}
+        return await self._vos[running.vo].ask_core("service.proof", {"name": name, "job": running.job, **word})
+
+    async def _proofs_for(self, running: Running, record: Service) -> Proofs:
+        """Return what says who calls. Nodes of an earlier version neither sign nor read proofs, and take the ticket for files."""
+        if record.is_public:
+            return ()
+        if running.attempt == SANDBOX:
+            running = next((one for one in self._jobs.live.values() if one.array == running.job and one.exit is None), running)
+        ask = functools.partial(self._ask_proof, running, record.name)
+        answer = await self._proofs.get(_proof_key(running, record), ask, serviceproof.LIFE_S / 2)
+        return [*([answer] if answer else []), {"ticket": self._ticket(running)}]
+
+    async def _join(self, sock: socket.socket, running: Running, record: Service) -> None:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         try:
-            await self.dialer(running.vo).join(sock, name, {"ticket": self._ticket(running)})
+            await self.dialer(running.vo).join(sock, record.name, await self._proofs_for(running, record))
         except XosError as error:
+            if not error.retry:
+                self._proofs.forget(_proof_key(running, record))
             running.say(error.line())
             _reset(sock)
+
+
+def _proof_key(running: Running, record: Service) -> tuple[str, str, str, bool, str]:
+    """The programs of one session share a proof, so that an array costs one question."""
+    return running.vo, running.user, running.sid, running.detached, record.name
 
 
 def _reset(sock: socket.socket) -> None:

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.errors import NotFound, PermissionRefused, TryLater
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.tunnel import Tunnel
 from xtreemos.foundation.netsockets import tcp_socket_in
@@ -21,6 +21,7 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import Service
+from xtreemos.vo.serviceproof import verify_proof
 from xtreemos.xtreemfs.ticket import chain_judge, verify_ticket
 
 CONNECT_S = 2.0
@@ -33,6 +34,16 @@ def record_of(runtime: VoRuntime, name: str) -> Service | None:
     """Return what the VO knows of a service."""
     held = runtime.public.get(f"service.{name}")
     return None if held is None else Service.from_bytes(held)
+
+
+def _proven_user(call: ServerCall, runtime: VoRuntime, record: Service) -> str:
+    """Return the user for whom a node calls."""
+    node, proof, ticket = call.caller.name, call.params.get("proof"), call.params.get("ticket")
+    if isinstance(ticket, bytes):
+        judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
+        return verify_ticket(ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge).user
+    proof = proof if isinstance(proof, bytes) else b""
+    return verify_proof(proof, runtime.issued.trust, runtime.revoked, service=record.name, node=node, now=int(time.time()))
 
 
 class Serving:
@@ -81,16 +92,19 @@ class Serving:
     def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
         user = call.caller.name
         if call.caller.kind == "node":
-            if record.share in ("vo", "world"):
+            if record.is_public:
                 return
-            judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
-            user = verify_ticket(bytes(call.params.get("ticket") or b""), vo=runtime.vo, node=user, now_s=time.time(), verify_chain=judge).user
+            try:
+                user = _proven_user(call, runtime, record)
+            except XosError as error:
+                runtime.admission.refuse(str(call.caller), "service.connect", error.message, call.caller.address)
+                raise
         if user not in runtime.users or not record.admits(runtime.users[user]):
             runtime.admission.refuse(str(call.caller), "service.connect", f"{record.name} is not for {user}", call.caller.address)
             raise PermissionRefused(f"service {record.name} is not for {user}", f"{record.user} decides that, by `xos sub --share`")
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`service.connect {name, ticket?}` of a user, or of a node with his ticket for files: EVENT `connected`, then bytes both ways as stream 0."""
+        """`service.connect {name, proof?, ticket?}` of a user or node: EVENT `connected`, then bytes both ways as stream 0. Unless the service is shared with the VO, a node shows a `proof`; one of an earlier version shows a `ticket`."""
         runtime, name = self._vos[call.caller.vo], str(call.params.get("name"))
         record = record_of(runtime, name)
         if record is None:

@@ -15,7 +15,6 @@ import msgspec
 from xtreemos.aem import family
 from xtreemos.aem.jobspec import from_wire
 from xtreemos.aem.manager.client import JobsClient
-from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation.accounts import Account
@@ -68,7 +67,7 @@ class Rights:
         running = self._jobs.live.get(str(call.params.get("attempt")))
         if running is None or running.exit is not None or (running.user, running.vo) != (account.user, account.vo):
             raise NoSuchJob("the job has ended")
-        word = {"submission": self._submission(running)} if running.detached else {"ticket": await self._ticket(running)}
+        word = {"submission": submission_of(self._jobs, running)} if running.detached else {"ticket": await self._ticket(running)}
         params = {"job": running.job, "keys": call.params.get("keys"), "proofs": call.params.get("proofs"), **word}
         runtime = self._vos[running.vo]
         for _ in range(TRIES_EACH * len(runtime.entry.endpoints)):  # a grid is upgraded machine by machine
@@ -79,12 +78,6 @@ class Rights:
                     raise
         raise NoChildren(
             f"the core nodes of VO {running.vo} are of a version in which jobs cannot start jobs", "have their operator update them"
-        )
-
-    def _submission(self, running: Running) -> bytes:
-        return next(
-            (one.record for one in self._jobs.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt),
-            b"",
         )
 
     async def _ticket(self, running: Running) -> bytes:
@@ -169,13 +162,23 @@ class Rights:
         return call.method in ABOUT_ONE and all(family.is_below({"ancestors": one.ancestors}, [call.caller.job]) for one in named)
 
 
+def submission_of(jobs: LocalJobs, running: Running) -> bytes:
+    """Return the signed submission of a detached job that runs on this node."""
+    return next((one.record for one in jobs.store.get(running.vo, running.job, running.user) if one.attempt == running.attempt), b"")
+
+
 async def _word(runtime: VoRuntime, asked: Asked, node: str) -> children.Word:
     """Check that a job's user has started it, and that it runs on `node` now."""
     if not asked.submission:
         return children.open_ticket(asked.ticket, runtime.issued.trust, job=asked.job, node=node, now=int(time.time()))
-    submission = runtime.verify_submission(asked.submission)
-    spec = submission.spec.task(asked.job)
-    views = await JobsClient(FabricPort(runtime.fabric), spec.user, clock_s=time.monotonic).known([spec.job])
+    return await placed_here(runtime, asked.submission, asked.job, node)
+
+
+async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) -> children.Word:
+    """On a core node: check that `record` is the submission of `job`, and that the manager has placed that job on `node`."""
+    submission = runtime.verify_submission(record)
+    spec = submission.spec.task(job)
+    views = await JobsClient(runtime.port, spec.user, clock_s=time.monotonic).known([spec.job])
     if not any(view["node"] == node and view["state"] != "ended" for view in views):
         raise NoChildren(f"job {spec.job} does not run on node {node}")
     return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True)

@@ -111,6 +111,8 @@ class VoRuntime:
         self.folder = folder
         self.issued = issued
         self.fabric = fabric
+        self.port = FabricPort(fabric)
+        """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
         self.revoked = RevocationSet()
         self._chains = ChainCache()

@@ -870,3 +870,16 @@ def test_a_job_whose_copy_is_gone_is_lost_and_begins_anew_only_if_it_may(retry, 
     sent = accept(bench, "n2", 1, said=Said.REFUSED, attempt=2, reason="no copy")
     assert bench.row(1).state is state
     assert [start.arrives for one in orders_of(sent) for start in one.starts] == [""] * retry
+
+
+def test_a_service_is_where_its_users_jobs_are_placed_until_they_are_called_off():
+    bench = Bench()
+    for node in ("n1", "n2", "n3"):
+        bench.beat(node)
+    bench.submit(1, service="wiki", node="n1")
+    bench.submit(2, service="wiki", node="n2", user="bob")
+    bench.submit(3, service="mail", node="n3")
+    bench.submit(4, service="wiki", node="n4")
+    assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": ["n1"]}
+    bench.ask("kill", job=job_name(1))
+    assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": []}

@@ -1,0 +1,83 @@
+"""What a core node attests about services: where one runs, and for which user a node may call it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+from typing import Any
+
+import msgspec
+
+from xtreemos.aem.manager.client import JobsClient
+from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.names import check_service
+from xtreemos.node.jobs.service import guarded
+from xtreemos.node.services.serving import record_of
+from xtreemos.node.tree.rights import placed_here
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.serviceproof import Origin, ServiceProof, sign_proof
+from xtreemos.xtreemfs.ticket import chain_judge, session_behind, verify_ticket
+
+
+class Asked(msgspec.Struct, frozen=True):
+    """Parameters of `service.proof`."""
+
+    name: str
+    job: str = ""
+    submission: bytes = b""
+    ticket: bytes = b""
+
+
+class Authority:
+    """Of one node. It answers only in the VOs of which it is a core node."""
+
+    def __init__(self, vos: Mapping[str, VoRuntime]) -> None:
+        self._vos = vos
+
+    def methods(self) -> dict[str, Handler]:
+        """Return the table for the TLS listener."""
+        return {
+            "service.find": guarded(frozenset({"user", "node"}), self._find),
+            "service.proof": guarded(frozenset({"node"}), self._proof),
+        }
+
+    def _core(self, call: ServerCall) -> VoRuntime:
+        runtime = self._vos[call.caller.vo]
+        if runtime.secrets is None:
+            raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
+        return runtime
+
+    async def _find(self, call: ServerCall) -> Any:
+        """`service.find {name}` of a user or node: `{nodes}`, where the manager has placed the service; `{}` if the manager is too old to say. Core nodes only."""
+        runtime, name = self._core(call), check_service(str(call.params.get("name")))
+        record = record_of(runtime, name)
+        if record is None:
+            return {"nodes": []}
+        nodes = await JobsClient(runtime.port, record.user, clock_s=time.monotonic).service(name)
+        return {} if nodes is None else {"nodes": nodes}
+
+    async def _proof(self, call: ServerCall) -> Any:
+        """`service.proof {name, job?, submission?, ticket?}` of a node that runs a user's program: `{proof}`, by which it calls that service for 10 minutes. Core nodes only."""
+        runtime, node = self._core(call), call.caller.name
+        try:
+            asked = msgspec.convert(call.params, Asked)
+        except msgspec.MsgspecError as error:
+            raise UsageError(f"bad parameters: {error}") from error
+        try:
+            origin = await _origin(runtime, asked, node)
+        except XosError as error:
+            if not error.retry:
+                runtime.admission.refuse(str(call.caller), call.method, error.message, call.caller.address)
+            raise
+        return {"proof": sign_proof(ServiceProof(origin, check_service(asked.name), node, int(time.time())), runtime.issued)}
+
+
+async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> Origin:
+    """Check that a user's program runs on `node`: a detached job by its placement, any other program by the user's ticket for that node."""
+    if asked.submission:
+        word = await placed_here(runtime, asked.submission, asked.job, node)
+        return Origin(word.signer.name, word.signer.sid, word.at, outlives_logout=True)
+    judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
+    holder = verify_ticket(asked.ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+    return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job))
