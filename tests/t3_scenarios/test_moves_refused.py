@@ -13,8 +13,9 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import PermissionRefused, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.criu.fitness import this_machine
+from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.moves import trust
-from xtreemos.node.moves.model import Image
+from xtreemos.node.moves.model import Image, read_image
 from xtreemos.node.moves.service import MoveService
 
 JOB = "jaaaaaaaaaaaa"
@@ -70,16 +71,23 @@ def test_a_node_that_the_owner_has_not_named_hands_in_nothing(kit, words):
 
 
 def test_a_trusted_node_sends_only_jobs_of_its_vo(kit):
-    trust.set_trusted(kit.paths, ["n2"])
+    trust.set_trusted(kit.paths, ["all"])
     assert take(kit, Caller("node", vo="other", name="n2")) == PermissionRefused.code
 
 
 def test_the_owners_rules_hold_for_what_arrives(kit):
-    trust.set_trusted(kit.paths, ["n2"])
+    trust.set_trusted(kit.paths, ["all"])
     kit.refusal = XosError("not at night")
     assert take(kit, N2) == kit.refusal.code
 
 
 def test_an_image_names_no_file_outside_its_folder(kit):
-    trust.set_trusted(kit.paths, ["n2"])
+    trust.set_trusted(kit.paths, ["all"])
     assert take(kit, N2, msgspec.structs.replace(IMAGE, members=(("../spec", 1),))) == "bad-image"
+
+
+def test_an_image_cannot_pass_for_an_empty_one_by_having_only_empty_files():
+    """A label of no bytes is taken from any node, because nothing of it reaches CRIU."""
+    assert read_image(msgspec.msgpack.encode(msgspec.structs.replace(IMAGE, members=(("a", 0), ("b", 1))))).size_bytes == 1
+    with pytest.raises(BadImage, match="are empty"):
+        read_image(msgspec.msgpack.encode(msgspec.structs.replace(IMAGE, members=(("a", 0),))))

@@ -7,27 +7,56 @@ from typing import Annotated
 import typer
 
 from xtreemos.cli import context
-from xtreemos.errors import RemoteError, UsageError
-from xtreemos.names import check_node
+from xtreemos.errors import RemoteError, Unreachable, UsageError
+
+_NAMED = {
+    "member": "  {node} is the machine that has this name in VO {vo} now",
+    "gone": "  {node} of VO {vo} has left; to trust a new machine of that name, type the list again",
+    "awaited": "  {node} is not known yet: it will be the first machine to join under this name",
+}
 
 
 def trust(
-    nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE...]", help="In place of what was said before.")] = None,
+    nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE[@VO]...]", help="In place of what was said before.")] = None,
+    default: Annotated[bool, typer.Option("--default", help="Forget what was said before.")] = False,
 ) -> None:
     """Say from which machines this one takes running programs and checkpoints. Their owners could become root here: name only those whom you trust so far."""
     from xtreemos.node.config import load_node
-    from xtreemos.node.moves.trust import ALL, set_trusted, trusted
+    from xtreemos.node.moves.trust import ALL, check_word, read_wish, set_trusted
 
     context.need_root()
     paths = context.node_paths()
     load_node(paths)
+    if nodes and default:
+        raise UsageError("--default takes no names", "write: xos trust --default")
     if nodes and "none" in nodes and len(nodes) > 1:
         raise UsageError("`none` stands alone", "write: xos trust none")
-    if nodes:
-        set_trusted(paths, [check_node(node) for node in nodes if node != "none"])
-    words = trusted(paths)
-    whom = "all machines of its VOs" if ALL in words else ", ".join(words) or "no other machine"
-    print(f"this machine takes running programs from {whom}")
+    words = [check_word(node) for node in nodes or () if node != "none"]
+    if words and ALL not in words:
+        context.run(_named_machines(words))
+    if nodes or default:
+        set_trusted(paths, None if default else words)
+    wish = read_wish(paths)
+    whom = "all machines of its VOs" if ALL in wish.words else ", ".join(wish.words) or "no other machine"
+    print(f"this machine takes running programs from {whom}" + (" (the default)" if wish.is_default else ""))
+    if wish.words and ALL not in wish.words:
+        for row in context.run(_named_machines([])):
+            print(_NAMED[row["state"]].format(**row))
+
+
+async def _named_machines(check: list[str]) -> list[dict[str, str]]:
+    """Ask the daemon which machines the owner's names stand for. A daemon that is down or of an earlier version binds them at its next start."""
+    from xtreemos.fabric.rpc import NoSuchMethod
+
+    try:
+        rows: list[dict[str, str]] = await context.admin_call("trust", {"check": check})
+    except Unreachable:
+        return []
+    except RemoteError as error:
+        if error.code != NoSuchMethod.code:
+            raise
+        return []
+    return rows
 
 
 def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False) -> None:

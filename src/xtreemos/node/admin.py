@@ -95,6 +95,7 @@ class Admin:
             "vo.joined": self._vo_joined,
             "leave": self._leave,
             "pause": self._pause,
+            "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,
             "vo.backup": self._vo_backup,
@@ -287,6 +288,11 @@ class Admin:
         for detached in self.node.detached.values():
             detached.wake()  # its manager hears of it at once
         return await self.node.moves.handing.clear() if paused else []
+
+    async def _trust(self, call: ServerCall) -> Any:
+        """`trust {check?}` of root: the machines that `xos trust` has named, as rows `{node, vo, state}`. Refused if a name in `check` is ambiguous."""
+        self.node.moves.trust.check_unambiguous(str(word) for word in call.params.get("check") or ())
+        return self.node.moves.trust.rows()
 
     async def _move_away(self, call: ServerCall) -> Any:
         """`move_away {vo}` of root: tries once to move each job of a VO to another node. Answers as `pause`."""

@@ -233,7 +233,7 @@ class Xosd:
         network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
         network |= {"serves": self.nets is not None}
         own[holds.FACT] = list(self.reservations.labels(vo))
-        return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(), "trees": True}
+        return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(vo), "trees": True}
 
     def _is_shut(self, vo: str) -> bool:
         """Tell whether others cannot reach this node at its address. A program that comes all the same has come, and is taken."""

@@ -214,6 +214,7 @@ class Machines:
                 joined_at=node.joined_at,
                 ssh_host_key=ssh_host_key or (shown.ssh_host_key if shown else ""),
                 attested=node.attested,
+                owner_key=node.owner,
             )
 
         while (held := await registry.nodes.get(name)) != told:

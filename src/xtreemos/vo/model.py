@@ -230,6 +230,8 @@ class PublicNode(Record, frozen=True, kw_only=True):
     joined_at: int
     ssh_host_key: str = ""
     attested: Attested = Attested()
+    owner_key: str = ""
+    """`Node.owner`; empty if a core node of an earlier version wrote this record."""
 
 
 class TokenRecord(Record, frozen=True, kw_only=True):

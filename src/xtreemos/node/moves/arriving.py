@@ -24,9 +24,10 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.orphans import KEEP_ENDED_S
 from xtreemos.node.jobs.refusals import NodeFull
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import members, trust
+from xtreemos.node.moves import members
 from xtreemos.node.moves.model import Image, read_image
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.moves.trust import Trust
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +38,8 @@ WAITS_S = KEEP_ENDED_S
 class Arriving:
     """Takes jobs of other nodes."""
 
-    def __init__(self, saver: Saver) -> None:
+    def __init__(self, saver: Saver, trust: Trust) -> None:
+        self._trust = trust
         self._saver = saver
         self._jobs = saver.jobs
         self._beside = Tasks()
@@ -47,7 +49,7 @@ class Arriving:
 
         `image` is without files. After the EVENT `{type: "ready"}` the caller sends the whole one as an EVENT, and its files as DATA.
         """
-        trust.check(self._jobs.paths, self._jobs.node, call.caller.name)
+        self._trust.check_sender(call.caller)
         about = read_image(bytes(call.params.get("image") or b""))
         attempt, word = int(call.params.get("attempt") or 0), str(call.params.get("arrives") or "")
         if about.spec.vo != call.caller.vo or attempt < 2 or not word:

@@ -18,10 +18,11 @@ from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import Restore
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import shelf, trust, volume
+from xtreemos.node.moves import shelf, volume
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
+from xtreemos.node.moves.trust import Trust
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.statement import check_signature, sign_statement
@@ -76,6 +77,7 @@ class Checkpoints:
         self._saver = saver
         self._jobs = saver.jobs
         self._vos = vos
+        self._trust = Trust(saver.jobs.paths, saver.jobs.node, vos)
 
     async def shelf(self, whose: Whose) -> Shelf:
         """Return where a user's checkpoints are put."""
@@ -167,14 +169,14 @@ class Checkpoints:
         label, statement = shelf.label_of(record)
         runtime = self._vos[whose.vo]
         try:
-            signer, _issued_at = verify_node_x509(statement.chain, runtime.issued.trust, int(label.made_at))
+            signer, issued_at = verify_node_x509(statement.chain, runtime.issued.trust, int(label.made_at))
         except XosError as error:
             raise BadImage(f"checkpoint {label.id} was made by no node that VO {whose.vo} knows") from error
         check_signature(statement, shelf.DOMAIN, what="checkpoint", refuse=BadImage)
         if (label.user, label.vo) != (whose.user, whose.vo):
             raise BadImage(f"checkpoint {label.id} is not yours")
-        if label.size_bytes:  # else nothing of it reaches CRIU
-            trust.check(self._jobs.paths, self._jobs.node, signer.name, is_member=signer.name in runtime.nodes)
+        if label.size_bytes:  # else nothing of it reaches CRIU: an image of no bytes has no members
+            self._trust.check_signer(signer, statement.chain[0], issued_at)
         return label
 
     # -- keeping house ---------------------------------------------------------------------------------------------------

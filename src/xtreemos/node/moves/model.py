@@ -64,4 +64,6 @@ def read_image(data: bytes) -> Image:
         raise BadImage("the job was saved by a newer version of XtreemOS", "upgrade this node")
     if not all(MEMBER.fullmatch(name) and size >= 0 for name, size in image.members):
         raise BadImage("the saved job names a file that none has")
+    if image.members and not image.size_bytes:
+        raise BadImage("the files of the saved job are empty")
     return image

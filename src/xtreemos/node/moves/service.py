@@ -15,7 +15,7 @@ from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
-from xtreemos.node.moves import checkpoints, trust
+from xtreemos.node.moves import checkpoints
 from xtreemos.node.moves.arriving import Arriving
 from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.handing import Handing
@@ -24,6 +24,7 @@ from xtreemos.node.moves.leaving import Leaving
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import part_name
 from xtreemos.node.moves.together import PartSaving
+from xtreemos.node.moves.trust import Trust
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -40,17 +41,19 @@ class MoveService:
         self.checkpoints = Checkpoints(self.saver, vos)
         self.leaving = Leaving(self.saver, vos, manager_follows)
         self.handing = Handing(self.saver, self.leaving)
-        self._arriving = Arriving(self.saver)
+        self.trust = Trust(jobs.paths, jobs.node, vos)
+        self._arriving = Arriving(self.saver, self.trust)
         self._keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
 
-    def facts(self) -> dict[str, Any]:
-        """Return what this node says of itself about moves."""
-        return {"checkpoints": not self.saver.trouble, "trusts": trust.trusted(self._jobs.paths), "busy": self.handing.busy}
+    def facts(self, vo: str) -> dict[str, Any]:
+        """Return what this node says of itself in a VO about moves."""
+        return {"checkpoints": not self.saver.trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
 
     async def run(self) -> None:
         """See to what is due, for ever."""
         await self._jobs.wait_life()
         while True:
+            self.trust.look()
             self._keeping.look()
             await self._arriving.look()
             await asyncio.sleep(LOOK_S if self._jobs.live else IDLE_LOOK_S)

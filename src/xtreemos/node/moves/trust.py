@@ -1,19 +1,39 @@
-"""From which other machines this one takes running programs: its owner's word, in a file of the node. At first from none.
+"""The owner's wish about the machines from which this one accepts running programs and checkpoints: `xos trust`.
 
-CRIU restores as root and believes its images. So whoever may send one can become root here, which being in the same VO must not be enough for.
+The command writes the owner's words to `node/trusts`. A name is unique only within one VO, and is free again when its machine is removed.
+The daemon therefore binds each name to the machine that has it, by the VO's root and the machine's owner key, and keeps that in
+`node/trusts.json`. Which machine has a name is the word of the VO's core nodes.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import logging
+import re
+import time
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING, Final
 
-from xtreemos.errors import PermissionRefused
-from xtreemos.foundation.facts import read_tags
+import msgspec
+
+from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import formats
+from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.names import check_node, check_vo
 
-ALL = "all"
+if TYPE_CHECKING:
+    from xtreemos.node.vo.runtime import VoRuntime
+
+log = logging.getLogger(__name__)
+
+ALL: Final = "all"
+DEFAULT: Final[tuple[str, ...]] = ()
+"""The wish of an owner who has never typed `xos trust`: `()` for no other machine, `(ALL,)` for all machines of the node's VOs."""
+
+_STAMP = re.compile(r"^# typed at (\d+\.\d+)$", re.MULTILINE)
 
 
 class NotTrusted(PermissionRefused):
@@ -22,25 +42,210 @@ class NotTrusted(PermissionRefused):
     code = "not-trusted"
 
 
+class Wish(msgspec.Struct, frozen=True):
+    """The owner's words: ALL, `NODE` or `NODE@VO`. `stamp` tells one `xos trust` from the next; it is empty in files of earlier versions."""
+
+    words: tuple[str, ...]
+    stamp: str = ""
+    typed_at: float = 0.0
+    is_default: bool = False
+
+
+class Member(msgspec.Struct, frozen=True, kw_only=True):
+    """A machine in one VO. `root` is the VO's fingerprint. `key` is the owner key; core nodes of earlier versions do not publish it."""
+
+    name: str
+    vo: str
+    root: str
+    key: str
+    joined_at: int
+
+    def is_named(self, word: str) -> bool:
+        """Tell whether one of the owner's words can mean this machine."""
+        return word in (self.name, f"{self.name}@{self.vo}")
+
+    def is_same(self, other: Member) -> bool:
+        """Tell whether both are one machine in one VO. Without keys, the time of joining tells it from a later one of its name."""
+        same_machine = self.key == other.key if self.key and other.key else self.joined_at == other.joined_at
+        return same_machine and (self.name, self.root) == (other.name, other.root)
+
+
+class Bindings(msgspec.Struct, frozen=True):
+    """The machines that each word of the wish with this `stamp` stands for."""
+
+    stamp: str
+    machines: dict[str, list[Member]]
+
+
+# -- the owner's words ---------------------------------------------------------------------------------------------------
+
+
 def _path(paths: NodePaths) -> Path:
     return paths.private / "trusts"
 
 
-def trusted(paths: NodePaths) -> list[str]:
-    """Return the names of nodes, or ALL for those of every VO that this one is in."""
-    return read_tags(_path(paths))
+def _bindings_path(paths: NodePaths) -> Path:
+    return paths.private / "trusts.json"
 
 
-def set_trusted(paths: NodePaths, words: Iterable[str]) -> None:
-    """Write the owner's word down; it counts at once."""
-    write_atomically(_path(paths), "".join(f"{word}\n" for word in words).encode())
+def check_word(word: str) -> str:
+    """Return a word that is `NODE` or `NODE@VO`. Raises UsageError."""
+    node, at, vo = word.partition("@")
+    return f"{check_node(node)}@{check_vo(vo)}" if at else check_node(node)
 
 
-def check(paths: NodePaths, own: str, other: str, *, is_member: bool = True) -> None:
-    """Raise NotTrusted unless node `own` restores what node `other` has saved. One that is in the VO no more has to be named."""
-    words = trusted(paths)
-    if other != own and other not in words and not (ALL in words and is_member):
-        raise NotTrusted(f"node {own} takes no running programs from node {other}", f"its owner can say: xos trust {other}")
+def read_wish(paths: NodePaths) -> Wish:
+    """Return the owner's wish. A file that cannot be read allows nothing."""
+    try:
+        text, changed_at = _path(paths).read_text(errors="replace"), _path(paths).stat().st_mtime
+    except FileNotFoundError:
+        return Wish(DEFAULT, is_default=True)
+    except OSError:
+        return Wish(())
+    words = sorted({word for line in text.splitlines() for word in line.partition("#")[0].split()})
+    stamp = _STAMP.search(text)
+    return Wish(tuple(words), stamp[1], float(stamp[1])) if stamp else Wish(tuple(words), "", changed_at)
+
+
+def set_trusted(paths: NodePaths, words: Iterable[str] | None) -> None:
+    """Write the owner's words down, or with None return to the default. It counts at once, and all names are bound anew."""
+    if words is None:
+        _path(paths).unlink(missing_ok=True)
+    else:
+        write_atomically(_path(paths), "".join(f"{line}\n" for line in (f"# typed at {time.time():.6f}", *words)).encode())
+    _bindings_path(paths).unlink(missing_ok=True)  # its stamp has made it void already, unless it is damaged
+
+
+# -- names become machines -----------------------------------------------------------------------------------------------
+
+
+def bind(
+    wish: Wish, bound: Mapping[str, list[Member]], members: Sequence[Member], *, own: str, complete: bool
+) -> dict[str, list[Member]]:
+    """Return the machines that each word stands for. Pure; a binding is never replaced.
+
+    A word means the machines that the owner could see under that name when typing it. If there was none, it means the first one
+    to appear, which can only be told when `members` is `complete`: when it has the machines of all VOs.
+    """
+    here_since = {one.root: one.joined_at for one in members if one.name == own}
+
+    def visible_at(one: Member) -> int:
+        return max(one.joined_at, here_since.get(one.root, 0))
+
+    result = {}
+    for word in wish.words:
+        known = bound.get(word, [])
+        found = sorted((one for one in members if one.is_named(word) and all(one.vo != old.vo for old in known)), key=visible_at)
+        first = found[:1] if not known and (complete or "@" in word) else []
+        result[word] = known + ([one for one in found if visible_at(one) <= wish.typed_at] or first)
+    return result
+
+
+def _members(vos: Mapping[str, VoRuntime]) -> list[Member]:
+    return [
+        Member(name=node.name, vo=vo, root=runtime.issued.trust.root_sha256.hex(), key=node.owner_key, joined_at=node.joined_at)
+        for vo, runtime in vos.items()
+        if runtime.synced.is_set()
+        for node in runtime.nodes.values()
+    ]
+
+
+class Trust:
+    """Applies the owner's wish in the daemon of node `own`."""
+
+    def __init__(self, paths: NodePaths, own: str, vos: Mapping[str, VoRuntime]) -> None:
+        self._paths = paths
+        self._own = own
+        self._vos = vos
+        self._file = _bindings_path(paths)
+        self._trouble = ""
+
+    def _bound(self, wish: Wish) -> dict[str, list[Member]]:
+        """Bind the names that can be bound by now. A binding counts only when it is on the disk."""
+        if not wish.words or ALL in wish.words:
+            return {}
+        try:
+            kept = formats.from_json(self._file, self._file.read_bytes(), Bindings) if self._file.exists() else None
+            before = kept.machines if kept is not None and kept.stamp == wish.stamp else {}
+            complete = all(runtime.synced.is_set() for runtime in self._vos.values())
+            bound = bind(wish, before, _members(self._vos), own=self._own, complete=complete)
+            if bound != before:
+                write_atomically(self._file, formats.to_json(Bindings(wish.stamp, bound)))
+        except (OSError, msgspec.DecodeError, formats.NewerFormat) as error:
+            if str(error) != self._trouble:
+                log.warning("%s cannot be used, so no named machine is trusted: %s", self._file, error)
+            self._trouble = str(error)
+            return {}
+        return bound
+
+    def look(self) -> None:
+        """Bind the names whose machines have appeared, before another machine can take such a name."""
+        self._bound(read_wish(self._paths))
+
+    def accepted(self, vo: str) -> list[str]:
+        """Return the names of the machines of a VO whose programs this one accepts now, or ALL."""
+        wish = read_wish(self._paths)
+        if ALL in wish.words:
+            return [ALL]
+        named = [one for machines in self._bound(wish).values() for one in machines if one.vo == vo]
+        return sorted({one.name for one in _members(self._vos) if any(one.is_same(old) for old in named)}) if named else []
+
+    def rows(self) -> list[dict[str, str]]:
+        """Return `{node, vo, state}` for each name of the wish. `state` is `member`, `gone`, or `awaited`: no machine has had the name yet."""
+        wish, members = read_wish(self._paths), _members(self._vos)
+        bound = self._bound(wish)
+        rows = []
+        for word in wish.words:
+            machines = bound.get(word, [])
+            rows += [
+                {"node": one.name, "vo": one.vo, "state": "member" if any(map(one.is_same, members)) else "gone"}
+                for one in machines
+            ]
+            rows += [] if machines else [{"node": word, "vo": "", "state": "awaited"}]
+        return rows
+
+    def check_unambiguous(self, words: Iterable[str]) -> None:
+        """Raise UsageError if different machines in this node's VOs have one of these names."""
+        members = _members(self._vos)
+        for word in words:
+            found = [one for one in members if one.is_named(word)]
+            if len({one.key or one.vo for one in found}) > 1:
+                choices = " or ".join(sorted(f"{one.name}@{one.vo}" for one in found))
+                raise UsageError(f"more than one VO of this machine has a node {word}", f"write {choices}")
+
+    def _check_named(self, vo: str, name: str) -> None:
+        if not {ALL, name} & set(self.accepted(vo)):
+            word = f"{name}@{vo}" if len(self._vos) > 1 else name
+            raise NotTrusted(f"node {self._own} takes no running programs from node {name}", f"its owner can say: xos trust {word}")
+
+    def check_sender(self, caller: Caller) -> None:
+        """Raise NotTrusted unless this node accepts a job that moves here from `caller`, a node that its VO admits now."""
+        if caller.name == self._own:
+            raise NotTrusted(f"node {self._own} takes no running programs from another machine with its own name")
+        self._check_named(caller.vo, caller.name)
+
+    def check_signer(self, signer: Caller, certificate: bytes, issued_at: int) -> None:
+        """Check the node that has signed a checkpoint with the key of `certificate`.
+
+        The signer chooses the date of a label, and a revocation is forgotten when the certificate has expired. So the certificate
+        must belong to a machine that has been in the VO ever since it was issued.
+
+        Raises:
+            BadImage: the key is void, on every node.
+            NotTrusted: another node may accept the checkpoint.
+        """
+        runtime = self._vos[signer.vo]
+        node = runtime.nodes.get(signer.name)
+        is_member = node is not None and issued_at >= node.joined_at
+        if runtime.revoked.is_revoked("", signer.name, issued_at, "node") or (runtime.synced.is_set() and not is_member):
+            raise BadImage(
+                f"the checkpoint was saved by node {signer.name}, which has left VO {signer.vo} since or was removed from it"
+            )
+        if runtime.has_held(certificate):
+            return
+        if not is_member:
+            raise NotTrusted(f"node {self._own} does not know the machines of VO {signer.vo} yet", "try again")
+        self._check_named(signer.vo, signer.name)
 
 
 def query(own: str) -> str:

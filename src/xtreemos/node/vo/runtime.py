@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import hashlib
 import logging
 import random
 import ssl
@@ -77,6 +78,7 @@ CUT_S = 10.0
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
+_FORMER_FILE = "former-certificates"
 
 
 def save_credential(folder: Path, issued: Issued) -> None:
@@ -92,6 +94,10 @@ def load_credential(folder: Path) -> Issued:
         return unpack(path.read_bytes())
     except (OSError, ValueError) as error:  # msgspec's and cryptography's errors are ValueErrors, too
         raise BadKeyFile(f"this node's credentials in {path} cannot be read", "join the VO again with a new token") from error
+
+
+def _digest(certificate: bytes) -> bytes:
+    return hashlib.sha256(certificate).hexdigest().encode()
 
 
 def with_newest(issued: Issued, trust: Trust) -> Issued:
@@ -396,8 +402,10 @@ class VoRuntime:
 
     def _take(self, issued: Issued) -> None:
         """Use and keep these credentials and what they say of the VO."""
-        self.issued = issued
+        before, self.issued = self.issued.credentials.x509[0], issued
         try:
+            if before != issued.credentials.x509[0]:
+                write_atomically(self.folder / _FORMER_FILE, b"\n".join([*self._former(), _digest(before), b""]))
             save_credential(self.folder, issued)
         except OSError as error:  # a full disk: those that are there are good for as long again
             log.warning("VO %s: this node's new credentials cannot be written down: %s", self.vo, error)
@@ -407,6 +415,14 @@ class VoRuntime:
             self.take_secrets(msgspec.structs.replace(self.secrets, document=issued.trust.signed))
         if self._on_renewed is not None:
             self._on_renewed()
+
+    def _former(self) -> list[bytes]:
+        path = self.folder / _FORMER_FILE
+        return path.read_bytes().split() if path.exists() else []
+
+    def has_held(self, certificate: bytes) -> bool:
+        """Tell whether a certificate is or was this machine's own. Its name does not prove that: a core node can issue any name."""
+        return certificate == self.issued.credentials.x509[0] or _digest(certificate) in self._former()
 
     def take_secrets(self, secrets: VoSecrets) -> None:
         """On a core node: issue by these keys from now on, unless the VO's document in them has others."""
