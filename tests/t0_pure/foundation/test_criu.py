@@ -4,6 +4,7 @@ import contextlib
 import io
 import tarfile
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -94,3 +95,39 @@ def test_a_unix_socket_is_in_the_way_if_its_server_is_outside():
 def test_a_program_goes_on_only_where_all_is_that_it_may_count_on(here, why):
     saved_on = fitness.Machine("x86_64", "debian 12", (6, 8), frozenset({"avx2"}))
     assert fitness.misfit(saved_on, replace(saved_on, **here)) == why
+
+
+AVX2 = fitness.Machine("x86_64", "debian 12", (6, 8), frozenset({"avx2"}), frozenset({"pku"}), 2696, 0x207)
+AMX = replace(AVX2, flags=frozenset({"avx2", "avx512f", "amx_tile"}), xsave_bytes=11008, xsave_mask=0x602E7)
+
+
+class ReleasedMachine(msgspec.Struct):
+    arch: str
+    os: str
+    kernel: tuple[int, ...]
+    flags: frozenset[str]
+
+
+@pytest.mark.parametrize(
+    ("here", "why"),
+    [
+        (replace(AVX2, more_flags=frozenset({"pku", "clwb"})), ""),
+        (AMX, "its processor saves its registers in 11008 bytes, not 2696"),
+        (replace(AVX2, xsave_mask=0x7), "its processor lacks registers (XSAVE components 0x200)"),
+        (replace(AVX2, more_flags=frozenset()), "its processor lacks pku"),
+    ],
+)
+def test_a_program_goes_on_only_on_a_processor_with_the_same_register_area(here, why):
+    assert fitness.misfit(AVX2, here) == why
+
+
+def test_this_version_and_a_released_one_accept_each_others_processor():
+    here = fitness.this_machine()
+    released = msgspec.msgpack.decode(msgspec.msgpack.encode(here), type=ReleasedMachine)
+    assert not released.flags & fitness.MORE_INSTRUCTIONS
+    assert fitness.misfit(msgspec.msgpack.decode(msgspec.msgpack.encode(released), type=fitness.Machine), here) == ""
+
+
+def test_the_register_area_of_this_machine_agrees_with_its_flags():
+    here = fitness.this_machine()
+    assert (here.xsave_bytes >= 576, bool(here.xsave_mask & 0x4)) == ("xsave" in here.flags, "avx" in here.flags)
