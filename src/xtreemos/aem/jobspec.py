@@ -13,6 +13,7 @@ import msgspec
 
 from xtreemos.aem.course import Course
 from xtreemos.errors import UsageError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
@@ -157,6 +158,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     input: Input | None = None
     files: bytes = b""
     """A detached job's ticket for the user's files (`xtreemfs.ticket`)."""
+    volumes: filescope.Scope | None = None
+    """The only volumes that it may use (`--files`); None: all that its user can reach. With a scope, `where` asks for `filescope.FACT`."""
     lost_after_s: float | None = None
     """A detached job without `retry` ends as lost when its node was silent for so long; None: the manager's own limit."""
     keep_s: float | None = None
@@ -213,6 +216,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"--keep is below {KEEP_S_MIN:g}s", "write for example --keep 10m")
         if self.course and not (self.detached and (self.retry or not self.course.always)):
             raise BadSpec("only a detached job waits for others, and only one with retry is kept alive")
+        if self.volumes is not None:
+            filescope.check(self.volumes)
         if self.service:
             check_service(self.service)
         if self.reservation:

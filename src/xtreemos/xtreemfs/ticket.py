@@ -17,6 +17,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.filescope import Scope
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.model import JOB_S_MAX, SKEW_S
@@ -31,6 +32,7 @@ RECORD_BYTES_MAX = 16 * 1024
 JOB_LIFE_S = JOB_S_MAX
 """A detached job that lives longer loses its files; its user submits it again or logs in on its node."""
 
+FIRST_FIELDS = 6  # of a ticket: those that every version knows
 SESSIONS_KEPT = 256
 
 VerifyChain = Callable[[Sequence[bytes], int, bool], tuple[Caller, int]]
@@ -50,7 +52,10 @@ def chain_judge(trust: Callable[[], Trust], revoked: RevocationSet) -> VerifyCha
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What is signed. Times in seconds since 1970; `job` is empty for a session's ticket, which ends with its certificate."""
+    """What is signed. Times in seconds since 1970; `job` is empty for a session's ticket, which ends with its certificate.
+
+    `volumes` limits the ticket to a file scope. It is encoded only if it is set, and older versions refuse a ticket that has it.
+    """
 
     vo: str
     user: str
@@ -58,6 +63,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     issued_at: int
     expires_at: int
     job: str = ""
+    volumes: Scope | None = None
 
 
 class Holder(msgspec.Struct, frozen=True):
@@ -73,7 +79,9 @@ class Holder(msgspec.Struct, frozen=True):
 
 def sign_ticket(ticket: Ticket, chain_der: Sequence[bytes], key: ec.EllipticCurvePrivateKey) -> bytes:
     """Return the record of `ticket` signed by the session's key."""
-    return sign_statement(DOMAIN, msgspec.msgpack.encode(ticket), chain_der, key)
+    fields = msgspec.structs.astuple(ticket)
+    body = msgspec.msgpack.encode(fields[:FIRST_FIELDS] if ticket.volumes is None else fields)
+    return sign_statement(DOMAIN, body, chain_der, key)
 
 
 def peek_ticket(record: bytes) -> Ticket:

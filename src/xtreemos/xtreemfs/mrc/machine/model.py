@@ -11,6 +11,7 @@ from typing import Final, Literal
 
 import msgspec
 
+from xtreemos.foundation import filescope
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.filetimes import after
 from xtreemos.xtreemfs.model import NUMBER_BITS, Attr, Layout, Untold, VolumePolicy, VolumeRecord
@@ -23,8 +24,8 @@ XATTRS_BYTES_MAX: Final = 1 << 20  # names and values of one inode together
 LIST_BYTES_MAX: Final = 64 * 1024  # names of one inode as listxattr gives them: the kernel takes no more
 PURGE_KEYS: Final = 512  # keys deleted by one purge command: a removed volume never holds up others for long
 CLIENT_BYTES: Final = 32  # of a session id
-VOLUME_NAME: Final = r"[a-z0-9_][a-z0-9._-]{0,62}"
-HOME_PREFIX: Final = "home-"
+VOLUME_NAME: Final = filescope.VOLUME_NAME
+HOME_PREFIX: Final = filescope.HOME_PREFIX
 
 LINKABLE: Final = 1  # flag of an inode made by O_TMPFILE: link may give it its first name
 HAS_XATTRS: Final = 2  # flag: rows under the inode's xattr prefix may exist

@@ -1,0 +1,102 @@
+"""File scopes: the volumes that a job may use, as `--files results:rw,home:ro` names them. Pure.
+
+A scope maps volume names to "ro" or "rw". None stands for no limit: every volume that the user can reach.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping
+from typing import Final, Literal, TypeAlias
+
+from xtreemos.errors import UsageError
+
+Mode: TypeAlias = Literal["ro", "rw"]
+Scope: TypeAlias = dict[str, Mode]
+
+VOLUME_NAME: Final = r"[a-z0-9_][a-z0-9._-]{0,62}"
+HOME_PREFIX: Final = "home-"
+CHECKPOINTS_PREFIX: Final = "checkpoints-"
+VOLUMES_MAX: Final = 32
+FACT: Final = "file_scopes"
+"""The attribute of nodes that enforce scopes. A job with a scope asks for it, so older nodes never get that job."""
+NOTHING: Final = "none"
+_EXAMPLE: Final = "write for example --files results:rw,home:ro, or --files none"
+
+
+def parse(text: str, user: str) -> Scope:
+    """Return the scope that `--files` names; `home` stands for the home of `user`. Raises UsageError."""
+    scope: Scope = {}
+    for word in text.split(",") if text != NOTHING else ():
+        name, _colon, mode = word.strip().rpartition(":")
+        if not name or mode not in ("ro", "rw"):
+            raise UsageError(f"--files: {word[:80]!r} is not VOLUME:ro or VOLUME:rw", _EXAMPLE)
+        name = home_of(user) if name == "home" else name
+        if name in scope:
+            raise UsageError(f"--files names volume {name[:80]} twice")
+        scope[name] = "rw" if mode == "rw" else "ro"
+    return check(scope)
+
+
+def check(scope: Scope) -> Scope:
+    """Return `scope` if its names and its size are valid. Raises UsageError."""
+    if len(scope) > VOLUMES_MAX:
+        raise UsageError(f"--files names more than {VOLUMES_MAX} volumes")
+    for name in scope:
+        if not re.fullmatch(VOLUME_NAME, name):
+            raise UsageError(f"--files: {name[:80]!r} is not the name of a volume", "`xos fs volumes` lists them")
+    return scope
+
+
+def text_of(scope: Mapping[str, Mode]) -> str:
+    """Return a scope as `--files` takes it. Equal scopes have equal texts."""
+    return ",".join(f"{name}:{mode}" for name, mode in sorted(scope.items())) or NOTHING
+
+
+def home_of(user: str) -> str:
+    """Return the name of a user's home volume."""
+    return f"{HOME_PREFIX}{user}"
+
+
+def mode_in(scope: Mapping[str, Mode] | None, volume: str) -> Mode | None:
+    """Return how a scope allows a volume to be used; None if it does not."""
+    return "rw" if scope is None else scope.get(volume)
+
+
+def is_within(inner: Mapping[str, Mode] | None, outer: Mapping[str, Mode] | None) -> bool:
+    """Tell whether `inner` allows nothing that `outer` does not."""
+    if inner is None:
+        return outer is None
+    return all(mode_in(outer, name) in (mode, "rw") for name, mode in inner.items())
+
+
+def union(scopes: Iterable[Mapping[str, Mode] | None]) -> Scope | None:
+    """Return the narrowest scope that contains all of `scopes`."""
+    together: Scope = {}
+    for scope in scopes:
+        if scope is None:
+            return None
+        together |= {name: mode for name, mode in scope.items() if together.get(name) != "rw"}
+    return together
+
+
+def checkpoints_of(user: str, scope: Mapping[str, Mode] | None) -> str:
+    """Return the name of the volume that holds the checkpoints of a user's jobs with this scope.
+
+    Each scope has a volume of its own. A checkpoint holds a job's memory and old contents of its files, and its notes say
+    what a restart writes back: a node must get neither for jobs with other volumes.
+    """
+    if scope is None:
+        return f"{CHECKPOINTS_PREFIX}{user}"
+    return f"{CHECKPOINTS_PREFIX}{user}.{hashlib.sha256(text_of(scope).encode()).hexdigest()[:19]}"
+
+
+def is_checkpoints_of(user: str, volume: str) -> bool:
+    """Tell whether a volume has a name that `checkpoints_of` gives for this user."""
+    return volume.partition(".")[0] == checkpoints_of(user, None)
+
+
+def for_node(user: str, scope: Mapping[str, Mode] | None) -> Scope | None:
+    """Return the volumes that a node needs to run a job with this scope: the job's, and the one for its checkpoints."""
+    return None if scope is None else {**scope, checkpoints_of(user, scope): "rw"}
