@@ -12,7 +12,7 @@ import pytest
 
 from kits.group import GROUP, Group
 from kits.mrc import Client
-from xtreemos.errors import PermissionRefused, RemoteError, XosError
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.xtreemfs import calls
@@ -271,6 +271,30 @@ def test_only_core_nodes_get_a_copy(tmp_path):
             await ask(Caller("node", vo="demo", name="n8", roles=frozenset({"core", "node"})))
         with pytest.raises(XosError, match="different versions"):
             await ask(Caller("node", vo="demo", name="n9", roles=frozenset({"core"})), format="xos-mrc-3")
+
+    run(tmp_path, work)
+
+
+def test_the_newest_format_waits_until_no_older_server_follows(tmp_path, monkeypatch):
+    def as_released(*fields):
+        return Follow(*(fields[:5] if fields[4].node == "n3" else fields))
+
+    monkeypatch.setattr(following, "Follow", as_released)
+
+    async def work(group):
+        await with_standbys(group)
+        server, newer = group.running[GROUP].server, do.ReplaceKept(1, 1, ())
+        with pytest.raises(TryLater, match=r"older version keep this metadata: n3$"):
+            server.core.execute(newer)
+        assert not server.store.is_newest
+        await group.running.pop("n3").stop()
+        await group.until(lambda: not server.shipping.outdated())
+        server.core.execute(newer)
+        assert server.store.is_newest
+        peer = await rpc.connect_unix(tmp_path / f"{GROUP}.sock")
+        with pytest.raises(RemoteError, match="different versions"):
+            await peer.call("mrc.follow", calls.params(Follow(schema.SHARED.decode(), 0, 0, (), Standby(node="n3", address=""))))
+        peer.close()
 
     run(tmp_path, work)
 

@@ -10,7 +10,7 @@ from xtreemos.xtreemfs.protocol import Message
 
 
 class Follow(Message, frozen=True, array_like=True):
-    """`mrc.follow` stays open -> Lead, or Stored until the last and then Lead, then Commands. Refused if `format` is not that of the server's store."""
+    """`mrc.follow` stays open -> Lead, or Stored until the last and then Lead, then Commands. Refused unless `format` or `newest` is a format of the server's store."""
 
     format: str
     last: int
@@ -20,6 +20,8 @@ class Follow(Message, frozen=True, array_like=True):
     eras: tuple[Era, ...]
     place: Standby
     """Where clients would reach it if it took the server's place."""
+    newest: str = ""
+    """A later format that the caller understands, too. Released servers compare `format` alone."""
 
 
 class Stored(Message, frozen=True, array_like=True, tag=1):

@@ -16,8 +16,9 @@ from xtreemos.xtreemfs.lmdbpages import Pages
 from xtreemos.xtreemfs.model import Level, VolumePolicy, VolumeRecord, make_ino
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck import __main__, rules
+from xtreemos.xtreemfs.mrc.group.trail import open_trail
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import placements, schema
 from xtreemos.xtreemfs.mrc.machine.kv import MemoryKv
 from xtreemos.xtreemfs.mrc.machine.model import Volume, Writer
 from xtreemos.xtreemfs.mrc.machine.state import State
@@ -101,7 +102,7 @@ def damaged_keys(kv):
 @pytest.mark.parametrize("table", TABLES)
 def test_a_damaged_row_is_found_and_costs_no_more_than_what_it_alone_said(table):
     before = tree(MemoryKv(sound_rows()))
-    keys = sorted(key for key in sound_rows() if key[:1] == table.encode() and key != schema.FORMAT_KEY)
+    keys = sorted(key for key in sound_rows() if key[:1] == table.encode() and key not in (schema.FORMAT_KEY, schema.INDEXED))
     for way in WAYS:
         for seed in range(SEEDS):
             random, kv = Random(f"{table} {way} {seed}"), MemoryKv(sound_rows())
@@ -421,12 +422,32 @@ def test_a_store_of_an_older_version_is_gone_on_with_and_that_version_refuses_it
     base.close()
     assert __main__.main([str(tmp_path), "--repair"]) == 0
     store = open_store(tmp_path)
-    assert store.kv.get(schema.FORMAT_KEY) == schema.FORMAT
+    assert store.kv.get(schema.FORMAT_KEY) == schema.SHARED
+    store.close()
+
+
+@pytest.mark.parametrize("opened", [open_store, open_trail])
+@pytest.mark.parametrize("older", [b"xos-mrc-3", b"xos-mrc-4"])
+def test_a_store_of_a_released_version_gets_its_index_of_files_by_machine(tmp_path, older, opened):
+    make_folder(tmp_path)
+    open_store(tmp_path).close()
+    base = LmdbKv(tmp_path / "db")
+    expected = list(placements.scan(base))
+    for key, _value in base.scan(b"", b"\xff", 1 << 20):
+        if key[:1] in (schema.PLACED, schema.PLACEMENT) or key == schema.INDEXED:
+            base.delete(key)
+    base.put(schema.FORMAT_KEY, older)
+    base.commit()
+    base.close()
+    store = opened(tmp_path)
+    assert list(placements.scan(store.kv)) == expected != []
+    assert store.kv.get(schema.FORMAT_KEY) == b"xos-mrc-4", "the last release can still open it"
     store.close()
 
 
 def test_a_new_command_comes_with_a_new_format():
-    assert (schema.FORMAT, len(get_args(do.AnyCommand))) == (b"xos-mrc-4", 38)
+    shared = [kind for kind in get_args(do.AnyCommand) if kind.__struct_config__.tag <= do.SHARED_TAGS]
+    assert (schema.SHARED, len(shared), do.SHARED_TAGS) == (b"xos-mrc-4", 38, 38)
 
 
 def test_a_store_of_another_version_is_left_as_it_is(tmp_path, capsys):

@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.mrc.errors import LogDamaged, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck import rules
 from xtreemos.xtreemfs.mrc.fsck.repair import EPOCHS_LEAP, NUMBERS_LEAP, count_on, given_numbers, last_command
 from xtreemos.xtreemfs.mrc.fsck.rows import damaged_counts
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import placements, schema
 from xtreemos.xtreemfs.mrc.store import log as logs
 from xtreemos.xtreemfs.mrc.store.database import LmdbKv, Lock, Store, check_format, open_store, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
@@ -56,6 +56,7 @@ def _with_new_era(store: Store) -> Store:
     eras = schema.to_eras(store.kv.get(schema.ERAS))
     era = Era(eras[-1].term + 1 if eras else 1, 0, store.seq + 1)
     store.kv.put(schema.ERAS, msgspec.msgpack.encode((era,)))
+    placements.invalidate(store.kv)
     return store
 
 
@@ -130,6 +131,7 @@ def _mend_committed(folder: Path, known: Mapping[int, VolumeRecord]) -> None:
             base.put(schema.SEQ, schema.pack64(last))
         # Files of the log get the numbers again under which object servers have them; what is made anew here (lost+found) gets others.
         given = given_numbers(base)
+        placements.invalidate(base)
         count_on(base, given, NUMBERS_LEAP)
         count = rules.repair(base, print, known)
         count_on(base, given)

@@ -27,7 +27,7 @@ from xtreemos.xtreemfs.mrc.fsck.repair import (
     put_volume,
 )
 from xtreemos.xtreemfs.mrc.fsck.rows import sift
-from xtreemos.xtreemfs.mrc.machine import past, schema
+from xtreemos.xtreemfs.mrc.machine import past, placements, schema
 from xtreemos.xtreemfs.mrc.machine.kv import Kv
 from xtreemos.xtreemfs.mrc.machine.model import (
     CLIENT_BYTES,
@@ -77,6 +77,8 @@ def check(kv: Kv, known: Mapping[int, VolumeRecord] = NOTHING_KNOWN) -> list[Pro
         problems += rule(seen, state, going)
     if not problems:  # counters are derived from the rest: they are judged when that is sound
         problems = list(_usage(seen, state, going))
+    if not problems and placements.is_current(kv) and not placements.is_right(kv):
+        problems = [Problem("the index of files by machine is wrong: it is built again", lambda mended: placements.invalidate(mended.kv))]
     return problems
 
 
@@ -93,6 +95,7 @@ def repair(kv: Kv, tell: Callable[[str], None], known: Mapping[int, VolumeRecord
         for problem in problems:
             tell(problem.text)
             problem.repair(state)
+        placements.invalidate(kv)
         count += len(problems)
     raise RuntimeError(f"the store is not sound after {ROUNDS_MAX} rounds of repair")
 

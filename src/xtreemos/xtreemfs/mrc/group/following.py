@@ -169,7 +169,12 @@ class Following:
     async def _follow(self, peer: Peer) -> None:
         trail = self._trail
         message = Follow(
-            schema.FORMAT.decode(), trail.last if trail else 0, trail.applied if trail else 0, trail.eras if trail else (), self._place
+            schema.SHARED.decode(),
+            trail.last if trail else 0,
+            trail.applied if trail else 0,
+            trail.eras if trail else (),
+            self._place,
+            schema.FORMAT.decode(),
         )
         try:
             call = peer.open("mrc.follow", calls.params(message))

@@ -109,6 +109,8 @@ class Shipping:
         self._machine = Primary(standbys, store.seq, now_s())
         self._readers: dict[str, _Reader] = {}
         self._places: dict[str, Standby] = {}
+        self._upgraded: set[str] = set()
+        """Nodes that have said that they understand `schema.FORMAT`."""
         self._recent: list[bytes] = []
         self._first = store.seq + 1
         """Number of the first of the recent commands, or the next one."""
@@ -141,6 +143,10 @@ class Shipping:
         """See `journal.Copies`."""
         return self._machine.heard_all(question)
 
+    def outdated(self) -> list[str]:
+        """See `journal.Copies`."""
+        return sorted({*self._readers, *self._machine.standbys} - self._upgraded)
+
     def status(self) -> dict[str, object]:
         """For `mrc.status`."""
         return {"copies": self._machine.copies, "standbys": sorted(self._machine.standbys)}
@@ -152,7 +158,8 @@ class Shipping:
         m = calls.message_of(call.params, Follow)
         if call.caller.kind == "node" and not (call.caller.has_role("core") and call.caller.name == m.place.node):
             raise PermissionRefused("only core nodes keep copies of names")
-        if m.format != schema.FORMAT.decode():
+        is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
+        if not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest):
             raise TryLater("the two metadata servers are of different versions", "upgrade both machines")
         if self._is_alone:
             raise TryLater("this server is about to be stopped for a repair, or its disk was full when it began", "follow again later")
@@ -163,6 +170,7 @@ class Shipping:
             self._feed(Left(m.place.node))
         reader = self._readers[m.place.node] = _Reader(call, m.place.node)
         self._places[m.place.node] = m.place
+        (self._upgraded.add if is_upgraded else self._upgraded.discard)(m.place.node)
         try:
             reader.next = await self._lead(reader, verdict) + 1
             self._send_older(reader)

@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.mrc.machine import apply, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.names import Moved
 from xtreemos.xtreemfs.mrc.store import log as logs
-from xtreemos.xtreemfs.mrc.store.database import RESERVE_BYTES, Base, LmdbKv, check_format, refuse_damaged
+from xtreemos.xtreemfs.mrc.store.database import RESERVE_BYTES, Base, LmdbKv, adopt_format, refresh_index, refuse_damaged
 from xtreemos.xtreemfs.mrc.store.disk import Disk, FolderDisk
 
 APPLIED_AT_ONCE: Final = 1_000  # commands: about 0.1 s, in which the primary hears nothing
@@ -147,11 +147,8 @@ def open_trail(folder: Path) -> Trail:
     refuse_damaged(folder / "db", quick=True)
     base = LmdbKv(folder / "db")
     try:
-        held = base.get(schema.FORMAT_KEY)
-        check_format(folder, held)
-        if held != schema.FORMAT:
-            base.put(schema.FORMAT_KEY, schema.FORMAT)
-            base.commit()
+        adopt_format(folder, base)
+        refresh_index(base)
         return Trail(base, FolderDisk(folder / "log"))
     except BaseException:
         base.close()

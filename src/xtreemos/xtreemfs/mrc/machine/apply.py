@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from xtreemos.xtreemfs.mrc.machine import ahead, attributes, copies, names, quota, repairs, replies, schema, volumes
+from xtreemos.xtreemfs.mrc.machine import ahead, attributes, copies, names, placements, quota, repairs, replies, schema, volumes
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay
 from xtreemos.xtreemfs.mrc.machine.past import keep
@@ -50,6 +50,7 @@ _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     do.Wish: copies.wish,
     do.Copied: repairs.copied,
     do.Emptied: repairs.emptied,
+    do.ReplaceKept: repairs.replace_kept,
 }
 
 
@@ -78,8 +79,14 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
     else:
         result = _HANDLERS[type(command)](state, command)
     overlay.put(schema.SEQ, schema.pack64(seq))
-    keep(kv, overlay.changed())
-    overlay.flush()
+    if do.needs_newest(command):
+        overlay.put(schema.FORMAT_KEY, schema.FORMAT)
+
+    def write() -> None:
+        keep(kv, overlay.changed())
+        overlay.flush()
+
+    placements.follow(kv, {command.ino} if isinstance(command, do.Wish) else placements.affected(overlay), seq, write)
     return Outcome(result, state.changes)
 
 

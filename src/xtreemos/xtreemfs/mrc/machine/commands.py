@@ -6,7 +6,7 @@ has the same outcome each time it is applied. Fields are only ever added at the 
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal, cast
 
 import msgspec
 
@@ -374,10 +374,33 @@ class SetNights(Command, frozen=True, array_like=True, tag=38):
     nights: int
 
 
+class ReplaceKept(Command, frozen=True, array_like=True, tag=39):
+    """Change the replicas of a removed file that a snapshot has: add one on `osds` (none if empty), and delete those on `instead`.
+
+    Nothing is done if the layout has another version, or if no replica would remain.
+    """
+
+    ino: int
+    version: int
+    osds: tuple[str, ...]
+    past: int = 0
+    """See `Replica.past`."""
+    instead: tuple[str, ...] = ()
+
+
+SHARED_TAGS: Final = 38
+"""Commands with tags up to this number belong to `schema.SHARED`."""
+
+
+def needs_newest(command: Command) -> bool:
+    """Tell whether a server of the format `schema.SHARED` would not understand a command, or would drop a part of it."""
+    return cast("int", command.__struct_config__.tag) > SHARED_TAGS
+
+
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | Ahead | Begin | Synced
-    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights
+    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

@@ -121,6 +121,18 @@ def newest_of(kv: Kv, ino: int) -> int:
     return 0
 
 
+def last_kept(kv: Kv, key: bytes) -> tuple[bytes, bytes] | None:
+    """Return the place and the value of the newest state of a row that any snapshot has kept; None if none has kept a value."""
+    volume = int.from_bytes(key[_VOLUME])
+    for row in reversed(of_volume(kv, volume)):
+        if _number(key) > row.largest:
+            break
+        place = prefix(volume, row.number) + key
+        if (held := kv.get(place)) is not None and held != NONE:
+            return place, held[1:]
+    return None
+
+
 # -- ending --------------------------------------------------------------------------------------------------------------
 
 

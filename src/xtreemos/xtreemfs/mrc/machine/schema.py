@@ -31,7 +31,9 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `e` | session 32, id 4 | list of `ahead.Block` | blocks of inode numbers that the session gives by itself (`ahead`), the newest last |
 | `t` | session 32 | 8 (raw) | number of the last change that the session made asynchronously and that was done (but for names it made, which tell that themselves) |
 | `S` | OSD, 0, ino 8 | `Struck` | a copy there that was struck out: to be repaired or deleted when the OSD is back; the file's `Cold` says the same |
-| `m` | word | raw | `seq`: last command applied (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last |
+| `P` | id 4, hash 12 | number of files 8 (raw), then replication factor and replicas | the index of files by machine: one row for each placement, see `placements` |
+| `p` | id 4, hash 12, ino 8 | "" | the files of a placement, with removed ones that a snapshot has |
+| `m` | word | raw | `seq`: last command applied (8), `indexed`: last command that the index covers (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last |
 """
 
 from __future__ import annotations
@@ -44,10 +46,13 @@ import msgspec
 from xtreemos.xtreemfs.model import NUMBER_BITS, Era
 from xtreemos.xtreemfs.mrc.machine.model import Name, Synced, Usage
 
-FORMAT: Final = b"xos-mrc-4"
+FORMAT: Final = b"xos-mrc-5"
 """A new one with each new command, too, and when one does something else than before: versions that do not know it must not begin to read
 the log, and standbys of another format must not follow it."""
-OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3"}  # formats that we can go on with
+SHARED: Final = b"xos-mrc-4"
+"""The format of the last release. A store keeps it until its first command that needs `FORMAT` (`commands.needs_newest`), so that
+core nodes of both versions follow each other during an upgrade."""
+OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3", SHARED}  # formats that we can go on with
 FORMATS: Final = b"xos-mrc-"  # of any version
 KEY_BYTES_MAX: Final = 511  # LMDB's
 
@@ -55,6 +60,7 @@ INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, GARBAGE = b"i", b"l", b"d", b"
 VOLUME, VOLUME_NAME, COUNTER, USAGE, LIMIT, PRINCIPAL, NUMBER, SESSION = b"v", b"V", b"k", b"u", b"q", b"n", b"N", b"s"
 PROMISE, PROMISED, REPLY, BELOW, RESERVED, DONE, STRUCK = b"r", b"R", b"a", b"b", b"e", b"t", b"S"
 WORD, SEQ, EPOCH, FORMAT_KEY, SYNCED, ERAS = b"m", b"mseq", b"mepoch", b"mformat", b"msynced", b"meras"
+PLACEMENT, PLACED, INDEXED = b"P", b"p", b"mindexed"
 BY_INO: Final = (INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, PROMISE)
 """Tables whose key begins with an inode number (garbage not: it outlives its volume)."""
 SNAPSHOTS, OLD, SHOWN = b"Z", b"z", b"y"

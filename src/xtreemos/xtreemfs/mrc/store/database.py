@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.lmdbpages import Pages
 from xtreemos.xtreemfs.lmdbroom import Headroom
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, FolderInUse, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck.rows import UNREADABLE, damaged_counts
-from xtreemos.xtreemfs.mrc.machine import apply, schema
+from xtreemos.xtreemfs.mrc.machine import apply, placements, schema
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.kv import Kv, Row
 from xtreemos.xtreemfs.mrc.machine.names import Moved
@@ -261,6 +261,7 @@ class Store:
         """Number of the last command in the last commit."""
         self.replayed = self._replay(found.records)
         """How many commands of the log were applied again."""
+        refresh_index(base)
         self.seq = apply.last_seq(base)
         """Number of the last command executed."""
         self._log = logs.Log(disk, self.seq, segment_bytes=segment_bytes)
@@ -299,6 +300,11 @@ class Store:
         """Number of the last command that is on the disk."""
         return self._log.durable
 
+    @property
+    def is_newest(self) -> bool:
+        """Whether the store has commands that servers of the format `schema.SHARED` do not understand."""
+        return self.kv.get(schema.FORMAT_KEY) == schema.FORMAT
+
     def execute(self, command: do.Command) -> apply.Outcome:
         """Apply a command and append it to the log.
 
@@ -310,8 +316,11 @@ class Store:
         if len(payload) > logs.RECORD_BYTES_MAX:
             raise FsError(errno.E2BIG, "that is too much for one change")
         self._check_room(command, len(payload))
+        is_first = do.needs_newest(command) and not self.is_newest
         outcome = apply.apply(self.kv, self.seq + 1, command)
         self.seq = self._log.append(payload)
+        if is_first:  # an older program must learn of the format before it reads the log
+            self.commit()
         return outcome
 
     def _check_room(self, command: do.Command, size: int) -> None:
@@ -394,6 +403,13 @@ class Store:
             self._base.close()
 
 
+def refresh_index(base: Base) -> None:
+    """Rebuild the index of files by machine if an older program or fsck has changed the store."""
+    if not placements.is_current(base):
+        log.info("the index of files by machine is being built")
+        placements.rebuild(base, base.commit)
+
+
 def _adds(command: do.Command) -> bool:
     return isinstance(command.change if isinstance(command, do.Once | do.Ahead) else command, _GROWING)
 
@@ -436,6 +452,15 @@ def check_format(folder: Path, held: bytes | None) -> None:
     )
 
 
+def adopt_format(folder: Path, base: Base) -> None:
+    """Give a new store, or one of an older format, the format `schema.SHARED`. Raises as `check_format`."""
+    held = base.get(schema.FORMAT_KEY)
+    check_format(folder, held)
+    if held not in (schema.SHARED, schema.FORMAT):
+        base.put(schema.FORMAT_KEY, schema.SHARED)
+        base.commit()
+
+
 def open_store(folder: Path) -> Store:
     """Open (or begin) the store in `folder`: `db/` and `log/`. The caller holds its `Lock`.
 
@@ -446,11 +471,7 @@ def open_store(folder: Path) -> Store:
     refuse_damaged(folder / "db", quick=True)
     base = LmdbKv(folder / "db")
     try:
-        held = base.get(schema.FORMAT_KEY)
-        check_format(folder, held)
-        if held != schema.FORMAT:
-            base.put(schema.FORMAT_KEY, schema.FORMAT)
-            base.commit()
+        adopt_format(folder, base)
         if damaged_counts(base):
             raise StoreBroken(f"the store in {folder} does not say what was done last", "run the MRC's fsck with --repair")
         return Store(base, FolderDisk(folder / "log"))

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final, Protocol
 
-from xtreemos.errors import XosError
+from xtreemos.errors import TryLater, XosError
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.machine import apply
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -39,6 +39,9 @@ class Copies(Protocol):
 
     def answered(self, question: int) -> bool:
         """Tell whether they have said so."""
+
+    def outdated(self) -> list[str]:
+        """Return the nodes among them that are not known to understand `schema.FORMAT`."""
 
 
 class Journal:
@@ -66,9 +69,11 @@ class Journal:
         self.copies = copies
 
     def execute(self, command: do.Command) -> apply.Outcome:
-        """Apply a command now; it is on the disk when a later `then` is called. Raises as `Store.execute`."""
+        """Apply a command now; it is on the disk when a later `then` is called. Raises as `Store.execute` and `require_newest`."""
         if self._broken is not None:
             raise self._broken
+        if do.needs_newest(command):
+            self.require_newest()
         try:
             outcome = self.store.execute(command)
         except XosError as error:
@@ -78,6 +83,11 @@ class Journal:
         self.commands += 1
         self._schedule()
         return outcome
+
+    def require_newest(self) -> None:
+        """Raise TryLater while a server follows this log that would not understand the commands of `schema.FORMAT`."""
+        if self.copies is not None and not self.store.is_newest and (nodes := self.copies.outdated()):
+            raise TryLater(f"core nodes of an older version keep this metadata: {', '.join(nodes)}", "upgrade all core nodes first")
 
     def then(self, call: Callable[[], None], *, heard: bool = False) -> None:
         """Call when everything executed so far is durable; calls keep their order. At once if nothing is waited for.

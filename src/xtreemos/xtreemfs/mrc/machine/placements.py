@@ -1,0 +1,223 @@
+"""The index of files by the machines that hold their replicas. Pure.
+
+A *placement* is a volume, a replication factor and a set of replicas. Whether a file needs repair depends on its placement alone,
+so housekeeping judges the few placements and reads only the files of those that need work. A removed file stays in the index
+for as long as a snapshot has it.
+
+The index is derived from the other tables, and `schema.INDEXED` names the last command that it covers. After a program that
+does not know the index has changed the store, the numbers differ, and `rebuild` makes the index again.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.xtreemfs.model import Layout, Replica, volume_of
+from xtreemos.xtreemfs.mrc.machine import past, schema
+from xtreemos.xtreemfs.mrc.machine.kv import Kv, Overlay, Row
+from xtreemos.xtreemfs.mrc.machine.model import Cold, Inode
+from xtreemos.xtreemfs.mrc.machine.state import State
+
+HASH_BYTES: Final = 12
+REBUILD_STEP: Final = 100_000
+"""Rows between two commits of a rebuild; uncommitted rows are in memory."""
+
+_Shape = tuple[int, tuple[tuple[str, ...], ...]]
+"""A file's own replication factor, and the OSDs of each replica."""
+_to_shape: Final = msgspec.msgpack.Decoder(_Shape).decode
+_to_inode: Final = msgspec.msgpack.Decoder(Inode).decode
+_to_cold: Final = msgspec.msgpack.Decoder(Cold).decode
+
+
+class File(NamedTuple):
+    """A regular file with its layout. `is_live` is false for a removed file that a snapshot still has."""
+
+    inode: Inode
+    layout: Layout
+    is_live: bool
+
+
+class Placement(NamedTuple):
+    """All files of a volume that have the same replicas and the same replication factor."""
+
+    key: bytes
+    volume: int
+    wish: int
+    """The files' own replication factor; 0 if they follow the volume."""
+    layout: Layout
+    """Only the OSDs of its replicas have a meaning."""
+    files: int
+
+    @property
+    def osds(self) -> set[str]:
+        """The machines that hold a part of these files."""
+        return {osd for replica in self.layout.replicas for osd in replica.osds}
+
+
+class _Entry(NamedTuple):
+    key: bytes
+    shape: bytes
+
+
+# -- reading -------------------------------------------------------------------------------------------------------------
+
+
+def find(kv: Kv, ino: int) -> File | None:
+    """Return a live file, or the last state of a removed file that a snapshot has; None for any other inode number."""
+    inode, cold, is_live = _rows(kv, ino)
+    layout = _to_cold(cold).layout if cold is not None else None
+    return File(_to_inode(inode), layout, is_live) if inode is not None and layout is not None else None
+
+
+def scan(kv: Kv) -> Iterator[Placement]:
+    """Yield all placements that have files, by volume. The store may change between two of them."""
+    for key, value in _tables(kv, schema.PLACEMENT):
+        try:
+            wish, replicas = _to_shape(value[8:])
+        except (msgspec.MsgspecError, ValueError):
+            continue  # fsck reports the row; the other placements must not wait for that
+        layout = Layout(0, 0, tuple(Replica(osds) for osds in replicas))
+        yield Placement(key[1:], schema.unpack32(key[1:5]), wish, layout, schema.unpack64(value[:8]))
+
+
+def files(kv: Kv, placement: Placement, after: int, limit: int) -> list[int]:
+    """Return at most `limit` files of a placement whose inode numbers are larger than `after`, ascending."""
+    prefix = schema.PLACED + placement.key
+    rows = kv.scan(prefix + schema.pack64(after + 1), schema.prefix_range(prefix)[1], limit)
+    return [schema.unpack64(key[-8:]) for key, _value in rows]
+
+
+def all_files(kv: Kv, placement: Placement) -> Iterator[int]:
+    """Yield the files of a placement. The store may change between two of them."""
+    rows = State(kv, 0).scan_all(*schema.prefix_range(schema.PLACED + placement.key))
+    return (schema.unpack64(key[-8:]) for key, _value in rows)
+
+
+def _rows(kv: Kv, ino: int) -> tuple[bytes | None, bytes | None, bool]:
+    """Return an inode's row, its `Cold` row, and whether they are live."""
+    inode_key, cold_key = schema.inode_key(ino), schema.COLD + schema.pack64(ino)
+    if (inode := kv.get(inode_key)) is not None:
+        return inode, kv.get(cold_key), True
+    kept = past.last_kept(kv, inode_key)
+    cold = past.last_kept(kv, cold_key) if kept is not None else None
+    return (kept[1], cold[1], False) if kept is not None and cold is not None else (None, None, False)
+
+
+# -- keeping the index current ---------------------------------------------------------------------------------------------
+
+
+def is_current(kv: Kv) -> bool:
+    """Tell whether the index covers all commands of the store."""
+    return kv.get(schema.INDEXED) == kv.get(schema.SEQ)
+
+
+def invalidate(kv: Kv) -> None:
+    """Have the index rebuilt when the store is opened next: rows were changed without a command."""
+    kv.delete(schema.INDEXED)
+
+
+def affected(overlay: Overlay) -> set[int]:
+    """Return the inodes whose layout or existence a command has changed, live or in a snapshot."""
+    found = set()
+    for key in overlay.changed():
+        table = key[:1]
+        if table == schema.COLD or (table == schema.INODE and overlay.get(key) is None):
+            found.add(schema.ino_of(key))
+        elif table == schema.OLD and (inner := key[past.PREFIX_BYTES :])[:1] in (schema.INODE, schema.COLD):
+            found.add(schema.ino_of(inner))
+    return found
+
+
+def follow(kv: Kv, inos: Iterable[int], seq: int, change: Callable[[], None]) -> None:
+    """Call `change`, which writes command number `seq` to the store, and move these files to their new placements."""
+    if not is_current(kv):
+        change()
+        return
+    before = [(ino, _entry(kv, ino)) for ino in inos]
+    change()
+    for ino, old in before:
+        if (new := _entry(kv, ino)) != old:
+            _remove(kv, ino, old)
+            _add(kv, ino, new)
+    kv.put(schema.INDEXED, schema.pack64(seq))
+
+
+def rebuild(kv: Kv, commit: Callable[[], None]) -> None:
+    """Make the index from the other tables. A crash on the way leaves an index that is not current."""
+    invalidate(kv)
+    for count, (key, _value) in enumerate(_tables(kv, schema.PLACED, schema.PLACEMENT), 1):
+        kv.delete(key)
+        if count % REBUILD_STEP == 0:
+            commit()
+    for count, ino in enumerate(_with_layouts(kv), 1):
+        _add(kv, ino, _entry(kv, ino))
+        if count % REBUILD_STEP == 0:
+            commit()
+    if (seq := kv.get(schema.SEQ)) is not None:
+        kv.put(schema.INDEXED, seq)
+    commit()
+
+
+def is_right(kv: Kv) -> bool:
+    """Tell whether the index says what the other tables say. It holds the whole index in memory, as fsck does with all tables."""
+    entries = {ino: entry for ino in _with_layouts(kv) if (entry := _entry(kv, ino)) is not None}
+    rows = {schema.PLACED + entry.key + schema.pack64(ino): b"" for ino, entry in entries.items()}
+    rows |= {schema.PLACEMENT + entry.key: schema.pack64(count) + entry.shape for entry, count in Counter(entries.values()).items()}
+    return rows == dict(_tables(kv, schema.PLACED, schema.PLACEMENT))
+
+
+def _tables(kv: Kv, *tables: bytes) -> Iterator[Row]:
+    return (row for table in tables for row in State(kv, 0).scan_all(*schema.prefix_range(table)))
+
+
+def _with_layouts(kv: Kv) -> Iterator[int]:
+    """Yield the inodes that have a `Cold` row, live or in a snapshot; some more than once."""
+    for key, _value in _tables(kv, schema.COLD, schema.OLD):
+        inner = key[past.PREFIX_BYTES :] if key[:1] == schema.OLD else key
+        if inner[:1] == schema.COLD and len(inner) == len(schema.inode_key(0)):
+            yield schema.ino_of(inner)
+
+
+def _entry(kv: Kv, ino: int) -> _Entry | None:
+    """Return the placement of an inode. A row that cannot be read has none: fsck mends the row and has the index rebuilt."""
+    try:
+        inode, cold, _is_live = _rows(kv, ino)
+        return _entry_of(volume_of(ino), _to_inode(inode).wish, cold) if inode is not None and cold is not None else None
+    except (msgspec.MsgspecError, ValueError):
+        return None
+
+
+@functools.lru_cache(256)
+def _entry_of(volume: int, wish: int, cold: bytes) -> _Entry | None:
+    layout = _to_cold(cold).layout
+    if layout is None or not layout.replicas:
+        return None
+    shape = msgspec.msgpack.encode((wish, sorted(replica.osds for replica in layout.replicas)))
+    return _Entry(schema.pack32(volume) + blake2b(shape, digest_size=HASH_BYTES).digest(), shape)
+
+
+def _add(kv: Kv, ino: int, entry: _Entry | None) -> None:
+    if entry is not None and kv.get(row := schema.PLACED + entry.key + schema.pack64(ino)) is None:
+        kv.put(row, b"")
+        _count(kv, entry, 1)
+
+
+def _remove(kv: Kv, ino: int, entry: _Entry | None) -> None:
+    if entry is not None and kv.get(row := schema.PLACED + entry.key + schema.pack64(ino)) is not None:
+        kv.delete(row)
+        _count(kv, entry, -1)
+
+
+def _count(kv: Kv, entry: _Entry, change: int) -> None:
+    key = schema.PLACEMENT + entry.key
+    count = int.from_bytes((kv.get(key) or b"")[:8]) + change
+    if count > 0:
+        kv.put(key, schema.pack64(count) + entry.shape)
+    else:
+        kv.delete(key)
