@@ -464,3 +464,19 @@ def test_a_mount_that_was_killed_is_no_reader_any_more_when_it_is_back():
             assert (here / "f").read_bytes()[:4] == b"kept"
         with pytest.raises(OSError, match="not connected"):
             reader.close()
+
+
+def test_in_a_volume_that_verifies_reads_damage_on_the_local_disk_is_noticed():
+    data = os.urandom(100 * SMALL)
+    with FsGrid(osds=2, together=True, passthrough=SMALL, policy=VolumePolicy(copies=2, verify=True)) as grid:
+        path = grid.paths[0] / "f"
+        path.write_bytes(data)
+        grid.mounts[0].ask("fs.sync")
+        (local,) = (one for one in (grid.folder / "disk-n1" / "columns").glob("*/*") if one.stat().st_size == len(data))
+        with local.open("r+b") as file:
+            file.write(bytes([data[0] ^ 1]))
+        os.setxattr(path, "user.xtreemfs.lease", b"none")
+        with path.open("rb") as file:
+            assert through(path) != "yes"
+            assert file.read() == data
+        assert grid.mounts[0].ask("fs.status")["passthrough"]["opened"] == 0

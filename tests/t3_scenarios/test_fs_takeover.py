@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from instruments.fsgrid import FsGrid, Process, wait_for
+from instruments.fsgrid import FsGrid, Process, ask, wait_for
 from kits.fsgrid import on_mounts
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls, protocol
@@ -97,6 +97,11 @@ def has_recalled(grid: FsGrid) -> bool:
             peer.close()
 
     return asyncio.run(ask())
+
+
+def waiting_at_mrc(grid: FsGrid) -> int:
+    """How many operations wait for a lease."""
+    return ask(grid.mrc_socket, "mrc.status", calls.params(protocol.Status(protocol.Who(0))))["waiting"]
 
 
 def held_threads(pid: int) -> int:
@@ -183,6 +188,43 @@ said(error_of(os.fsync, g))
     assert (job.there / "g").read_bytes() == b"closed"
 
 
+@pytest.mark.soak
+def test_a_loss_that_only_close_has_reported_is_reported_by_sync_after_the_file_has_left_the_cache(grid, job):
+    program = job("""
+f = os.open("f", os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.fsync(f); os.write(f, b"lost")
+go_on()
+said(error_of(os.close, f)); os.stat("f")
+go_on()
+f = os.open("f", os.O_RDONLY); said(error_of(os.fsync, f)); said(error_of(os.fsync, f))
+""")
+    program.until_waiting()
+    mounted = grid.mounts[0]
+    mounted.words += ["--inodes", "0"]
+    try:
+        mounted.kill_and_restart()
+        assert program.goes_on() == ["EIO"]
+        known = mounted.ask("fs.status")["inodes"]
+        wait_for(lambda: mounted.ask("fs.status")["inodes"] < known, "the mount to forget the file")
+        assert program.goes_on() == ["EIO", "none"]
+    finally:
+        del mounted.words[-2:]
+        mounted.kill_and_restart()
+
+
+@pytest.mark.soak
+def test_a_loss_is_not_reported_as_a_timeout(grid, job):
+    program = job("""
+f = os.open("f", os.O_WRONLY | os.O_CREAT | os.O_APPEND); os.write(f, b"synced"); os.fsync(f); os.write(f, b"lost")
+go_on()
+said(error_of(os.fsync, f))
+""")
+    program.until_waiting()
+    grid.mounts[0].kill_and_restart()
+    assert (job.there / "f").read_bytes() == b"synced"
+    with paused(*grid.osds):
+        assert program.goes_on() == ["EIO"]
+
+
 def test_a_mount_process_that_is_replaced_loses_nothing(grid, job):
     program = job("""
 import threading
@@ -245,6 +287,48 @@ m[0:3] = b"ours"[:3]; m.flush(); os.fsync(f)
     change()
     assert program.goes_on() == ["b'new'", "b'new'", "new", "False", "0o40711"]
     assert (job.there / "old").read_text()[:4] == "our "
+
+
+MAPPER = """
+f = os.open("f", os.O_RDWR); m = mmap.mmap(f, 4096); m[0:4] = b"mine"
+go_on()
+said(error_of(m.flush)); said(m[:12])
+"""
+
+
+def test_stores_into_a_mapping_survive_if_no_other_node_has_written(grid, job):
+    (job.there / "f").write_bytes(b"." * 4096)
+    program = job(MAPPER)
+    program.until_waiting()
+    grid.mounts[0].kill_and_restart()
+    assert program.goes_on() == ["none", "b'mine........'"]
+    assert (job.there / "f").read_bytes()[:12] == b"mine........"
+
+
+@pytest.mark.parametrize("pause", ["short", pytest.param("longer than the lease", marks=pytest.mark.soak)])
+def test_an_old_mapped_page_does_not_overwrite_what_another_node_has_synced(grid, job, pause):
+    (job.there / "f").write_bytes(b"." * 4096)
+    other = job(f"""
+f = os.open({str(job.there / "f")!r}, os.O_WRONLY)
+go_on()
+os.pwrite(f, b"them", 8); said(error_of(os.fsync, f))
+""")
+    other.until_waiting()
+    program = job(MAPPER)
+    program.until_waiting()
+    said = []
+
+    def write_elsewhere() -> None:
+        other.let_go_on()
+        if pause == "short":  # the other node is first in the queue for the lease
+            wait_for(lambda: waiting_at_mrc(grid), "the other node's request")
+        else:
+            said.extend(other.until_waiting())
+
+    grid.mounts[0].kill_and_restart(meanwhile=write_elsewhere)
+    assert said + other.until_waiting() == ["none"]
+    assert program.goes_on() == ["EIO", "b'........them'"]
+    assert (job.there / "f").read_bytes()[:12] == b"........them"
 
 
 def test_others_get_what_the_killed_process_had_though_nobody_uses_the_mount(grid, job):

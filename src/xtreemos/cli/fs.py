@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.cli import context, fs_ahead, fs_copies, fs_drain, fs_share, fs_snapshots, fs_volatile
+from xtreemos.cli import context, fs_ahead, fs_copies, fs_drain, fs_share, fs_snapshots, fs_verify, fs_volatile
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume
 from xtreemos.cli.fs_options import ask as _ask
@@ -28,6 +28,7 @@ _run = context.run
 
 app.add_typer(fs_share.app)
 app.add_typer(fs_ahead.app)
+app.add_typer(fs_verify.app)
 app.add_typer(fs_copies.app)
 app.add_typer(fs_drain.app)
 app.add_typer(fs_snapshots.app)
@@ -59,6 +60,7 @@ def mkvol(
     ] = "",
     sync_names: Annotated[bool, typer.Option("--sync-names", help=fs_ahead.SYNC_HELP)] = False,
     create_ahead: Annotated[bool, typer.Option("--create-ahead", help="As by default.")] = False,
+    verify: Annotated[bool, typer.Option("--verify", help=fs_verify.HELP)] = False,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
@@ -76,6 +78,7 @@ def mkvol(
             "ahead": not sync_names,
         }
         policy |= fs_copies.policy(copies, spread)
+        policy |= {"verify": True} if verify else {}  # older servers refuse the field
         policy["quota_bytes"] = text.parse_size(quota, "--quota")
         try:
             bits = text.parse_mode(mode or ("2770" if group else "0700"))

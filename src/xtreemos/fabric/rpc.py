@@ -164,7 +164,11 @@ class Call:
             self.peer._end_bad(error)
             raise ConnectionLost(f"{self.peer.label} sent what cannot be read", "is it another version?") from error
         if frame.kind is Kind.ERROR:
-            raise RemoteError(frame.body if isinstance(frame.body, dict) else {})
+            refusal = RemoteError(frame.body if isinstance(frame.body, dict) else {})
+            if refusal.code in self.peer._fatal_codes:
+                self.peer.close()
+                raise ConnectionLost(f"{self.peer.label} serves no longer: {refusal.message}", "try again") from refusal
+            raise refusal
         return frame
 
     def send_event(self, body: Any) -> None:
@@ -376,8 +380,13 @@ class Peer:
         """The last call that has a task, until that runs."""
         self._link: Link | None = None
         self._fds: deque[int] = deque()
+        self._fatal_codes: frozenset[str] = frozenset()
 
     # -- calling ---------------------------------------------------------------------------------------------------------
+
+    def end_on(self, codes: frozenset[str]) -> None:
+        """Treat errors with these codes as the end of the connection: they are about the server, and answer no call."""
+        self._fatal_codes = codes
 
     @property
     def next_channel(self) -> int:

@@ -270,6 +270,8 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Wished for; a file has fewer while there are not so many OSDs."""
     spread: Literal["owner", "site", "node"] = "owner"
     """Where the further copies are if that can be: with other owners (and other sites), at other sites, or on any other node."""
+    verify: bool = False
+    """Every read is checked against checksums: no kernel reads an OSD's file directly."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= WIDTH_MAX:

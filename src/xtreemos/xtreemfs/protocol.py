@@ -232,6 +232,8 @@ class Grant(Message, frozen=True, array_like=True):
     """Another kernel reads the file by passthrough: what is written under WRITE has to be at the OSD before the program goes on."""
     proof: bytes = b""
     """By whose rights the file is open there. Shown in `Acquire` to an MRC that has restarted; only the MRC can read it."""
+    resumed: bool | None = None
+    """In the answer to `Acquire`: whether the previous WRITE lease was that of the killed process whose mount the client took over. Nil: not known."""
 
 
 class Lookup(Message, frozen=True, array_like=True):
@@ -586,6 +588,14 @@ class Quotas(Message, frozen=True, array_like=True):
     """The volume's own row first, then one per owner that has files or a limit, by number."""
 
     rows: tuple[QuotaRow, ...]
+
+
+class SetVerify(Message, frozen=True, array_like=True):
+    """`mrc.setverify` -> None: whether every read is checked against checksums, in files that are opened from now on. For the volume's owner and administrators."""
+
+    who: Who
+    name: str
+    on: bool
 
 
 class SetQuota(Message, frozen=True, array_like=True):

@@ -202,6 +202,11 @@ class Core:
         """The kernel believes nothing any more on the word of a process before us: sessions may be opened, so others may have what that held."""
         self._admitted.set()
 
+    @property
+    def is_admitted(self) -> bool:
+        """Whether the kernel has dropped the pages that it had from a process before us."""
+        return self._admitted.is_set()
+
     def _dial(self, mrc: str) -> Callable[[], Awaitable[Peer]]:
         ways = Ways()
 

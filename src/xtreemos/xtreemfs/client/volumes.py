@@ -86,6 +86,7 @@ class VolumeService:
             "volumes": self._volumes, "mkvol": self._mkvol, "rmvol": self._rmvol, "volstat": self._volstat, "setquota": self._setquota,
             "snapshot": self._snapshot, "rmsnapshot": self._rmsnapshot, "snapshots": self._snapshots, "setnights": self._setnights,
             "status": self._tell_status, "events": self._events, "share": self._share, "setahead": self._setahead, "shares": self._shares,
+            "setverify": self._setverify,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
             "ownonlyat": self._own_only_at,
         }  # fmt: skip
@@ -235,7 +236,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify}.
 
         `names`: what is to be said of the volume's metadata server.
         """
@@ -248,7 +249,7 @@ class VolumeService:
                 "name": record.name, "owner": record.owner, "kind": record.kind, "mrc": record.mrc, "path": str(self._mountpoint / record.name),
                 "created_at": record.created_at, "width": record.policy.width, "ahead": record.policy.ahead, "placement": record.policy.placement,
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
-                "names": said.get(record.mrc, ""),
+                "names": said.get(record.mrc, ""), "verify": record.policy.verify,
             }
             for record in found if not record.removed
         ]  # fmt: skip
@@ -296,6 +297,12 @@ class VolumeService:
         """Say whether names are made asynchronously in a volume {name, on}."""
         record, on = self._record(str(call.params.get("name"))), bool(call.params.get("on"))
         await self._ask(record.mrc, "mrc.setahead", self._uid(call), lambda who: SetAhead(who, record.name, on))
+        return {}
+
+    async def _setverify(self, call: ServerCall) -> Any:
+        """Say whether every read in a volume is checked against checksums {name, on}."""
+        record, on = self._record(str(call.params.get("name"))), bool(call.params.get("on"))
+        await self._ask(record.mrc, "mrc.setverify", self._uid(call), lambda who: protocol.SetVerify(who, record.name, on))
         return {}
 
     async def _setcopies(self, call: ServerCall) -> Any:

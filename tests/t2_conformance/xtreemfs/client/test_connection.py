@@ -12,6 +12,7 @@ from xtreemos.fabric import rpc
 from xtreemos.xtreemfs.client.session.connection import GRACE_S, NONE, Link, asked, in_time, patient
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.mrc.errors import Replaced, StoreBroken
 from xtreemos.xtreemfs.protocol import Forget
 
 
@@ -145,5 +146,34 @@ def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(t
         assert await asked(await link.wait_peer(), "work", Forget(())) == 6
         await link.close()
         await server.close()
+
+    asyncio.run(scenario())
+
+
+@pytest.mark.parametrize("ending", [Replaced("n3"), StoreBroken("the disk has failed")], ids=lambda error: error.code)
+def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_asked(tmp_path, ending):
+    async def fail(_call):
+        raise ending
+
+    async def refuse(_call):
+        raise FsError(errno.EEXIST)
+
+    async def work(_call):
+        return 7
+
+    async def scenario():
+        old = await rpc.serve_unix(tmp_path / "old", {"work": fail, "refuse": refuse})
+        new = await rpc.serve_unix(tmp_path / "new", {"work": work})
+        places = iter(["old", "new"])
+        link = Link("the server", lambda: rpc.connect_unix(tmp_path / next(places)))
+        with pytest.raises(FuseError) as refused:
+            await link.call("refuse", Forget(()), NONE)
+        assert refused.value.errno == errno.EEXIST
+        first = link.peer
+        assert await link.call("work", Forget(()), int) == 7
+        assert first.is_lost, "leases, releases and locks on that connection are repeated too"
+        await link.close()
+        await old.close()
+        await new.close()
 
     asyncio.run(scenario())

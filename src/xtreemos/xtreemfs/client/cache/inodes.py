@@ -20,7 +20,7 @@ from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.data.limits import Limits
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Attr, Level
-from xtreemos.xtreemfs.protocol import Update
+from xtreemos.xtreemfs.protocol import Grant, Update
 
 INODES_MAX: Final = 100_000  # about 2 KiB each, 6 KiB if they were open; more only while the kernel or open files hold them
 DEPTH_MAX: Final = 256  # folders of a path
@@ -109,6 +109,13 @@ class Inode(Attributes):
         """A process before us had it open: the kernel may have all its pages."""
         self.proof = proof
         self.kernel.note_pages(WHOLE[1])
+        self.kernel.inherit()
+
+    def take_grant(self, grant: Grant) -> None:
+        """Take what comes with the attributes. The first right to write decides about the pages of a process before us."""
+        super().take_grant(grant)
+        if grant.epoch:
+            self.kernel.note_write_lease(grant.epoch, resumed=grant.resumed is not False)
 
     def take_attr(self, attr: Attr) -> None:
         """Take attributes from the MRC, unless ours are newer; own changes stay on top."""

@@ -393,7 +393,7 @@ class KernelView:
     """
 
     __slots__ = (
-        "backing", "contended_until_s", "invalidating", "keep_pages", "known_as", "length", "lookups", "missed", "pages", "passed", "reading",
+        "backing", "contended_until_s", "inherited_epoch", "invalidating", "keep_pages", "known_as", "length", "lookups", "missed", "pages", "passed", "reading",
         "reassured_s", "recalled_until_s", "served", "stuck", "taken", "writing",
     )  # fmt: skip
 
@@ -422,6 +422,8 @@ class KernelView:
         """While pages are dropped: is done when one of them became pending."""
         self.taken: asyncio.Future[None] | None = None
         """Others have had the lease since it read its pages, and it has not dropped them yet (then: done). What it writes back of them is void."""
+        self.inherited_epoch: int | None = 0
+        """The only WRITE lease under which pages may be written that were changed before a take-over. 0: there is none; None: not known yet."""
         self.passed: list[Span] = []
         """What was served while pages were dropped, although the lease's holder did not say so (see `pages`)."""
         self.served: list[Span] | None = None
@@ -473,6 +475,15 @@ class KernelView:
         """This was read or written: if the lease is being recalled, its pages go in another round."""
         if self.served is not None:
             self.served.append((begin, end))
+
+    def inherit(self) -> None:
+        """The kernel's pages are from the time of a mount process that was killed."""
+        self.inherited_epoch = None
+
+    def note_write_lease(self, epoch: int, *, resumed: bool) -> None:
+        """A WRITE lease was granted; `resumed`: no other client has had one since the killed process."""
+        if self.inherited_epoch is None:
+            self.inherited_epoch = epoch if resumed else 0
 
     def has_no_pages(self) -> None:
         """It has dropped all."""

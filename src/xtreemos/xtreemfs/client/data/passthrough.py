@@ -32,7 +32,7 @@ from xtreemos.xtreemfs.fuse.constants import InitFlag
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.lease import holder_model as h
-from xtreemos.xtreemfs.model import Level
+from xtreemos.xtreemfs.model import Level, volume_of
 
 log = logging.getLogger(__name__)
 
@@ -116,7 +116,13 @@ class Passthrough:
             self._core.kernel.invalidate_inode_nowait(self._core.node_of(inode.ino), 0, 0)
 
     def _reads_much(self, inode: Inode, flags: int) -> bool:
-        return not flags & (os.O_ACCMODE | os.O_DIRECT) and self._smallest_bytes is not None and inode.size >= self._smallest_bytes
+        is_large = self._smallest_bytes is not None and inode.size >= self._smallest_bytes
+        return not flags & (os.O_ACCMODE | os.O_DIRECT) and is_large and not self._is_verified(inode)
+
+    def _is_verified(self, inode: Inode) -> bool:
+        """Whether the file's volume has every read checked against checksums, which the kernel would not do."""
+        record = self._core.directory.state.volume_by_id(volume_of(inode.ino))
+        return record is not None and record.policy.verify
 
     def lock(self, inode: Inode) -> asyncio.Lock:
         """Return what is held by the open that tries to get an inode's file handed over: the next one finds what came of it."""

@@ -7,7 +7,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import TypeVar
 
@@ -507,7 +507,8 @@ class Files:
                     client.data_of(inode).was_lost()
                     raise FuseError(errno.EIO)
                 # A page of a mapping that was changed in the moment in which the lease went: it is written when it is back.
-                client.data_of(inode).late(self.leases.relying(session, inode, Level.WRITE, None, work))
+                late = work if client.is_admitted else partial(_write_inherited, inode, work)
+                client.data_of(inode).late(self.leases.relying(session, inode, Level.WRITE, None, late))
                 return len(q.data)
             if op.go is not None:
                 # The recall under way waits for this page, so nothing may be asked of the MRC now, which waits for the recall.
@@ -617,10 +618,12 @@ class Files:
             await data.sync()
             await self.client.updates.surely(inode)
         except FuseError as error:
+            # A loss is reported once, so as a loss: a program retries after a timeout, and would take the next success for its bytes.
+            failure = FuseError(data.error) if handle.errors_synced != data.errors else of_bytes(error)
             handle.note_synced(data.errors)
             data.note_told()
             await self._show_true(inode)
-            raise of_bytes(error) from None
+            raise failure from None
         if handle.errors_synced != data.errors:
             handle.note_synced(data.errors)
             data.note_told()
@@ -632,6 +635,13 @@ class Files:
     async def _show_true(self, inode: Inode) -> None:
         """Bytes were lost: programs that are told must not go on seeing them in the kernel's pages."""
         await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
+
+
+async def _write_inherited(inode: Inode, write: Callable[[h.Go], Awaitable[int]], go: h.Go) -> int:
+    """Write pages that were changed before a take-over. FuseError(EIO): another node has had the file since, and whole pages would undo its writes."""
+    if go.epoch != inode.kernel.inherited_epoch:
+        raise FuseError(errno.EIO)
+    return await write(go)
 
 
 def _is_second_try(missed: tuple[float, Span], span: Span) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from xtreemos.errors import RemoteError, Unreachable, XosError
-from xtreemos.fabric.rpc import ClientCall, NoConnection, Peer
+from xtreemos.fabric.rpc import ClientCall, NoConnection, Peer, TooManyCalls
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs import calls
@@ -43,6 +43,8 @@ GONE_S = 1.0  # so long after ESTALE the kernel may try once more
 AWAY_S = 0.05  # a call waits only so long for a server that has been away for DEADLINE_S: one read of a program is many calls
 DOUBT_S = 1.0  # a server that was silent for DEADLINE_S has so long to say that it is there, then new calls fail
 SETTLE_S = 5.0  # one try to connect, with its greeting
+SERVER_ENDING = frozenset({"mrc-replaced", "mrc-store-broken"})
+"""Errors of a metadata server that is about to exit. They refuse nothing: the call is repeated at its successor, as after a crash."""
 
 
 class Deadlines:
@@ -417,6 +419,7 @@ class Link:
             try:
                 async with asyncio.timeout(SETTLE_S):
                     peer = await self._dial()
+                    peer.end_on(SERVER_ENDING)
                     if self._greet is not None:
                         await self._greet(peer)
             except (XosError, OSError, TimeoutError) as error:
@@ -447,7 +450,7 @@ class Link:
 
 def is_busy(error: RemoteError) -> bool:
     """Tell whether a server has done nothing, for too many calls of this mount wait there: ask again after `AGAIN_S`."""
-    return error.code == "EAGAIN"
+    return error.code in {"EAGAIN", TooManyCalls.code}
 
 
 def is_session_over(error: RemoteError) -> bool:

@@ -34,6 +34,7 @@ from xtreemos.xtreemfs.client.session.connection import (
     Link,
     Make,
     events,
+    is_busy,
     is_session_over,
     patient,
     waited,
@@ -653,6 +654,9 @@ class Session:
         except RemoteError as error:
             if is_session_over(error):
                 self.feed(h.SessionOver())
+                return False
+            if is_busy(error):  # to send it later would change the order of messages: the holder repeats it on a new connection
+                peer.close()
                 return False
             log.warning("%s refuses %s: %s", self.link.label, method, error)
         except Unreachable:

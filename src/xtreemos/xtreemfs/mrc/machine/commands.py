@@ -276,6 +276,13 @@ class SetAhead(Command, frozen=True, array_like=True, tag=26):
     on: bool
 
 
+class SetVerify(Command, frozen=True, array_like=True, tag=50):
+    """Whether every read in a volume is checked against checksums."""
+
+    volume: int
+    on: bool
+
+
 class Ahead(Command, frozen=True, array_like=True, tag=27):
     """Do a change that a session has made asynchronously as its `number`-th. Refused if it was done (`ahead.done`)."""
 
@@ -399,7 +406,7 @@ def needs_newest(command: Command) -> bool:
 
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
-    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | Ahead | Begin | Synced
+    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | Ahead | Begin | Synced
     | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept
 )  # fmt: skip
 

@@ -158,8 +158,17 @@ def set_share(state: State, c: do.SetShare) -> Volume:
 
 def set_ahead(state: State, c: do.SetAhead) -> Volume:
     """See `commands.SetAhead`."""
-    row = live(state, c.volume)
-    policy = msgspec.structs.replace(row.record.policy, ahead=c.on)
+    return _change_policy(state, c.volume, ahead=c.on)
+
+
+def set_verify(state: State, c: do.SetVerify) -> Volume:
+    """See `commands.SetVerify`."""
+    return _change_policy(state, c.volume, verify=c.on)
+
+
+def _change_policy(state: State, volume: int, **fields: bool) -> Volume:
+    row = live(state, volume)
+    policy = msgspec.structs.replace(row.record.policy, **fields)
     row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, policy=policy))
     state.put_volume(row)
     return row

@@ -63,6 +63,8 @@ class Opening:
         """Of sessions that are being opened: locks they say they have, then those of them that they have not; what is executed there."""
         self.ended: set[tuple[int, str]] = set()
         """(inode, client) that gave the right to write back; noted in the store now and then."""
+        self._interrupted: dict[int, str] = {}
+        """Open file -> the client that lost its WRITE lease by a take-over, until the next one is granted: see `Grant.resumed`."""
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
@@ -112,6 +114,8 @@ class Opening:
         )
         locked = list(m.locks[:LOCKS_MAX])
         self._said[m.client] = locked, m.executed[:FILES_MAX]
+        if m.anew:
+            self._note_interrupted(m.client, there)
         try:
             heard = (before := core.state.session(m.client)) is None or before.life == m.life
             ended, opened = await core.leasing.attach(call, table.Open(m.client, claims, m.anew, heard), m.sent_ms)
@@ -127,6 +131,13 @@ class Opening:
         if moved:  # copies were made or given up while it was away, or the server that did it died before its recall
             core.leasing.feed(table.Moved(tuple(moved)))
         return m.client, ended
+
+    def _note_interrupted(self, client: str, held: list[p.Held]) -> None:
+        """Remember which open files a killed mount process could still write: its kernel may have changed pages of them."""
+        leases = self._core.leasing.table
+        self._interrupted |= {row.ino: client for row in held if row.pin and leases.held(client, row.ino).level == Level.WRITE}
+        for ino in list(self._interrupted)[:-CLAIMS_MAX]:
+            del self._interrupted[ino]
 
     def _has_moved(self, row: p.Held) -> bool:
         """Whether a client reads a file by an older layout than it has."""
@@ -231,6 +242,7 @@ class Opening:
             rights = self._check_open(call, client, cred, found, m)
             core.allow_user(client, cred, found, rights)
             rights |= core.held(call.peer, client, cred, found)
+            resumed = alone and self._interrupted.get(m.ino) == client
             give = self.give(client, allowed[m.ino], alone=alone)
             if m.truncate:
                 command = do.SetAttr(cred, m.ino, time.time_ns(), size=0, held=True)
@@ -241,7 +253,7 @@ class Opening:
 
             def finish(given: tuple[Given, ...]) -> p.Grant:
                 if found.is_file:
-                    return core.open_grant(client, node, found, given[0], layout, rights)
+                    return msgspec.structs.replace(core.open_grant(client, node, found, given[0], layout, rights), resumed=resumed)
                 return core.grant(found, given[0], link=core.state.cold(m.ino).link)
 
             brief = alone and core.executed.is_elsewhere(
@@ -300,6 +312,7 @@ class Opening:
             core.execute(do.Writer(client, ino, epoch))
         if alone:
             self.ended.discard((ino, client))
+            self._interrupted.pop(ino, None)
         return Give(ino, shared=level, epoch=epoch) if allowed.shared else Give(ino, level, epoch if alone else 0)
 
     async def release(self, call: ServerCall) -> None:

@@ -55,6 +55,7 @@ class Admin:
         return {
             "mrc.mkvol": self.mkvol, "mrc.rmvol": self.rmvol, "mrc.names": self.names, "mrc.numbers": self.numbers_of, "mrc.volstat": self.volstat,
             "mrc.share": self.share, "mrc.setquota": self.setquota, "mrc.setahead": self.setahead, "mrc.events": self.events, "mrc.status": self.status,
+            "mrc.setverify": self.setverify,
         }  # fmt: skip
 
     # -- volumes ---------------------------------------------------------------------------------------------------------
@@ -258,6 +259,15 @@ class Admin:
         self._core.note_volume(self._core.execute(do.SetAhead(row.record.id, m.on)))
         if not m.on:
             await self._core.withdraw_all(row.record.id)
+        await self._core.leasing.ordered(None)
+        async with told_or(Untold(f"that is set for volume {m.name}")):
+            await self.telling.change(row.record.id)
+
+    async def setverify(self, call: ServerCall) -> None:
+        """Whether every read in a volume is checked against checksums."""
+        m = calls.message_of(call.params, p.SetVerify)
+        row = self.owned(call, m.who, m.name)
+        self._core.note_volume(self._core.execute(do.SetVerify(row.record.id, m.on)))
         await self._core.leasing.ordered(None)
         async with told_or(Untold(f"that is set for volume {m.name}")):
             await self.telling.change(row.record.id)
