@@ -17,8 +17,9 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.vo import founding, tokens
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.cda import Cda
-from xtreemos.vo.credentials import SessionKeys
-from xtreemos.vo.model import Consent, Credentials
+from xtreemos.vo.client import Issued
+from xtreemos.vo.credentials import Issuer, SessionKeys
+from xtreemos.vo.model import Consent, Credentials, Session
 from xtreemos.vo.passwords import Passwords
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.x509 import verify_x509
@@ -31,6 +32,13 @@ NOBODY = Caller("anonymous", address="192.0.2.7")
 @functools.cache
 def founded(vo: str = "demo") -> founding.Founding:
     return founding.found_vo(vo, START - 1000)
+
+
+def issued_to(user: str, roles: tuple[str, ...] = ("member",), sid: str = "a" * 32) -> Issued:
+    """Return credentials of a user of the founded VO, good for an hour from START."""
+    issuing, keys = founding.IssuingKeys(founded().secrets), SessionKeys.fresh()
+    session = Session(sid=sid, user=user, created_at=START, ends_at=START + 3600, expires_at=START + 3600, roles=roles)
+    return Issued(keys, Issuer(issuing).issue_user(session, keys.public(), serial=2, now=START), issuing.trust)
 
 
 @dataclass

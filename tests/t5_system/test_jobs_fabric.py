@@ -96,7 +96,7 @@ async def manager(grid, name):
     bucket = await open_bucket(fabric, "vo")
     driver = ManagerDriver(
         FabricPort(fabric), lambda: Lease(bucket, MANAGER_LEASE, name, 3), verify=verify, matches=lambda where, facts: facts.get("name") == where,
-        is_admin=lambda _user: False, clock_s=time.monotonic,
+        is_admin=lambda _user, _role: False, clock_s=time.monotonic,
     )  # fmt: skip
     return driver, asyncio.create_task(driver.run())
 

@@ -65,7 +65,8 @@ def table(desk: Desk) -> dict[str, Method]:
     async def release(caller: Caller, params: NameParams) -> dict[str, Any]:
         """Make a name free: the caller's own, or for an administrator any. Its jobs run on, and get no new connections."""
         held, member = await shelf.get(check_service(params.name)), await desk.registry.public_users.get(caller.name)
-        if held is None or not (held.record.user == caller.name or (member is not None and "admin" in member.record.roles)):
+        is_admin = caller.has_role("admin") and member is not None and "admin" in member.record.roles
+        if held is None or not (held.record.user == caller.name or is_admin):
             raise NotAllowed(f"you have no service {params.name}", "see `xos services`")
         await shelf.delete(params.name, held)
         return {}

@@ -14,7 +14,7 @@ from xtreemos.fabric import jwt
 from xtreemos.vo import children
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys
-from xtreemos.vo.errors import BadCredential, Revoked, TooManyAttempts
+from xtreemos.vo.errors import BadCredential, NotAllowed, Revoked, TooManyAttempts
 from xtreemos.vo.model import ISSUES_MAX, Revocation
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.x509 import verify_x509
@@ -129,3 +129,12 @@ def test_a_job_submits_nothing_but_its_own_children(world, login):
     for ancestors in ((), (Ancestor(B, 1),)):
         with pytest.raises(BadSubmission):
             submit(*ancestors)
+
+
+def test_only_a_log_in_with_the_role_frees_the_service_name_of_another(world, login):
+    run(world.member("bob"))
+    bob, job = world.caller(run(world.login("bob"))), world.caller(of_job(world, login, A).credentials)
+    run(world.cda.call("claim_service", bob, {"name": "wiki", "port": 80, "share": "owner", "job": B}))
+    with pytest.raises(NotAllowed, match="you have no service wiki"):
+        run(world.cda.call("release_service", job, {"name": "wiki"}))
+    assert run(world.cda.call("release_service", world.caller(login.credentials), {"name": "wiki"})) == {}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from kits.vo import START, founded
+from kits.vo import START, founded, issued_to
 from xtreemos.vo import serviceproof
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import Issuer, SessionKeys
 from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.founding import IssuingKeys
-from xtreemos.vo.model import Node, Revocation, Session
+from xtreemos.vo.model import Node, Revocation
 from xtreemos.vo.revocation import RevocationSet, sid_key, subject_key
 from xtreemos.vo.serviceproof import Origin, ServiceProof, sign_proof, verify_proof
 from xtreemos.vo.statement import sign_statement
@@ -27,12 +27,6 @@ def node(name, *, core):
     keys = SessionKeys.fresh()
     record = Node(name=name, sid="b" * 32, addresses=(), core=core, owner="", consent=b"", joined_at=START, expires_at=START + 3600)
     return Issued(keys, Issuer(KEYS).issue_node(record, keys.public(), serial=1, now=START), KEYS.trust)
-
-
-def login():
-    keys = SessionKeys.fresh()
-    session = Session(sid=SID, user="alice", created_at=START, ends_at=START + 3600, expires_at=START + 3600, roles=("member",))
-    return Issued(keys, Issuer(KEYS).issue_user(session, keys.public(), serial=2, now=START), KEYS.trust)
 
 
 def verify(record, revoked=None, *, service="wiki", node="n2", now=START):
@@ -60,7 +54,7 @@ def test_only_a_core_node_signs_a_proof():
     with pytest.raises(BadCredential, match="not a core node"):
         verify(sign_proof(PROOF, node("n2", core=False)))
     with pytest.raises(BadCredential, match="wrong key usage"):
-        verify(sign_proof(PROOF, login()))
+        verify(sign_proof(PROOF, issued_to("alice")))
     with pytest.raises(BadCredential, match="cannot be read"):
         verify(b"")
     with pytest.raises(Revoked, match="signed by node n1"):
@@ -86,7 +80,7 @@ def test_a_proof_for_a_service_is_no_ticket_for_files():
         return verify_ticket(record, vo="demo", node="n2", now_s=START, verify_chain=judge).user
 
     def signed(domain):
-        alice, body = login(), msgspec.msgpack.encode(Ticket("demo", "alice", "n2", START, START + 60))
+        alice, body = issued_to("alice"), msgspec.msgpack.encode(Ticket("demo", "alice", "n2", START, START + 60))
         return sign_statement(domain, body, alice.credentials.x509, alice.keys.x509)
 
     assert act(signed(b"xos-files-v1|")) == "alice"

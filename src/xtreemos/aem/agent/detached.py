@@ -14,6 +14,7 @@ from xtreemos.aem.agent.tickets import Tickets
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.fabricport import FabricPort
+from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.fabric.connection import Fabric
 from xtreemos.names import task_index
@@ -25,7 +26,9 @@ class Detached:
     def __init__(self, fabric: Fabric, session: Session, tickets: Tickets) -> None:
         self._session = session
         self._tickets = tickets
-        self._client = JobsClient(FabricPort(fabric), session.credentials.name, clock_s=time.monotonic)
+        self._client = JobsClient(
+            FabricPort(fabric), session.credentials.name, clock_s=time.monotonic, role=lambda: sign_role(session.issued, int(time.time()))
+        )
 
     async def submit(self, spec: JobSpec) -> str:
         """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""

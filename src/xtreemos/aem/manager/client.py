@@ -55,8 +55,9 @@ class OldManager(XosError):
 class JobsClient:
     """One user's view of the VO's detached jobs; keep it for the session: it sees at once what it submitted itself."""
 
-    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float]) -> None:
-        """`clock_s`: monotonic seconds."""
+    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float], role: Callable[[], bytes] = bytes) -> None:
+        """`clock_s`: monotonic seconds. `role` makes an administrator's statement (`role.sign_role`)."""
+        self._role = role
         self._port = port
         self._user = user
         self._clock_s = clock_s
@@ -171,7 +172,7 @@ class JobsClient:
         return list(result["ended"])
 
     async def _ask(self, method: str, params: dict[str, Any], once_s: float = ASK_ONCE_S) -> dict[str, Any]:
-        data = encode(Query(method=method, params=params, after_seq=self._seen_seq))
+        data = encode(Query(method=method, params=params, after_seq=self._seen_seq, role=self._role()))
         deadline_s = self._clock_s() + max(ASK_S_MAX, once_s)
         while True:
             try:

@@ -271,7 +271,7 @@ class _Leader:
         except model.BadMessage:
             return None
         query = msgspec.structs.replace(query, method=method)  # the server checked the subject, not the message
-        return Asked(user, self._owner.is_admin(user), query, incoming)
+        return Asked(user, bool(query.role) and self._owner.is_admin(user, query.role), query, incoming)
 
     async def _turns(self, machine: Machine, tasks: asyncio.TaskGroup) -> None:
         pace = Pace(GATHER_S)
@@ -374,7 +374,7 @@ class ManagerDriver:
         *,
         verify: Verify,
         matches: Matches,
-        is_admin: Callable[[str], bool],
+        is_admin: Callable[[str, bytes], bool],
         withdrawn_at: Callable[[str], float] = lambda _user: 0,
         is_removed: Callable[[str], bool] = lambda _node: False,
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
@@ -388,7 +388,7 @@ class ManagerDriver:
             make_lease: a new lease object for each term, all on one key.
             verify: checks a submission's signature and certificates (signed.verify_submission bound to a judge).
             matches: range query over a node's facts; raises XosError for a query that cannot be read.
-            is_admin: whether a user of the VO may see and kill everybody's jobs.
+            is_admin: whether a user who shows this statement (see `role`) may see and kill everybody's jobs.
             withdrawn_at: up to when what a user submitted is void, seconds since 1970; 0 if nothing is, inf if all is.
             is_removed: whether a node was taken out of the VO and has not joined again.
             lost_after_s: how long a node may be silent before its jobs are lost, if their users do not say.

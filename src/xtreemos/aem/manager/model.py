@@ -330,6 +330,8 @@ class Query(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     method: str
     params: dict[str, Any] = {}
     after_seq: int = 0
+    role: bytes = b""
+    """An administrator's statement, see `role`. An older manager skips it."""
 
 
 class QueryReply(msgspec.Struct, frozen=True, array_like=True):

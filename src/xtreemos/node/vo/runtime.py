@@ -24,6 +24,7 @@ from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.manager.ports import MANAGER_LEASE
+from xtreemos.aem.manager.role import shows_role
 from xtreemos.aem.manager.signed import Submission, verify_submission
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric import jwt, subjects
@@ -274,10 +275,12 @@ class VoRuntime:
         """Check what a user signed to have a detached job."""
         return verify_submission(record, self.verify_chain)
 
-    def is_admin(self, user: str) -> bool:
-        """Tell whether a user administers the VO, as this node knows."""
+    def is_admin(self, user: str, record: bytes) -> bool:
+        """Tell whether a user still administers the VO, and `record` comes from a log-in that has that role."""
         found = self.users.get(user)
-        return found is not None and "admin" in found.roles
+        if found is None or "admin" not in found.roles:
+            return False
+        return shows_role(record, user, trust=self.issued.trust, chains=self._chains, revoked=self.revoked, now=int(time.time()))
 
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
