@@ -22,6 +22,8 @@ _RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
 _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 ARRAY_TASKS_MAX = 10_000
+DEPTH_MAX = 8
+"""Ancestors of one job."""
 KEEP_S_MIN = 1.0
 LOST_AFTER_S = (30.0, 30 * 86400.0)
 """Bounds of how long a machine may be silent before its jobs count as lost."""

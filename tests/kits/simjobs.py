@@ -82,7 +82,7 @@ def _record_with(number: int, course: Course, retry: int, count: int = 1) -> byt
 
 
 @functools.lru_cache(maxsize=4096)
-def _verify(record: bytes) -> Submission:
+def _verify(record: bytes, _stored_at: float = 0.0) -> Submission:
     assert x509 is not None
     user = signed.peek_spec(record).user
     return verify_submission(record, lambda _chain, _at: Caller("user", vo="demo", name=user))

@@ -17,7 +17,7 @@ from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import Capacity
 from xtreemos.aem.manager.ports import MANAGER_LEASE
-from xtreemos.aem.manager.signed import sign_submission, verify_submission
+from xtreemos.aem.manager.signed import peek_spec, sign_submission, verify_submission
 from xtreemos.aem.nodejobs import Hooks, NodeJobs
 from xtreemos.aem.nodestore import NodeStore
 from xtreemos.errors import NotFound, RemoteError
@@ -25,14 +25,22 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.kv import ensure_bucket, open_bucket
 from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.stream import api, append
+from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.x509 import der, make_ca
 
 KEY = ec.generate_private_key(ec.SECP256R1())
 CHAIN = [der(make_ca("session", key=KEY, parent=None, now=1_700_000_000, life_s=3600))]
 
 
-def verify(record):
-    return verify_submission(record, lambda _chain, _at: Caller("user", vo="demo", name="alice"))
+def verify(record, stored_at=0.0):
+    """The signer's certificate has ended long ago for a job in the folder /late."""
+
+    def judge(_chain, at):
+        if peek_spec(record).cwd == "/late" and at > 1000:
+            raise BadCredential("expired")
+        return Caller("user", vo="demo", name="alice")
+
+    return verify_submission(record, judge, stored_at)
 
 
 def record(number, **more):
@@ -193,6 +201,15 @@ def test_a_submission_published_twice_runs_once_and_a_running_job_is_killed(tmp_
         assert view["reason"] in {"waiting: no node matches nowhere", "waiting: just submitted"}
         with pytest.raises(RemoteError, match="no detached job"):
             await client.kill("jzzzzzzzzzzzz", 9)
+
+    asyncio.run(scenario(tmp_path, work))
+
+
+def test_the_manager_judges_a_signer_at_the_time_when_the_submission_was_stored(tmp_path):
+    async def work(_grid, client, _nodes, _managers):
+        jobs = [await client.submit(record(number, cwd=cwd, submitted_at=5.0)) for number, cwd in enumerate(("/late", "/"))]
+        views = await asyncio.wait_for(ended(client, jobs), 20)
+        assert [(views[job]["outcome"], "expired" in views[job]["reason"]) for job in jobs] == [("rejected", True), ("exited", False)]
 
     asyncio.run(scenario(tmp_path, work))
 

@@ -10,7 +10,11 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.jobspec import DEPTH_MAX, Ancestor, BadSpec, JobSpec, both
+from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, both
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import filescope
+from xtreemos.names import DEPTH_MAX
+from xtreemos.vo.limits import Limits, limits_of
 
 Row = dict[str, Any]
 """Of a listing, see `LocalJobs.usage`."""
@@ -40,7 +44,7 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     """Return the child that a job gets for its wish: of each limit the smaller one, and of time what the parent has left.
 
     Raises:
-        BadSpec: the tree is too deep, or the parent's time is over.
+        BadSpec: the tree is too deep, the parent's time is over, or the wish names volumes that the parent does not have.
     """
     own = parent.spec
     if len(own.ancestors) >= DEPTH_MAX:
@@ -50,9 +54,13 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     left_s = None if own.wall_s is None else parent.started_at + own.wall_s - now_at
     if left_s is not None and left_s <= 0:
         raise BadSpec(f"the time of job {own.job} is over")
+    volumes = own.volumes if wish.volumes is None else wish.volumes
+    if not filescope.is_within(volumes, own.volumes):
+        raise BadSpec(f"job {own.job} has --files {filescope.text_of(own.volumes or {})}, and its child cannot have more")
     return msgspec.structs.replace(
         wish,
         ancestors=parent.line,
+        volumes=volumes,
         cpus=_least(wish.cpus, own.cpus),
         memory_bytes=_least(wish.memory_bytes, own.memory_bytes),
         wall_s=_least(wish.wall_s, left_s),
@@ -62,6 +70,32 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
         rlimits=wish.rlimits
         | {name: _within(wish.rlimits.get(name), hard) for name, (_soft, hard) in own.rlimits.items() if hard != UNLIMITED},
     )
+
+
+def limits_for(spec: JobSpec, started_at: float) -> Limits:
+    """Return what a job's credentials say of it."""
+    return Limits(
+        where=spec.where,
+        volumes=spec.volumes,
+        cpus=spec.cpus,
+        memory_bytes=spec.memory_bytes,
+        wall_s=spec.wall_s,
+        started_at=started_at,
+    )
+
+
+def why_no_child(spec: JobSpec, signer: Caller) -> str:
+    """Say why the job whose credentials `signer` has may not start `spec`; "" if it may. What `inherit` returns always passes."""
+    limits, course = limits_of(signer) or Limits(line=(signer.job,)), spec.course
+    if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
+        return f"job {signer.job} signed a job that is not its child"
+    for_logins = {"--into": spec.into, "a checkpoint": spec.resume, "--name": spec.service, "a flow": course and course.step}
+    if used := next((what for what, is_used in for_logins.items() if is_used), ""):
+        return f"a child of job {signer.job} cannot use {used}"
+    if course and course.always and limits.wall_s is not None:
+        return f"job {signer.job} has --time, so its child cannot use --always"
+    option = limits.exceeded_by(limits_for(spec, spec.submitted_at))
+    return option and f"job {spec.job} exceeds the {option} of its parent, job {signer.job}"
 
 
 def cut_line(cpus: float | None, memory_bytes: int | None, own: JobSpec) -> str:

@@ -19,6 +19,7 @@ from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import (
     ARRAY_TASKS_MAX,
+    DEPTH_MAX,
     KEEP_S_MIN,
     LOST_AFTER_S,
     check_checkpoint,
@@ -40,8 +41,6 @@ RETRY_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
 PARTS_MAX = 254
-DEPTH_MAX = 8
-"""Ancestors of one job."""
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.

@@ -26,7 +26,7 @@ from xtreemos.aem.course import ENDS
 from xtreemos.aem.family import lent_to
 from xtreemos.aem.groupcommit import GroupCommit
 from xtreemos.aem.holds import Book
-from xtreemos.aem.jobspec import BadSpec
+from xtreemos.aem.jobspec import Ancestor, BadSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.model import (
     Answer,
@@ -313,12 +313,12 @@ class NodeJobs:
     async def _offer(self, start: Start, judged: _Judged, submissions: dict[Key, Submission]) -> Offer:
         """Check a start: signature, the owner's word, room. What is not wanted becomes an offer with a refusal."""
         refusal: tuple[Said, str] | None = None
-        user, name, leased = "", "", False
+        user, name, leased, ancestors = "", "", False, tuple[Ancestor, ...]()
         try:
             if judged.submission is None:
                 judged.submission = self._hooks.verify(judged.record)
             spec = judged.submission.spec
-            user, name, leased = spec.user, short_name(spec.argv), spec.retry > 0
+            user, name, leased, ancestors = spec.user, short_name(spec.argv), spec.retry > 0, spec.ancestors
             submission = replace(_told(_task_of(judged.submission, start.job), start.ends), arrives=start.arrives)
             is_new = (start.job, start.attempt) not in self._held
             if is_new and start.arrives:
@@ -333,7 +333,7 @@ class NodeJobs:
             refusal = (Said.FULL, error.line()[:300])
         except XosError as error:
             refusal = (Said.REFUSED, error.line()[:300])
-        return Offer(start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal)
+        return Offer(start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors)
 
     def _check_arrived(self, start: Start) -> None:
         if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):

@@ -24,7 +24,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.manager.model import LEASE_S, Answer, Cause, Ended, Said
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import XosError
@@ -61,6 +61,7 @@ CREATE TABLE attempt (
     reason      TEXT NOT NULL DEFAULT '',   -- one line for people, if there is more to say than the exit
     exit        BLOB,                       -- jobd's exit record as MessagePack, for cause exited
     outbox      INTEGER NOT NULL DEFAULT 0, -- 1: the manager has not confirmed that this end is in its log
+    ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between; NULL: of a version that did not note them
     UNIQUE (job, attempt)                   -- what makes a start idempotent
 );
 CREATE INDEX attempt_live   ON attempt (state)  WHERE state IN ('accepted', 'starting');
@@ -100,6 +101,7 @@ class Offer:
     origin: Origin = "sub"
     leased: bool = False
     refusal: tuple[Said, str] | None = None
+    ancestors: tuple[Ancestor, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,6 +185,8 @@ class NodeStore:
         formats.refuse_newer(Path(path), int(self._meta("version")), SCHEMA_VERSION)
         if self._meta("version") == "1":
             self._note_vos(vos)
+        if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'ancestors'").fetchone():
+            self._db.execute("ALTER TABLE attempt ADD COLUMN ancestors TEXT")  # no new format: older versions name their columns
 
     def _note_vos(self, vos: Sequence[str]) -> None:
         """Bring version 1, which did not know VOs, to 2.
@@ -271,11 +275,12 @@ class NodeStore:
         state = AttemptState.REFUSED if offer.refusal else AttemptState.ACCEPTED
         said, reason = offer.refusal or (Said.ACCEPTED, "")
         self._db.execute(
-            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 offer.job, offer.attempt, offer.origin, offer.vo, offer.user, offer.name, state, b"" if offer.refusal else offer.record,
                 offer.leased, now_at, now_at if offer.refusal else None, said if offer.refusal else None, reason,
+                " ".join(one.job for one in offer.ancestors),
             ),
         )  # fmt: skip
         return Answer(offer.job, offer.attempt, said, reason)
@@ -395,6 +400,12 @@ class NodeStore:
     def get(self, vo: str, job: str, user: str | None = None) -> list[Attempt]:
         """Return all attempts of a VO's job that this node knows (with `user`: that are this user's), by number."""
         return self._select("job = ?1 AND vo = ?2 AND (?3 IS NULL OR user = ?3) ORDER BY attempt", (job, vo, user))
+
+    def ancestors(self, vo: str, job: str) -> list[list[str]]:
+        """Return the ids of a job's ancestors for each of its attempts that was taken here, as far as they were noted."""
+        with self._lock:
+            asked = "SELECT ancestors FROM attempt WHERE job = ? AND vo = ? AND state != 'refused' AND ancestors IS NOT NULL"
+            return [text.split() for (text,) in self._db.execute(asked, (job, vo))]
 
     def history(self, vo: str, user: str | None, since_at: float, limit: int) -> list[Attempt]:
         """Return the latest attempts of a VO (with `user`: that are this user's) that ended since then, newest first.

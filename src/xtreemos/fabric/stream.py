@@ -48,13 +48,14 @@ NO_STORAGE = 10047
 
 @dataclass(frozen=True, slots=True)
 class StreamMessage:
-    """A stored message. `time` is as the server wrote it (RFC 3339); `pending`: how many follow right now."""
+    """A stored message. Of one that a consumer delivers: `pending`, how many follow right now, and `stored_at`, seconds since 1970."""
 
     seq: int
     subject: str
     data: bytes
     headers: Mapping[str, str] = field(default_factory=dict)
     pending: int = 0
+    stored_at: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,11 +371,12 @@ def _headers(encoded: str | None) -> dict[str, str]:
 
 @dataclass(frozen=True, slots=True)
 class _Position:
-    """What the reply subject of a delivered message tells: consumer sequence from 1, stream sequence, messages that follow."""
+    """What the reply subject of a delivered message tells: consumer sequence from 1, stream sequence, messages that follow, time of storing."""
 
     consumer_seq: int
     seq: int
     pending: int
+    stored_at: float
 
 
 def position(reply: str) -> _Position | None:
@@ -384,7 +386,7 @@ def position(reply: str) -> _Position | None:
         return None
     # Old: stream.consumer.delivered.seq.cseq.time.pending; new: domain.account before these and a random part after.
     fields = parts[4:] if len(parts) == 9 else parts[6:]
-    return _Position(int(fields[2]), int(fields[1]), int(fields[4]))
+    return _Position(int(fields[2]), int(fields[1]), int(fields[4]), int(fields[3]) / 1e9)
 
 
 class _Odd(Exception):  # control flow of Feed only
@@ -503,7 +505,7 @@ class Feed:
             raise _Odd("gap")
         self._consumer_seq += 1
         self._newest, self._idle_count = where.seq, 0
-        return StreamMessage(where.seq, message.subject, message.data, message.headers, where.pending)
+        return StreamMessage(where.seq, message.subject, message.data, message.headers, where.pending, where.stored_at)
 
 
 async def consume(

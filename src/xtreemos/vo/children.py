@@ -1,7 +1,7 @@
 """Credentials for a job that starts jobs: who may get them, what they are, and what ends them.
 
 The job's node asks, and shows its user's word: the signed submission of a detached job, or a `Ticket` of the agent that follows a foreground one. The
-credentials last LIFE_S, have the role `member` and the job's name, and no certificate for ssh.
+credentials last LIFE_S and no longer than the job's time. They have the role `member`, the job's name and its `limits`, and no certificate for ssh.
 
 Their certificate does not carry a session id of its own, but that of a *line*, which is computed from the log-in's. So all generations of jobs below one
 log-in are revoked by one record, which nodes of every version understand. A log-in has two lines: its foreground jobs and theirs end with it; below a
@@ -13,17 +13,20 @@ Race with the end of a log-in: we note what we issue and then look for revocatio
 from __future__ import annotations
 
 import hashlib
+import math
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
 from xtreemos.fabric.caller import JOB_ROLE, Caller
+from xtreemos.names import DEPTH_MAX
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys, check_proofs
 from xtreemos.vo.desk import Desk, add_issue
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
+from xtreemos.vo.limits import Limits, limits_of
 from xtreemos.vo.model import SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
 from xtreemos.vo.revocation import sid_key
 from xtreemos.vo.statement import check_signature, read_statement, sign_statement
@@ -41,11 +44,12 @@ _FOREGROUND, _DETACHED = 1, 2
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True):
-    """An agent's word that it follows this foreground job on this node, now."""
+    """An agent's word that it follows this foreground job on this node, now. An agent of an earlier version gives no `limits`."""
 
     job: str
     node: str
     issued_at: int
+    limits: Limits | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +61,7 @@ class Word:
     job: str
     node: str
     detached: bool
+    limits: Limits | None = None
 
 
 def sign_ticket(ticket: Ticket, issued: Issued) -> bytes:
@@ -77,7 +82,7 @@ def open_ticket(record: bytes, trust: Trust, *, job: str, node: str, now: int) -
         raise BadCredential("the ticket is for another job or node")
     if abs(now - ticket.issued_at) > TICKET_S:
         raise BadCredential("the ticket has expired")
-    return Word(signer, issued_at, job, node, detached=False)
+    return Word(signer, issued_at, job, node, detached=False, limits=ticket.limits)
 
 
 def prove(keys: SessionKeys, *, vo: str, job: str, node: str) -> Proofs:
@@ -94,18 +99,34 @@ def _login_of(signer: Caller) -> str:
     return _other(signer.sid, _DETACHED if signer.has_role(OUTLIVES) else _FOREGROUND) if signer.job else signer.sid
 
 
+def _limits(word: Word, now: int) -> Limits:
+    """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
+    above = limits_of(word.signer) or Limits()
+    own = word.limits or msgspec.structs.replace(above, started_at=now)
+    # A child may have waited for its node, so its time is compared with the parent's whole time.
+    if option := above.exceeded_by(msgspec.structs.replace(own, started_at=above.started_at)):
+        raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
+    if len(above.line) > DEPTH_MAX:
+        raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
+    return msgspec.structs.replace(own, started_at=min(now, own.started_at), line=(*above.line, word.job))
+
+
 async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Credentials:
     """Certify keys for a job.
 
     Raises:
-        BadCredential: the keys are not proven. Revoked: the user, or what the job descends from. TooManyAttempts: its node asks in a loop.
+        BadCredential: the keys are not proven, the job exceeds its parent, or its time is over.
+        Revoked: the user, or what the job descends from. TooManyAttempts: its node asks in a loop.
     """
     check_proofs(keys, proofs, vo=desk.vo, sid=_NO_SID, challenge=f"{word.job}@{word.node}")
     user, login, registry = word.signer.name, _login_of(word.signer), desk.registry
     outlives = word.detached or word.signer.has_role(OUTLIVES)
     line = _other(login, _DETACHED if outlives else _FOREGROUND)
     now, serial = await registry.first_valid("user", user, desk.now()), desk.serial()
-    made = Issue(serial=serial, nats_key=keys.nats, expires_at=now + LIFE_S)
+    limits = _limits(word, now)
+    made = Issue(serial=serial, nats_key=keys.nats, expires_at=int(min(now + LIFE_S, limits.ends_at or math.inf)))
+    if made.expires_at <= now:
+        raise BadCredential(f"the time of job {word.job} is over", hint="")
     await registry.job_issues(user).change(
         f"{word.job}-{line}",
         lambda old: JobIssues(line=line, issues=add_issue(old.issues if old else (), made, now)),
@@ -115,7 +136,7 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Cre
     is_over = not outlives and await registry.is_session_revoked(login)
     if is_over or member is None or member.record.state != "active" or await registry.is_revoked(line, user, word.at):
         raise Revoked(f"the session that job {word.job} comes from is over")
-    roles = ("member", f"{JOB_ROLE}{word.job}", *([OUTLIVES] if outlives else []))
+    roles = ("member", f"{JOB_ROLE}{word.job}", limits.as_role(), *([OUTLIVES] if outlives else []))
     session = Session(sid=line, user=user, created_at=now, ends_at=made.expires_at, expires_at=made.expires_at, roles=roles)
     # With the fabric the id names an inbox: each job has its own, in which no other one's node reads. A connection keeps it over renewals.
     inbox = hashlib.sha256(f"{line}|{word.job}|{word.node}".encode()).hexdigest()[:32]

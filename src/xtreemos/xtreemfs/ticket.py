@@ -17,9 +17,10 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation.filescope import Scope
+from xtreemos.foundation.filescope import Scope, is_within
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import Revoked
+from xtreemos.vo.limits import limits_of
 from xtreemos.vo.model import JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
@@ -124,6 +125,8 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
     check_signature(opened, DOMAIN, what="ticket", refuse=TicketRefused)
     if caller.kind != "user" or (caller.vo, caller.name) != (ticket.vo, ticket.user):
         raise TicketRefused(f"{caller} signed a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
+    if (limits := limits_of(caller)) and not is_within(ticket.volumes, limits.volumes):
+        raise TicketRefused(f"job {caller.job} signed a ticket for volumes that it does not have")
     if ticket.vo != vo:
         raise TicketRefused(f"the ticket is not for VO {vo} but for {ticket.vo[:64]}")
     if ticket.node != node and not (ticket.node == ANY_NODE and ticket.job):

@@ -170,6 +170,7 @@ def test_markers_of_both_kinds_mean_gone():
 def test_positions_are_read_from_both_forms_of_reply():
     assert position("$JS.ACK.S.c.1.10.3.1700.0").seq == 10
     assert position("$JS.ACK.hub.HASH.S.c.1.10.3.1700.7.rnd").pending == 7
+    assert position("$JS.ACK.S.c.1.10.3.1700000000000000000.0").stored_at == 1_700_000_000
     assert position("_INBOX.x") is None
 
 

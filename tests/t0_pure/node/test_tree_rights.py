@@ -9,13 +9,16 @@ from types import SimpleNamespace
 import pytest
 
 from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, to_wire
+from xtreemos.aem.manager.model import Cause, Ended
 from xtreemos.aem.manager.signed import Submission
+from xtreemos.aem.nodestore import NodeStore, Offer
 from xtreemos.fabric.caller import Caller
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.node.tree import door, rights
 from xtreemos.node.tree.rights import Asked, NoChildren, Rights
+from xtreemos.vo.limits import Limits
 
-A, B, C = (f"j{letter * 12}" for letter in "abc")
+A, B, C, D, E = (f"j{letter * 12}" for letter in "abcde")
 LOGIN = Caller("user", vo="demo", name="alice", roles=frozenset({"member"}))
 JOB = Caller("user", vo="demo", name="alice", roles=frozenset({"member", f"job:{A}"}))
 
@@ -25,7 +28,7 @@ def spec(**fields):
 
 
 def is_let_in(caller, method, **params):
-    """Ask a node on which B, a child of A, and C run. A refusal must stand in the audit."""
+    """Ask a node on which B, a child of A, and C run, and D, a child of A, and E have ended. A refusal must stand in the audit."""
 
     async def nothing(*_call):
         return None
@@ -33,18 +36,34 @@ def is_let_in(caller, method, **params):
     audited = []
     live = {f"{B}.1": SimpleNamespace(job=B, ancestors=(Ancestor(A, 1),)), f"{C}.1": SimpleNamespace(job=C, ancestors=())}
     vos = {"demo": SimpleNamespace(admission=SimpleNamespace(refuse=lambda _who, what, *_why: audited.append(what)))}
-    handler = Rights(SimpleNamespace(live=live, wait_life=nothing), vos).narrowed(nothing)
+    store = NodeStore(":memory:")
+    store.accept([Offer(D, 1, "demo", "alice", "", b"", ancestors=(Ancestor(A, 1),)), Offer(E, 1, "demo", "alice", "", b"")], 0.0)
+    store.ended([Ended(job, 1, Cause.EXITED) for job in (D, E)], 1.0)
+    handler = Rights(SimpleNamespace(live=live, store=store, wait_life=nothing), vos).narrowed(nothing)
     try:
         asyncio.run(handler(SimpleNamespace(caller=caller, method=method, params=params)))
     except NotForYou:
         assert audited == [method]
         return False
+    finally:
+        store.close()
     return True
 
 
 @pytest.mark.parametrize("method", ["job.attach", "job.signal", "job.wait", "job.logs"])
 def test_a_job_reaches_its_descendants_only(method):
     assert [is_let_in(JOB, method, job=B), is_let_in(JOB, method, job=C), is_let_in(LOGIN, method, job=C)] == [True, False, True]
+
+
+@pytest.mark.parametrize("method", ["job.attach", "job.logs", "job.stat", "run.void"])
+def test_of_ended_jobs_a_job_reaches_its_descendants_only(method):
+    assert [is_let_in(JOB, method, job=D), is_let_in(JOB, method, job=E), is_let_in(LOGIN, method, job=E)] == [True, False, True]
+
+
+def test_a_node_starts_no_foreground_child_that_is_wider_than_its_parent():
+    limited = Caller("user", vo="demo", name="alice", roles=JOB.roles | {Limits(where="site==s1", line=(A,)).as_role()})
+    specs = [spec(ancestors=(Ancestor(A, 1),), where=where) for where in ("cpus and site==s1", "cpus", None)]
+    assert [is_let_in(limited, "run.start", spec=to_wire(one)) for one in specs] == [True, False, False]
 
 
 def test_a_job_starts_its_own_children_only():
@@ -69,13 +88,16 @@ def test_a_job_has_no_other_method(method):
 def test_a_submission_counts_only_on_the_node_that_runs_its_job(monkeypatch):
     def word(node, state, job=B):
         async def known(_client, jobs):
-            return [{"job": jobs[0], "node": "n2", "state": state}]
+            return [{"job": jobs[0], "node": "n2", "state": state, "started_at": 5.0}]
 
         monkeypatch.setattr(rights.JobsClient, "known", known)
-        runtime = SimpleNamespace(port=None, verify_submission=lambda record: Submission(spec(detached=True), LOGIN, record))
+        runtime = SimpleNamespace(
+            port=None, verify_submission=lambda record: Submission(spec(detached=True, wall_s=9.0), LOGIN, record)
+        )
         return asyncio.run(rights._word(runtime, Asked(job, b"", b"", submission=b"signed"), node))
 
     assert word("n2", "running").detached
+    assert word("n2", "running").limits == Limits(wall_s=9.0, started_at=5.0)
     for node, state in (("n3", "running"), ("n2", "ended")):
         with pytest.raises(NoChildren):
             word(node, state)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
+import msgspec
 import pytest
 
-from kits.vo import NOBODY, ROOT, World, proven
+from kits.vo import NOBODY, ROOT, START, World, proven
+from xtreemos.aem import family
+from xtreemos.aem.course import Course, FlowStep
 from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.manager.model import BadSubmission
 from xtreemos.aem.manager.signed import sign_submission, verify_submission
@@ -15,11 +18,14 @@ from xtreemos.vo import children
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, NotAllowed, Revoked, TooManyAttempts
+from xtreemos.vo.limits import Limits, limits_of
 from xtreemos.vo.model import ISSUES_MAX, Revocation
 from xtreemos.vo.revocation import RevocationSet
+from xtreemos.vo.statement import sign_statement
 from xtreemos.vo.x509 import verify_x509
 
 A, B, C = (f"j{letter * 12}" for letter in "abc")
+CHECKPOINT = "c" + "a" * 12
 run = asyncio.run
 
 
@@ -40,9 +46,9 @@ def login(world):
     return Issued(keys, world.credentials(answer), world.trust)
 
 
-def of_job(world, signer, job, *, detached=False, proven_for=None):
+def of_job(world, signer, job, *, detached=False, proven_for=None, limits=None):
     keys = SessionKeys.fresh()
-    word = children.Word(world.caller(signer.credentials), signer.credentials.issued_at, job, "n2", detached)
+    word = children.Word(world.caller(signer.credentials), signer.credentials.issued_at, job, "n2", detached, limits)
     proofs = children.prove(keys, vo=world.vo, job=proven_for or job, node="n2")
     return Issued(keys, run(children.issue(world.cda.desk, word, keys.public(), proofs)), world.trust)
 
@@ -138,3 +144,92 @@ def test_only_a_log_in_with_the_role_frees_the_service_name_of_another(world, lo
     with pytest.raises(NotAllowed, match="you have no service wiki"):
         run(world.cda.call("release_service", job, {"name": "wiki"}))
     assert run(world.cda.call("release_service", world.caller(login.credentials), {"name": "wiki"})) == {}
+
+
+PARENT = JobSpec(
+    job=A, vo="demo", user="alice", argv=["make"], where="site==s1 or site==s2", cpus=2, memory_bytes=1 << 30, wall_s=1000
+)
+
+
+def child_of_parent(world, **changes):
+    """Return what the parent's agent makes of a plain wish 500 s after the parent's start, with `changes` made behind its back."""
+    wish = JobSpec(job=B, vo="demo", user="alice", argv=["cc"], where="gpus", detached=True, retry=1, submitted_at=world.clock())
+    child = family.inherit(wish, family.Parent(PARENT, 1, START - 500), world.clock())
+    return msgspec.structs.replace(child, **changes)
+
+
+def verified(world, signer, spec, stored_at=0.0):
+    record = sign_submission(spec, signer.credentials.x509, signer.keys.x509)
+    return verify_submission(record, lambda chain, at: verify_x509(chain, world.trust, int(at))[0], stored_at).spec
+
+
+@pytest.mark.parametrize(
+    ("changes", "why"),
+    [
+        ({"where": None}, "exceeds the --on"),
+        ({"where": "site==s1 or site==s2 or site==s3"}, "exceeds the --on"),
+        ({"where": "(cpus) or (cpus) and (site==s1 or site==s2)"}, "exceeds the --on"),
+        ({"where": "not (site==s1 or site==s2)"}, "exceeds the --on"),
+        ({"cpus": None}, "exceeds the --cpus"),
+        ({"memory_bytes": 2 << 30}, "exceeds the --memory"),
+        ({"wall_s": None}, "exceeds the --time"),
+        ({"wall_s": 561}, "exceeds the --time"),
+        ({"course": Course(always=True)}, "cannot use --always"),
+        ({"course": Course(step=FlowStep("flow", "step", "digest"))}, "cannot use a flow"),
+        ({"service": "notebook-alice"}, "cannot use --name"),
+        ({"resume": CHECKPOINT}, "cannot use a checkpoint"),
+    ],
+)
+def test_a_child_that_is_wider_than_its_parent_is_refused(world, login, changes, why):
+    parent = of_job(world, login, A, limits=family.limits_for(PARENT, START - 500))
+    assert verified(world, parent, child_of_parent(world)).wall_s == 500
+    assert verified(world, login, child_of_parent(world, **changes)).job == B
+    with pytest.raises(BadSubmission, match=why):
+        verified(world, parent, child_of_parent(world, **changes))
+
+
+def test_a_job_gets_no_wider_credentials_by_vouching_for_a_child(world, login):
+    parent = of_job(world, login, A, limits=family.limits_for(PARENT, START - 500))
+    honest = of_job(world, parent, B, limits=family.limits_for(child_of_parent(world), START + 9999))
+    assert limits_of(world.caller(honest.credentials)).started_at == START
+    with pytest.raises(BadCredential, match="exceeds the --on"):
+        of_job(world, parent, B, limits=Limits())
+    unsaid = limits_of(world.caller(of_job(world, parent, B).credentials))
+    assert (unsaid.where, unsaid.wall_s, unsaid.line) == (PARENT.where, 1000, (A, B))
+
+
+def test_a_line_of_children_ends_after_eight_generations_and_hides_no_ancestor(world, login):
+    line = [f"j{letter * 12}" for letter in "abcdefghij"]
+    signers = [login]
+    for job in line[:9]:
+        signers.append(of_job(world, signers[-1], job))
+    with pytest.raises(BadCredential, match="more than 8 ancestors"):
+        of_job(world, signers[-1], line[9])
+    assert verified(world, signers[2], child_of_parent(world, job=C, ancestors=(Ancestor(A, 1), Ancestor(B, 1)))).parent == B
+    with pytest.raises(BadSubmission, match="not its child"):
+        verified(world, signers[2], child_of_parent(world, job=C, ancestors=(Ancestor(B, 1),)))
+
+
+def test_credentials_end_with_the_time_of_their_job(world, login):
+    assert of_job(world, login, A, limits=Limits(wall_s=100, started_at=START)).credentials.expires_at == START + 160
+    with pytest.raises(BadCredential, match=f"the time of job {A} is over"):
+        of_job(world, login, A, limits=Limits(wall_s=100, started_at=START - 160))
+
+
+def test_the_longest_query_fits_into_a_certificate_and_limits_that_do_not_are_refused(world, login):
+    longest = f"tags=='{'x' * 4088}'"
+    assert limits_of(world.caller(of_job(world, login, A, limits=Limits(where=longest)).credentials)).where == longest
+    with pytest.raises(BadCredential, match="do not fit"):
+        of_job(world, login, A, limits=Limits(where=longest.replace("x", "ü")))
+
+
+def test_a_submission_that_arrives_after_the_end_of_its_credentials_is_refused(world, login):
+    job = of_job(world, login, A)
+    assert verified(world, job, child_of_parent(world), START + 3659).job == B
+    with pytest.raises(BadCredential, match="expired"):
+        verified(world, job, child_of_parent(world), START + 3660)
+
+
+def test_the_word_of_an_older_agent_has_no_limits(world, login):
+    record = sign_statement(children.DOMAIN, msgspec.msgpack.encode([A, "n2", START]), login.credentials.x509, login.keys.x509)
+    assert children.open_ticket(record, world.trust, job=A, node="n2", now=START).limits is None

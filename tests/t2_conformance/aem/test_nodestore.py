@@ -12,7 +12,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.aem.groupcommit import GroupCommit
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Ancestor, JobSpec
 from xtreemos.aem.manager.model import LEASE_S, Cause, Ended, Said
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.nodestore import AttemptState, NodeStore, Offer, StoreBroken, attempts_to_fence, plan_recovery
@@ -325,3 +325,20 @@ def test_the_history_is_the_asker_s_newest_first_bounded_and_without_what_never_
     assert [one.job for one in store.history(VO, None, 0.0, 1)] == [C]
     plan = store._db.execute("EXPLAIN QUERY PLAN SELECT 1 FROM attempt WHERE state IN ('ended', 'refused') AND ended_at >= 1").fetchall()
     assert "attempt_ended" in str(plan)
+
+
+def test_ancestors_outlast_an_attempt_and_a_store_without_them_gets_the_column(tmp_path):
+    path = tmp_path / "jobs.db"
+    old = NodeStore(path)
+    old.accept([Offer(A, 1, VO, "alice", "true", b"spec")], 0.0)
+    old.close()
+    with sqlite3.connect(path) as db:
+        db.executescript("CREATE TABLE kept AS SELECT * FROM attempt; ALTER TABLE kept DROP COLUMN ancestors; DROP TABLE attempt;")
+        db.execute("ALTER TABLE kept RENAME TO attempt")
+    db.close()
+    store = NodeStore(path)
+    store.accept([Offer(B, 1, VO, "alice", "true", b"spec", ancestors=(Ancestor(C, 1), Ancestor(D, 2)))], 0.0)
+    store.ended([Ended(B, 1, Cause.EXITED)], 1.0)
+    assert [store.ancestors(VO, A), store.ancestors(VO, B), store.ancestors("other", B)] == [[], [[C, D]], []]
+    assert store.get(VO, A)[0].user == "alice"
+    store.close()

@@ -68,7 +68,7 @@ COMMANDS += ("stat", "flow", "notebook", "reserve")
 ALIASES = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 Say = Callable[[str], None]
-Vouch = Callable[[str, str], Awaitable[None]]
+Vouch = Callable[[JobSpec, Placement], Awaitable[None]]
 Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 
 
@@ -76,7 +76,7 @@ class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
     def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None) -> None:
-        """`grid`: the folder of the grid that the session is of. `vouch(job, node)` tells a node that we follow that job there. `carrier`: see `Lines`."""
+        """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.vo = vo
         self.grid = grid
         self.user = user
@@ -186,12 +186,12 @@ class AgentCore:
         if spec.part is not None:
             self._beside.start(tell_moves(self.pool, self.user, spec.part.of), f"tell the parts of {spec.part.of}")
 
-    def _vouch_for(self, job: str, node: str) -> None:
+    def _vouch_for(self, spec: JobSpec, placement: Placement) -> None:
         async def vouch() -> None:
             if self._vouch is not None:
-                await self._vouch(job, node)
+                await self._vouch(spec, placement)
 
-        self._beside.start(vouch(), f"vouch for {job}")
+        self._beside.start(vouch(), f"vouch for {spec.job}")
 
     async def _place_here(self, spec: JobSpec, chosen: options.RunOptions, hello: Hello) -> Placement | None:
         """Start a program with the caller's own descriptors if this machine's node is the best place for it; else None.

@@ -27,7 +27,10 @@ class Detached:
         self._session = session
         self._tickets = tickets
         self._client = JobsClient(
-            FabricPort(fabric), session.credentials.name, clock_s=time.monotonic, role=lambda: sign_role(session.issued, int(time.time()))
+            FabricPort(fabric),
+            session.credentials.name,
+            clock_s=time.monotonic,
+            role=lambda: sign_role(session.issued, int(time.time())),
         )
 
     async def submit(self, spec: JobSpec) -> str:

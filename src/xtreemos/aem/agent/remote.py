@@ -15,7 +15,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from signal import SIGKILL
 from typing import Any
 
@@ -87,6 +87,7 @@ class Placement:
     first: Frame | None = None
     arrives: str = ""
     has_descriptors: bool = False
+    placed_at: float = field(default_factory=time.time)
 
 
 Place = Callable[[JobSpec, int, frozenset[str], Any], Awaitable[Placement]]
@@ -114,7 +115,7 @@ class RemoteRun:
         retryable: bool,
         stranded: Stranded | None = None,
         introduce: Introduce = lambda _job, _node, _other: None,
-        vouch: Callable[[str, str], None] = lambda _job, _node: None,
+        vouch: Callable[[JobSpec, Placement], None] = lambda _spec, _placement: None,
         arrived: Callable[[JobSpec], None] = lambda _spec: None,
         claim: Callable[[ClientCall], Owned | None] = lambda _call: None,
         joined: bool = False,
@@ -327,7 +328,7 @@ class RemoteRun:
         elif kind == "moving":
             self._introduce(self.spec.job, self.node, str(body.get("node")))
         elif kind == "vouch":
-            self._vouch(self.spec.job, self.node)
+            self._vouch(self.spec, self.placement)
         elif kind == "kept":
             await self._events.put(InputSaved(int(body.get("stdin", 0))))
         elif kind == "stdin-emptied":

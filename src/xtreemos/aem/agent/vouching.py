@@ -6,16 +6,20 @@ import logging
 import time
 
 from xtreemos.aem.agent.nodes import NodePool
+from xtreemos.aem.agent.remote import Placement
 from xtreemos.aem.agent.session import Session
+from xtreemos.aem.family import limits_for
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import XosError
 from xtreemos.vo.children import Ticket, sign_ticket
 
 log = logging.getLogger(__name__)
 
 
-async def vouch(session: Session, pool: NodePool, job: str, node: str) -> None:
-    """Tell the node on which we follow a job that this is so."""
-    ticket = sign_ticket(Ticket(job, node, int(time.time())), session.issued)
+async def vouch(session: Session, pool: NodePool, spec: JobSpec, placement: Placement) -> None:
+    """Tell the node on which we follow a job that this is so, and which limits we gave the job."""
+    job, node = spec.job, placement.node
+    ticket = sign_ticket(Ticket(job, node, int(time.time()), limits_for(spec, placement.placed_at)), session.issued)
     try:
         await pool.call(node, "job.vouch", {"job": job, "ticket": ticket})
     except XosError as error:  # the node asks again

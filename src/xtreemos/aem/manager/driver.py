@@ -48,7 +48,7 @@ from xtreemos.aem.manager.model import (
 )
 from xtreemos.aem.manager.placement import Matches
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Incoming, LeaseLike, Port, Stored, orders_subject
-from xtreemos.aem.manager.signed import Verify, peek_spec, reason_of
+from xtreemos.aem.manager.signed import Submission, peek_spec, reason_of
 from xtreemos.aem.pace import Pace
 from xtreemos.errors import RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import subjects
@@ -236,7 +236,7 @@ class _Leader:
     def _submitted(self, message: Stored) -> Submitted:
         user, job = subjects.part(message.subject, 2), subjects.part(message.subject, 3)
         try:
-            spec = self._owner.verify(message.data).spec
+            spec = self._owner.verify(message.data, message.stored_at).spec
             if (spec.user, spec.job) != (user, job):
                 raise model.BadSubmission(f"the submission of {spec.job} was published as {job}")
         except XosError as error:
@@ -372,7 +372,7 @@ class ManagerDriver:
         port: Port,
         make_lease: Callable[[], LeaseLike],
         *,
-        verify: Verify,
+        verify: Callable[[bytes, float], Submission],
         matches: Matches,
         is_admin: Callable[[str, bytes], bool],
         withdrawn_at: Callable[[str], float] = lambda _user: 0,
@@ -386,7 +386,7 @@ class ManagerDriver:
         Args:
             port: the VO's account with the rights of a service.
             make_lease: a new lease object for each term, all on one key.
-            verify: checks a submission's signature and certificates (signed.verify_submission bound to a judge).
+            verify: checks a submission's signature and certificates, given when it was stored (signed.verify_submission bound to a judge).
             matches: range query over a node's facts; raises XosError for a query that cannot be read.
             is_admin: whether a user who shows this statement (see `role`) may see and kill everybody's jobs.
             withdrawn_at: up to when what a user submitted is void, seconds since 1970; 0 if nothing is, inf if all is.

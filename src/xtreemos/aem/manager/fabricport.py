@@ -95,7 +95,7 @@ class FabricPort:
         async with contextlib.aclosing(stream.consume(self._fabric, stream_name, from_seq)) as messages:
             async for message in messages:
                 if isinstance(message, stream.StreamMessage):
-                    yield Stored(message.seq, message.subject, message.data)
+                    yield Stored(message.seq, message.subject, message.data, message.stored_at)
 
     async def read_last(self, stream_name: str, subject: str) -> bytes | None:
         found = await stream.read_last(self._fabric, stream_name, subject)

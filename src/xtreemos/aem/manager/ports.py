@@ -35,11 +35,12 @@ class Incoming:
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """One message of a stream."""
+    """One message of a stream. `stored_at`: seconds since 1970 by the server's clock, 0 if not known."""
 
     seq: int
     subject: str
     data: bytes
+    stored_at: float = 0.0
 
 
 class Listening(Protocol):

@@ -38,4 +38,9 @@ def shows_role(record: bytes, user: str, *, trust: Trust, chains: ChainCache, re
         signed_at = msgspec.msgpack.decode(statement.body, type=int)
     except (BadCredential, msgspec.MsgspecError):
         return False
-    return signer.name == user and signer.has_role("admin") and abs(now - signed_at) <= LIFE_S and not revoked.covers(signer, issued_at)
+    return (
+        signer.name == user
+        and signer.has_role("admin")
+        and abs(now - signed_at) <= LIFE_S
+        and not revoked.covers(signer, issued_at)
+    )

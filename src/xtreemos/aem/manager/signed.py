@@ -17,10 +17,12 @@ from typing import Any
 import msgspec
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from xtreemos.aem.family import why_no_child
 from xtreemos.aem.jobspec import JobSpec, from_wire
 from xtreemos.aem.manager.model import BadSubmission
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
+from xtreemos.vo.model import SKEW_S
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 
 DOMAIN = b"xos-submit-v1|"
@@ -65,8 +67,11 @@ def peek_spec(record: bytes) -> JobSpec:
     return _spec(_open(record)[1])
 
 
-def verify_submission(record: bytes, verify_chain: VerifyChain) -> Submission:
-    """Check that the user named in the spec, in the VO named in it, signed exactly this spec.
+def verify_submission(record: bytes, verify_chain: VerifyChain, stored_at: float = 0.0) -> Submission:
+    """Check that the user named in the spec, in the VO named in it, signed exactly this spec; a job only a child within its own limits.
+
+    The manager gives `stored_at`, when the record reached the VO's log: the chain must have been valid then, too. The signer chooses `submitted_at`,
+    so without this check old keys could sign for ever, and a node could hand in again any record that it once saw.
 
     Raises:
         BadSubmission, BadSpec or what `verify_chain` raises; the line says what is wrong. Definite: nothing was done.
@@ -74,10 +79,12 @@ def verify_submission(record: bytes, verify_chain: VerifyChain) -> Submission:
     opened, wire = _open(record)
     spec = _spec(wire)
     caller = verify_chain(opened.chain, spec.submitted_at)
+    if stored_at - SKEW_S > spec.submitted_at:
+        verify_chain(opened.chain, stored_at - SKEW_S)
     if caller.kind != "user" or (caller.vo, caller.name) != (spec.vo, spec.user):
         raise BadSubmission(f"{caller.name}@{caller.vo} signed a job of {spec.user}@{spec.vo}")
-    if caller.job and spec.parent != caller.job:
-        raise BadSubmission(f"job {caller.job} signed a job that is not its child")
+    if caller.job and (why := why_no_child(spec, caller)):
+        raise BadSubmission(why)
     check_signature(opened, DOMAIN, what="submission", refuse=BadSubmission)
     return Submission(spec, caller, record)
 

@@ -146,20 +146,22 @@ class Rights:
         async def checked(call: ServerCall) -> Any:
             if call.caller.job and call.method not in OPEN:
                 await self._jobs.wait_life()
-                if not self._allows(call):
-                    why = f"job {call.caller.job} may start children, and ask about its descendants"
+                if why := self._why_not(call):
                     self._vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)
-                    raise NotForYou(f"{why}; nothing else")
+                    raise NotForYou(why)
             return await handler(call)
 
         return checked
 
-    def _allows(self, call: ServerCall) -> bool:
+    def _why_not(self, call: ServerCall) -> str:
+        caller = call.caller
         if call.method == "run.start":
-            spec = from_wire(call.params.get("spec"))
-            return spec.parent == call.caller.job and not spec.into and not spec.resume
-        named = [one for one in self._jobs.live.values() if one.job == call.params.get("job")]
-        return call.method in ABOUT_ONE and all(family.is_below({"ancestors": one.ancestors}, [call.caller.job]) for one in named)
+            return family.why_no_child(from_wire(call.params.get("spec")), caller)
+        job = str(call.params.get("job"))
+        lines = [[above.job for above in one.ancestors] for one in self._jobs.live.values() if one.job == job]
+        if call.method in ABOUT_ONE and all(caller.job in line for line in lines or self._jobs.store.ancestors(caller.vo, job)):
+            return ""
+        return f"job {caller.job} may start children, and ask about its descendants; nothing else"
 
 
 def submission_of(jobs: LocalJobs, running: Running) -> bytes:
@@ -181,4 +183,5 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
     views = await JobsClient(runtime.port, spec.user, clock_s=time.monotonic).known([spec.job])
     if not any(view["node"] == node and view["state"] != "ended" for view in views):
         raise NoChildren(f"job {spec.job} does not run on node {node}")
-    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True)
+    limits = family.limits_for(spec, views[0]["started_at"] or time.time())
+    return children.Word(submission.caller, int(spec.submitted_at), spec.job, node, detached=True, limits=limits)

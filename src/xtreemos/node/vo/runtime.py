@@ -271,9 +271,9 @@ class VoRuntime:
         """Judge once more at the last moment: a job may have waited on this node while its user was suspended."""
         self.verify_submission(submission.record)
 
-    def verify_submission(self, record: bytes) -> Submission:
+    def verify_submission(self, record: bytes, stored_at: float = 0.0) -> Submission:
         """Check what a user signed to have a detached job."""
-        return verify_submission(record, self.verify_chain)
+        return verify_submission(record, self.verify_chain, stored_at)
 
     def is_admin(self, user: str, record: bytes) -> bool:
         """Tell whether a user still administers the VO, and `record` comes from a log-in that has that role."""

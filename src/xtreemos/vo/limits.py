@@ -1,0 +1,83 @@
+"""The limits of a job, as its certificate carries them. Whoever accepts something that a job has signed checks it against them. Pure.
+
+They are one of the certificate's roles, which every version reads and older ones ignore. Credentials without them are a log-in's, or were issued
+by a core node of an earlier version.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+from typing import Final
+
+import msgspec
+
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import filescope, query
+from xtreemos.vo.errors import BadCredential
+from xtreemos.vo.model import SKEW_S
+
+ROLE: Final = "limits:"
+ROLE_CHARS_MAX: Final = 7000
+"""The whole certificate may have `x509.CERTIFICATE_BYTES_MAX`."""
+
+
+class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a job was given; None is no limit. Its `wall_s` counts from `started_at`, in seconds since 1970.
+
+    `line`: the jobs below a log-in, or below the last certificate without limits, down to this one. The core node sets it.
+    """
+
+    where: str | None = None
+    volumes: filescope.Scope | None = None
+    cpus: float | None = None
+    memory_bytes: int | None = None
+    wall_s: float | None = None
+    started_at: float = 0.0
+    line: tuple[str, ...] = ()
+
+    @property
+    def ends_at(self) -> float | None:
+        """When its time is over, with the tolerance for clocks."""
+        return None if self.wall_s is None else self.started_at + self.wall_s + SKEW_S
+
+    def exceeded_by(self, child: Limits) -> str:
+        """Name the option by which `child` has more than this job; "" if there is none. Raises BadQuery."""
+        spent_s = max(0.0, child.started_at - self.started_at - SKEW_S)
+        within = {
+            "--on": self.where is None or _conditions(query.parse(self.where)) <= _conditions(query.parse(child.where)),
+            "--files": filescope.is_within(child.volumes, self.volumes),
+            "--cpus": _is_within(child.cpus, self.cpus),
+            "--memory": _is_within(child.memory_bytes, self.memory_bytes),
+            "--time": _is_within(child.wall_s, None if self.wall_s is None else self.wall_s - spent_s),
+        }
+        return next((option for option, holds in within.items() if not holds), "")
+
+    def as_role(self) -> str:
+        """Return the role that stands for these limits. Raises BadCredential: they do not fit into a certificate."""
+        role = ROLE + base64.b64encode(msgspec.msgpack.encode(self)).decode()
+        if len(role) > ROLE_CHARS_MAX:
+            raise BadCredential("the job's limits do not fit into a certificate", hint="shorten its --on or --files")
+        return role
+
+
+def limits_of(caller: Caller) -> Limits | None:
+    """Return the limits in a caller's certificate, if it has any. Raises BadCredential."""
+    for role in caller.roles:
+        if role.startswith(ROLE):
+            try:
+                return msgspec.msgpack.decode(base64.b64decode(role.removeprefix(ROLE)), type=Limits)
+            except (binascii.Error, msgspec.MsgspecError) as error:
+                raise BadCredential("bad certificate", "limits") from error
+    return None
+
+
+def _is_within(wish: float | None, limit: float | None) -> bool:
+    return limit is None or (wish is not None and wish <= limit)
+
+
+def _conditions(asked: query.Query) -> set[query.Query]:
+    """Return the parts that a query joins by `and`. A query that has all those of another one matches no more nodes."""
+    if isinstance(asked, query.Group) and asked.every:
+        return {condition for part in asked.parts for condition in _conditions(part)}
+    return {asked}
