@@ -50,7 +50,7 @@ class Modules(build_py):
     def run(self) -> None:
         super().run()
         if compiles() and not self.editable_mode:
-            for name in ("init", "part", "sshfront", "xsave"):
+            for name in ("init", "part", "part_ranged", "sshfront", "xsave"):
                 build(name, Path(self.build_lib) / "xtreemos/native" / name)
             build("ghost", Path(self.build_lib) / "xtreemos/native/xos")  # for jobs, wherever the command is installed
             for name in ("node", "session"):

@@ -5,7 +5,7 @@ import subprocess
 
 from kits.grid import until
 
-HAS_RULES = "nft list chain inet xtreemos_jobs input | grep -q reject && grep -q 1 /proc/sys/net/ipv4/ip_forward"
+HAS_RULES = "nft list chain inet xtreemos_jobs input | grep -q reject && grep -q 1 /proc/sys/net/ipv4/conf/default/forwarding"
 
 
 def as_owner(grid, script):
@@ -14,7 +14,7 @@ def as_owner(grid, script):
 
 def test_the_rules_come_back_after_a_reload(grid):
     saved = "(echo flush ruleset; nft list ruleset) > /tmp/saved.nft && nft -f /tmp/saved.nft"
-    for reload in ("nft flush ruleset", "sysctl net.ipv4.ip_forward=0", saved):
+    for reload in ("nft flush ruleset", "sysctl net.ipv4.ip_forward=1 net.ipv4.ip_forward=0", saved):
         assert as_owner(grid, reload).returncode == 0
         until(lambda: as_owner(grid, HAS_RULES).returncode == 0, f"the rules are back after {reload}")
 

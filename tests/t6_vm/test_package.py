@@ -154,6 +154,17 @@ def test_a_reload_of_the_owners_firewall_leaves_the_jobs_network_and_its_guard(n
     assert "This machine can be a node" in node.out("xos doctor")
 
 
+def test_the_node_forwards_for_jobs_only_until_the_owner_makes_the_machine_a_router(node):
+    """After the test above, which has made the neighbour."""
+    chain = "nft list chain inet xtreemos_jobs forward"
+    assert node.out("cat /proc/sys/net/ipv4/ip_forward") == "0"
+    assert all(rule in node.out(chain) for rule in ("meta nfproto ipv4 drop", "ip daddr 169.254.0.0/16 reject"))
+    for switch, wait in (("1", "!"), ("0", "")):
+        node.out(f"echo {switch} >/proc/sys/net/ipv4/ip_forward")
+        node.wait(f"{wait} {chain} | grep -q 'meta nfproto ipv4 drop'")
+        assert node.out(f"{RUN} -- bash -c '{REACHES}'").splitlines() == REACHED
+
+
 def test_the_kernel_has_logged_no_io_error(node):
     node.out(f"{RUN} -- touch /tmp/first")
     assert "loop0" in node.out("losetup")
@@ -164,6 +175,9 @@ def test_systemctl_stop_leaves_no_process_of_the_node(node):
     """The last test, since the node stays down. A job that calls `xos` gets an agent, which outlives xosd."""
     begin(node, "xos ps; echo ready; sleep 1000")
     node.out("systemctl stop xtreemos")
-    assert node.out("grep populated /sys/fs/cgroup/xtreemos-n1/cgroup.events; ip xfrm policy") == "populated 0"
+    assert (
+        node.out("grep populated /sys/fs/cgroup/xtreemos-n1/cgroup.events; ip xfrm policy; nft list tables | sed -n /xtreemos/p")
+        == "populated 0"
+    )
     assert "remains running" not in node.out("journalctl --sync; journalctl --no-pager -u xtreemos")
     node.wait("! pgrep -f '[j]obsagent'")

@@ -16,9 +16,10 @@ from xtreemos.cli.context import node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, XosError
 from xtreemos.foundation.doctor import Check
-from xtreemos.foundation.doctor_probe import examine, probe_job_rules
+from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
-from xtreemos.node.config import load_node
+from xtreemos.node.config import NodeConfig, load_node, private_networks
+from xtreemos.node.jobs import addressing
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job
 
@@ -60,20 +61,22 @@ def _of_node() -> list[Check]:
         return full
 
 
-def _gives_network() -> bool:
-    """Tell whether this machine's jobs have a network, as they do unless the node's settings say otherwise."""
+def _settings() -> NodeConfig | None:
     try:
-        return load_node(node_paths()).network != "none"
+        return load_node(node_paths())
     except (XosError, PermissionError):  # `_of_node` reports a node that cannot read its settings
-        return True
+        return None
 
 
 def _of_machine() -> list[Check]:
     """Return the rows for the machine. The kernel is asked for a running node's rules, because jobs also run while xosd is dead."""
-    if not _gives_network():
+    config = _settings()
+    if config is not None and config.network == "none":
         return [replace(row, state="warn") if (row.name, row.state) == ("nft", "fail") else row for row in examine()]
     is_running = os.geteuid() == 0 and read_pids(str(node_paths().run))
-    return [*([probe_job_rules()] if is_running else []), *examine()]
+    ranges, of_addresses = addressing.examine(node_paths(), config)
+    of_vxlan = [probe_vxlan()] if config is not None and private_networks(config) else []
+    return [*([probe_job_rules()] if is_running else []), *examine(ranges), *of_addresses, *of_vxlan]
 
 
 def doctor(json: bool = False) -> int:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.jobnet import PREFIX as JOBS
+from xtreemos.foundation.jobranges import PREFIX as JOBS
 
 _SIOCGIFCONF: Final = 0x8912
 _ROW_BYTES: Final = 40 if struct.calcsize("P") == 8 else 32  # of struct ifreq

@@ -12,6 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from xtreemos.foundation.firewall import Rules, blocks_jobs, blocks_port, let_jobs_pass, open_node_ports
+from xtreemos.foundation.jobnet import VXLAN_PORT
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.jobrules import TABLE
 from xtreemos.foundation.mountinfo import mount_rows
 from xtreemos.foundation.resolver import MACHINES, serves_jobs
@@ -234,7 +236,7 @@ def judge_nft(trial: tuple[int, str] | None, *, root: bool, policies: tuple[int,
         return ok("nft", "installed, not tried without root")
     if trial[0]:
         first = trial[1].strip().partition("\n")[0]  # the following lines quote the rule
-        mend = "boot a kernel with CONFIG_NF_TABLES_INET, NAT and connection tracking; in a container give CAP_NET_ADMIN"
+        mend = "boot a kernel with CONFIG_NF_TABLES_INET, CONFIG_NFT_FIB_INET, NAT and connection tracking; in a container give CAP_NET_ADMIN"
         return Check("nft", "fail", f"the rules for jobs cannot be loaded: {one_line(first)}", cost, mend)
     if policies[0]:
         cost = "after a reload of the firewall, jobs can reach this machine until the node has restored its rules"
@@ -251,12 +253,12 @@ def judge_job_rules(rules: Rules) -> Check:
     return ok(name, f"the tables inet {TABLE}* are loaded")
 
 
-def judge_job_network(rules: Rules | None, way_out: str) -> Check:
+def judge_job_network(rules: Rules | None, way_out: str, ranges: Ranges = DEFAULTS) -> Check:
     """Judge by the machine's packet filters (None: they cannot be read) whether jobs reach others through interface `way_out`."""
     name = "jobs' network"
     if rules is None or not way_out:
         return ok(name, _UNREAD if rules is None else "this machine has no network")
-    if blocked := blocks_jobs(rules, way_out):
+    if blocked := blocks_jobs(rules, way_out, ranges):
         mend = "; ".join(dict.fromkeys(let_jobs_pass(rules, chain) for chain in blocked))
         return Check(name, "warn", f"dropped by {_chains(blocked)}", "programs of jobs reach no other machine and find no names", mend)
     return ok(name, "no firewall is in its way")
@@ -274,6 +276,17 @@ def judge_openness(rules: Rules | None, ways_in: tuple[str, ...], ports: tuple[i
         listed = ", ".join(map(str, closed))
         return Check(name, "warn", f"{listed} closed by {_chains(chains)}", "other machines cannot send programs here, or read files that lie here", mend)
     return ok(name, "no firewall closes them")
+
+
+def judge_vxlan(rules: Rules | None, ways_in: tuple[str, ...]) -> Check:
+    """Judge by the machine's packet filters whether vxlan reaches a node that has private networks."""
+    name, port = "vxlan", f"{VXLAN_PORT}/udp"
+    if rules is None or not ways_in:
+        return ok(name, _UNREAD if rules is None else "this machine has no network")
+    if chains := blocks_port(rules, ways_in, VXLAN_PORT, "udp"):
+        mend = "; ".join(dict.fromkeys(open_node_ports(rules, chain, "udp") for chain in chains))
+        return Check(name, "warn", f"{port} closed by {_chains(chains)}", "parts of parallel jobs use TLS, which is slower", mend)
+    return ok(name, f"no firewall closes {port}")
 
 
 def _chains(chains: list[tuple[str, str, str]]) -> str:

@@ -20,7 +20,7 @@ from xtreemos.foundation import doctor, jobrules, loopdisk, paths, tools
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.firewall import Rules, legacy_ruleset
 from xtreemos.foundation.jobd.container import PRELOAD
-from xtreemos.foundation.jobnet import PREFIX
+from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.resolver import choose_resolver, name_servers, read_resolver, serves_jobs
 
@@ -163,8 +163,9 @@ def _probe_nft() -> Check:
     nft = shutil.which("nft", path=tools.SYSTEM_PATH)
     if nft is None or not _is_root():
         return doctor.judge_nft((0, "") if nft else None, root=_is_root())
-    trial = _try("unshare", "--net", nft, "-f", "-", text=jobrules.ruleset(outgoing=True, private=["192.168.0.0/16"]))
-    return doctor.judge_nft(trial, root=True, policies=_try("unshare", "--net", "ip", "-batch", "-", text=jobrules.BLOCK_UNMARKED))
+    rules = jobrules.ruleset(jobrules.Wishes(outgoing=True, private=["192.168.0.0/16"]), jobrules.Surroundings(name_servers=["169.254.0.53"]))
+    trial = _try("unshare", "--net", nft, "-f", "-", text=rules)
+    return doctor.judge_nft(trial, root=True, policies=_try("unshare", "--net", "ip", "-batch", "-", text=jobrules.block_unmarked(DEFAULTS)))
 
 
 def probe_job_rules() -> Check:
@@ -205,8 +206,13 @@ def _interfaces() -> tuple[str, ...]:
     return tuple(dict.fromkeys(default + names))
 
 
-def _probe_job_network() -> Check:
-    return doctor.judge_job_network(_rules(), next(iter(_interfaces()), ""))
+def _probe_job_network(ranges: Ranges = DEFAULTS) -> Check:
+    return doctor.judge_job_network(_rules(), next(iter(_interfaces()), ""), ranges)
+
+
+def probe_vxlan() -> Check:
+    """Check the UDP port of a node that has private networks."""
+    return doctor.judge_vxlan(_rules(), _interfaces())
 
 
 def _probe_openness() -> Check:
@@ -268,7 +274,8 @@ PROBES: tuple[Callable[[], Check], ...] = (
 )
 
 
-def examine() -> Iterator[Check]:
+def examine(ranges: Ranges = DEFAULTS) -> Iterator[Check]:
     """Run every probe in the order of the table, one row at a time, in about a second."""
     for probe in PROBES:
-        yield probe() if tools.checkout() else doctor.mend_installed(probe())
+        row = _probe_job_network(ranges) if probe is _probe_job_network else probe()
+        yield row if tools.checkout() else doctor.mend_installed(row)

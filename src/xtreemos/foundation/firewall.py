@@ -17,7 +17,8 @@ from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 from typing import Any, Literal
 
-from xtreemos.foundation.jobnet import PREFIX, address_of
+from xtreemos.foundation.jobnet import VXLAN_PORT
+from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
 from xtreemos.foundation.jobrules import CHAINS
 from xtreemos.foundation.paths import NODE_PORTS
 
@@ -31,19 +32,19 @@ _FATES: dict[str, Fate] = {"accept": "accept", "drop": "drop", "reject": "drop",
 
 @dataclass(frozen=True, slots=True)
 class Packet:
-    """A TCP packet as rules see it: `facts` by key ("meta iifname", "tcp dport"), and whether it answers one that went out before."""
+    """A TCP or UDP packet as rules see it: `facts` by key ("meta iifname", "tcp dport"), and whether it answers one that went out before."""
 
     hook: str
     facts: Mapping[str, str | int]
     reply: bool = False
 
 
-def packet(hook: str, way_in: str, way_out: str, *, port: int, source: str = "", reply: bool = False) -> Packet:
+def packet(hook: str, way_in: str, way_out: str, *, port: int, source: str = "", reply: bool = False, protocol: str = "tcp") -> Packet:
     """Describe a packet that comes by interface `way_in` and leaves by `way_out` ("": it is for this machine); `source` "" is unknown."""
     facts: dict[str, str | int] = {
-        "meta iifname": way_in, "meta iif": way_in, "meta oifname": way_out, "meta oif": way_out, "meta l4proto": "tcp", "meta nfproto": "ipv4",
-        "meta protocol": "ip", "meta mark": 0, "ct mark": 0, "ct state": "established" if reply else "new", "ct status": "", "ip protocol": "tcp",
-        "tcp dport": port, "fib type": "unicast" if way_out else "local",
+        "meta iifname": way_in, "meta iif": way_in, "meta oifname": way_out, "meta oif": way_out, "meta l4proto": protocol, "meta nfproto": "ipv4",
+        "meta protocol": "ip", "meta mark": 0, "ct mark": 0, "ct state": "established" if reply else "new", "ct status": "", "ip protocol": protocol,
+        f"{protocol} dport": port, "fib type": "unicast" if way_out else "local",
     }  # fmt: skip
     return Packet(hook, facts | ({"ip saddr": source} if source else {}), reply)
 
@@ -108,7 +109,7 @@ class Rules:
             elif kind == "xt" and (body or {}).get("type") == "target":
                 verdict = {"reject": None} if body["name"] == "REJECT" else verdict
             elif kind == "xt":
-                answers.append(_foreign_match((body or {}).get("name", ""), accepts="accept" in rule[-1], reply=probe.reply))
+                answers.append(_foreign_match((body or {}).get("name", ""), accepts="accept" in rule[-1], probe=probe))
             elif kind in _FATES or kind in {"jump", "goto"}:
                 verdict = part
         return (None if False in answers else verdict), None not in answers
@@ -167,17 +168,17 @@ def _fact(left: Any, probe: Packet) -> tuple[bool, str | int | None]:
         return mark
     if kind == "payload" and "protocol" in body:
         key = f"{body['protocol']} {body['field']}"
-        return key in probe.facts or body["protocol"] not in {"ip", "tcp", "th"}, probe.facts.get(key)
+        return key in probe.facts or body["protocol"] not in {"ip", probe.facts["ip protocol"], "th"}, probe.facts.get(key)
     return False, None
 
 
-def _foreign_match(name: str, *, accepts: bool, reply: bool) -> bool | None:
+def _foreign_match(name: str, *, accepts: bool, probe: Packet) -> bool | None:
     """Judge a match of iptables, of which nft tells the name only. Those by connection let answers pass, and drop what is invalid."""
-    if name in {"comment", "tcp"}:
+    if name in {"comment", probe.facts["ip protocol"]}:
         return True
     if name in {"conntrack", "state"}:
-        return accepts and reply
-    return False if name in {"mark", "connmark", "icmp", "udp"} else None
+        return accepts and probe.reply
+    return False if name in {"mark", "connmark", "icmp", "tcp", "udp"} else None
 
 
 def legacy_ruleset(text: str) -> list[dict[str, Any]]:
@@ -211,7 +212,7 @@ def _legacy_rule(words: list[str]) -> list[dict[str, Any]]:
             rule.append({"match": {"op": operator, "left": left, "right": {"prefix": {"addr": address, "len": int(length or 32)}}}})
         elif word == "--dport":
             first, _, last = value.partition(":")
-            left = {"payload": {"protocol": "tcp", "field": "dport"}}
+            left = {"payload": {"protocol": "udp" if "udp" in words else "tcp", "field": "dport"}}
             rule.append({"match": {"op": operator, "left": left, "right": {"range": [int(first), int(last or first)]}}})
         elif word == "-m":
             rule.append({"xt": {"type": "match", "name": value}})
@@ -222,17 +223,17 @@ def _legacy_rule(words: list[str]) -> list[dict[str, Any]]:
     return rule
 
 
-def blocks_jobs(rules: Rules, way_out: str) -> list[Chain]:
+def blocks_jobs(rules: Rules, way_out: str, ranges: Ranges = DEFAULTS) -> list[Chain]:
     """Return the chains that keep jobs from the network behind interface `way_out`: they drop what jobs send, or the answers."""
-    job, interface = address_of(2), f"{PREFIX}2"
+    job, interface = ranges.job_address(2), f"{PREFIX}2"
     there = packet("forward", interface, way_out, source=job, port=443)
     back = packet("forward", way_out, interface, port=40000, reply=True)
     return list(dict.fromkeys([*rules.dropping(there), *rules.dropping(back)]))
 
 
-def blocks_port(rules: Rules, ways_in: Iterable[str], port: int) -> list[Chain]:
+def blocks_port(rules: Rules, ways_in: Iterable[str], port: int, protocol: str = "tcp") -> list[Chain]:
     """Return the chains that keep others from a port of this machine, by whichever of its interfaces they come."""
-    answers = [rules.dropping(packet("input", way_in, "", port=port)) for way_in in ways_in]
+    answers = [rules.dropping(packet("input", way_in, "", port=port, protocol=protocol)) for way_in in ways_in]
     return answers[0] if answers and all(answers) else []
 
 
@@ -251,14 +252,15 @@ def let_jobs_pass(rules: Rules, chain: Chain) -> str:
     return f"""{rule} 'iifname "{PREFIX}*" accept'; {rule} 'oifname "{PREFIX}*" accept'"""
 
 
-def open_node_ports(rules: Rules, chain: Chain) -> str:
-    """Return the command that opens the ports of nodes in a chain of the input hook."""
+def open_node_ports(rules: Rules, chain: Chain, protocol: str = "tcp") -> str:
+    """Return the command that opens the ports of nodes in a chain of the input hook; of UDP that is only the port of vxlan."""
     family, table, name = chain
-    first, last = NODE_PORTS[0], NODE_PORTS[-1]
+    ends = (NODE_PORTS[0], NODE_PORTS[-1]) if protocol == "tcp" else (VXLAN_PORT,)
+    with_colon, with_dash = (sign.join(map(str, ends)) for sign in ":-")
     if (family, table, "ufw-user-input") in rules.chains:
-        return f"ufw allow {first}:{last}/tcp"
+        return f"ufw allow {with_colon}/{protocol}"
     if table == "firewalld":
-        return f"firewall-cmd --permanent --add-port={first}-{last}/tcp; firewall-cmd --reload"
+        return f"firewall-cmd --permanent --add-port={with_dash}/{protocol}; firewall-cmd --reload"
     if (table, name) == ("filter", "INPUT"):
-        return f"{'iptables-legacy' if family == LEGACY else 'iptables'} -I INPUT -p tcp --dport {first}:{last} -j ACCEPT"
-    return f"nft insert rule {family} {table} {name} tcp dport {first}-{last} accept"
+        return f"{'iptables-legacy' if family == LEGACY else 'iptables'} -I INPUT -p {protocol} --dport {with_colon} -j ACCEPT"
+    return f"nft insert rule {family} {table} {name} {protocol} dport {with_dash} accept"

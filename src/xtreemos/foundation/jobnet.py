@@ -8,7 +8,7 @@ container has ended no process, socket or abstract name of it is left in there. 
 again (what that is the caller knows: a VO): whatever of a network might tell of its former job tells nobody else. Running jobs keep
 theirs when xosd starts again.
 
-Addresses: 10.244.0.1 is the gateway on every pair, job number i (from 2) is 10.244.(i / 256).(i % 256), each with a host route: so
+Addresses: the first one of the jobs' range (jobranges.py) is the gateway on every pair, job number i (from 2) has the i-th, each with a host route: so
 there is no shared segment on which jobs could meet. Everything lives in the network name space of the caller. The packet filter that
 enforces all this is in jobrules.py. Knows no jobs and no VO.
 """
@@ -23,15 +23,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
 from xtreemos.foundation.paths import NODE_PORTS
 
-PREFIX = "xj"  # our interfaces, and nobody else's
-GATEWAY = "10.244.0.1"
-SUBNET = "10.244.0.0/16"
-SERVICES = "10.246.0.0/16"
-"""Addresses of services. What jobs send there comes to SERVICE_PORT of the gateway."""
 SERVICE_PORT = NODE_PORTS[0]
-FIRST, LAST = 2, 65534
+"""What jobs send to the addresses of services comes to this port of the gateway."""
+FIRST = 2
 TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
 VXLAN_PORT = NODE_PORTS[0]  # of UDP
@@ -67,25 +64,20 @@ def run_tool(command: Sequence[str], text: str = "") -> None:
         raise NetworkFailed(f"{command[0]}: {result.stderr.strip()[:300]}", "see `xos doctor`")
 
 
-def address_of(number: int) -> str:
-    """Return the address of job network `number`."""
-    return f"10.244.{number >> 8}.{number & 0xFF}"
+def number_at(path: str) -> int:
+    """Return the number of the job network at this path."""
+    return int(Path(path).name.removeprefix(PREFIX))
 
 
-def address_at(path: str) -> str:
-    """Return the address of the job network at this path."""
-    return address_of(int(Path(path).name.removeprefix(PREFIX)))
-
-
-def add_tun(path: str, name: str, address: str) -> None:
-    """Give a job's network a lasting tun device in a /24, and move its other address to loopback, where no program takes it for one to tell others.
+def add_tun(path: str, name: str, ranges: Ranges, index: int) -> None:
+    """Give a job's network a lasting tun device with the address of part `index`, and move its other address to loopback, where no program takes it for one to tell others.
 
     The network must not serve another job afterwards. Raises NetworkFailed.
     """
-    own = address_at(path)
+    own, gateway, address = ranges.job_address(number_at(path)), ranges.gateway, ranges.part_address(index)
     lines = [
-        f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {GATEWAY} dev eth0 scope link src {own}",
-        f"route replace default via {GATEWAY} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
+        f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {gateway} dev eth0 scope link src {own}",
+        f"route replace default via {gateway} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
         f"link set {name} addrgenmode none mtu {TUN_MTU} txqueuelen {TUN_QUEUE}", f"link set {name} up",
     ]  # fmt: skip
     run_in(path, "ip", lines)
@@ -106,9 +98,10 @@ def run_in(path: str, program: str, lines: Sequence[str]) -> None:
 class JobNetPool:
     """Networks ready for jobs. Safe to use from several threads; `fill` may take long, `take` does so only when empty."""
 
-    def __init__(self, netns_dir: Path, *, size: int = 4, kept: int | None = None) -> None:
+    def __init__(self, netns_dir: Path, *, size: int = 4, kept: int | None = None, ranges: Ranges = DEFAULTS) -> None:
         """`size` are made ahead; up to `kept` (if not given: `size`) of those that jobs gave back wait for the next ones."""
         self._dir = netns_dir
+        self._ranges = ranges
         self._size = size
         self._kept = size if kept is None else kept
         self._fresh: deque[JobNet] = deque()  # nobody's yet
@@ -176,8 +169,8 @@ class JobNetPool:
 
     def find(self, path: str) -> JobNet:
         """Return the network at `path` as a value, for `give_back` after another life took it."""
-        number = int(Path(path).name.removeprefix(PREFIX))
-        return JobNet(path, address_of(number), f"{PREFIX}{number}", number)
+        number = number_at(path)
+        return JobNet(path, self._ranges.job_address(number), f"{PREFIX}{number}", number)
 
     def destroy_all(self, keep: Sequence[str] = ()) -> None:
         """Remove every network of ours in this name space but those in `keep`; jobs in a removed one lose theirs."""
@@ -187,7 +180,7 @@ class JobNetPool:
         interfaces = {net.interface for net in kept}
         for interface in _interfaces():
             if interface.startswith(PREFIX) and interface not in interfaces:
-                run_tool(["ip", "link", "del", interface])
+                _delete(interface)
         for path in self._dir.glob(f"{PREFIX}*"):
             if path.name not in interfaces:
                 _unpin(path)
@@ -195,9 +188,10 @@ class JobNetPool:
             self._used = {net.number for net in kept}
 
     def _number(self) -> int:
+        count = self._ranges.last_job_number - FIRST + 1
         with self._lock:
-            for step in range(1, LAST - FIRST + 2):
-                number = FIRST + (self._last + step - FIRST) % (LAST - FIRST + 1)
+            for step in range(1, count + 1):
+                number = FIRST + (self._last + step - FIRST) % count
                 if number not in self._used:
                     self._last = number
                     self._used.add(number)
@@ -206,17 +200,17 @@ class JobNetPool:
 
     def _make(self) -> JobNet:
         number = self._number()
-        address = address_of(number)
+        address, gateway = self._ranges.job_address(number), self._ranges.gateway
         interface = f"{PREFIX}{number}"
         path = self._dir / interface
         try:
             path.touch(mode=0o600)
             run_tool(["unshare", f"--net={path}", "sh", "-c", _NO_IPV6])
             outside = f"link add {interface} type veth peer name eth0 netns {path}\n"
-            outside += f"addr add {GATEWAY}/32 dev {interface}\nlink set {interface} up\nroute add {address}/32 dev {interface}\n"
+            outside += f"addr add {gateway}/32 dev {interface}\nlink set {interface} up\nroute add {address}/32 dev {interface}\n"
             run_tool(["ip", "-batch", "-"], outside)
             inside = f"link set lo up\naddr add {address}/32 dev eth0\nlink set eth0 up\n"
-            inside += f"route add {GATEWAY}/32 dev eth0 scope link\nroute add default via {GATEWAY}\n"
+            inside += f"route add {gateway}/32 dev eth0 scope link\nroute add default via {gateway}\n"
             run_tool(["nsenter", f"--net={path}", "ip", "-batch", "-"], inside)
         except NetworkFailed:
             self._destroy(interface, path)
@@ -226,9 +220,18 @@ class JobNetPool:
         return JobNet(str(path), address, interface, number)
 
     def _destroy(self, interface: str, path: Path) -> None:
+        _delete(interface)
+        _unpin(path)
+
+
+def _delete(interface: str) -> None:
+    """An interface also goes by itself, a moment after the last reference to its job's network."""
+    try:
         if interface in _interfaces():
             run_tool(["ip", "link", "del", interface])
-        _unpin(path)
+    except NetworkFailed:
+        if interface in _interfaces():
+            raise
 
 
 def _interfaces() -> list[str]:

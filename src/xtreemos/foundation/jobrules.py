@@ -20,9 +20,12 @@ import logging
 import socket
 import struct
 from collections.abc import Iterator, Sequence
-from pathlib import Path
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
 
-from xtreemos.foundation.jobnet import PREFIX, SERVICE_PORT, SERVICES, SUBNET, VXLAN_PORT, NetworkFailed, run_tool
+from xtreemos.foundation import forwarding, resolver
+from xtreemos.foundation.jobnet import SERVICE_PORT, VXLAN_PORT, NetworkFailed, run_tool
+from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges
 from xtreemos.foundation.paths import NODE_PORTS
 
 log = logging.getLogger(__name__)
@@ -30,17 +33,9 @@ log = logging.getLogger(__name__)
 TABLE = "xtreemos_jobs"
 MARKS_TABLE = f"{TABLE}_marks"
 CHAINS = {TABLE: ("input", "forward", "output", "services", "leaving"), MARKS_TABLE: ("input", "prerouting", "forward")}
-SOURCES = (SUBNET, "10.245.0.0/24")  # a job's own address, and the second address of a part of a parallel job
 MARK = 0x20  # outside the masks of kube-proxy, Calico, Tailscale and CNI's portmap
-FORWARDING = Path("/proc/sys/net/ipv4/ip_forward")
-
-# The kernel checks the `fwd` policy after routing, and the owner may route by marks: a packet that has a mark already keeps it and passes.
-BLOCK_UNMARKED = "".join(
-    f"xfrm policy update src {source} dir {direction} mark 0 mask {mask:#x} action block\n"
-    for source in SOURCES
-    for direction, mask in (("in", MARK), ("fwd", 0xFFFFFFFF))
-)
-"""Input for `ip -batch`."""
+LINK_LOCAL = IPv4Network("169.254.0.0/16")  # where a cloud serves the credentials of its machines
+_DELETE_FILTER = f"table inet {TABLE} {{}}\ndelete table inet {TABLE}\n"
 _DELETE_MARKS = f"table inet {MARKS_TABLE} {{}}\ndelete table inet {MARKS_TABLE}\n"
 
 # (protocol, multicast group), from linux/netlink.h, nfnetlink.h, xfrm.h and rtnetlink.h
@@ -51,17 +46,84 @@ _HEADER = struct.Struct("=IH10x")  # struct nlmsghdr: length and type
 _DATAGRAM_BYTES_MAX = 1 << 16
 
 
-def ruleset(*, outgoing: bool, node_ports: Sequence[int] = (), private: Sequence[str] = ()) -> str:
-    """Return the nftables rules of all job networks of a node; vxlan is taken from the `private` networks only. Pure; replaces what an earlier life left."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wishes:
+    """The owner's settings for the rules.
+
+    vxlan is accepted from the `private` networks only. `link_local` opens LINK_LOCAL to jobs. `routing` are the interfaces for which the
+    owner has switched forwarding on one by one.
+    """
+
+    outgoing: bool
+    node_ports: Sequence[int] = ()
+    private: Sequence[str] = ()
+    link_local: bool = False
+    ranges: Ranges = DEFAULTS
+    routing: Sequence[str] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Surroundings:
+    """The changing facts of the machine that the rules depend on. `name_servers` are the link-local ones that jobs are given."""
+
+    is_router: bool = False
+    bridges: Sequence[str] = ()
+    name_servers: Sequence[str] = ()
+
+
+def block_unmarked(ranges: Ranges) -> str:
+    """Return the XFRM policies as input for `ip -batch`. Pure.
+
+    The kernel checks the `fwd` policy after routing, and the owner may route by marks: a packet that has a mark already keeps it and passes.
+    """
+    return "".join(
+        f"xfrm policy update src {source} dir {direction} mark 0 mask {mask:#x} action block\n"
+        for source in _sources(ranges)
+        for direction, mask in (("in", MARK), ("fwd", 0xFFFFFFFF))
+    )
+
+
+def _sources(ranges: Ranges) -> tuple[str, str]:
+    """A job can send from its own address, and a part of a parallel job also from its second one."""
+    return ranges.jobs, ranges.parts
+
+
+def _link_local_rules(wishes: Wishes, name_servers: Sequence[str]) -> list[str]:
+    """Only port 53 of a name server is open, since some clouds serve credentials at the same address.
+
+    Each rule also looks at the original destination: the owner's rules may redirect that address to a proxy.
+    """
+    if wishes.link_local or not wishes.outgoing:
+        return []
+    fields = ("ip daddr", "ct original ip daddr")
+    names = f"{{ {', '.join(name_servers)} }} meta l4proto {{ tcp, udp }} th dport 53 accept"
+    opened = [f'iifname "{PREFIX}*" {field} {names}' for field in fields if name_servers]
+    return opened + [f'iifname "{PREFIX}*" {field} {LINK_LOCAL} reject with icmpx admin-prohibited' for field in fields]
+
+
+def _transit_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
+    """The rules for forwarded packets of others than jobs: those are dropped which pass only because the node has switched forwarding on."""
+    if machine.is_router or "default" in wishes.routing:
+        return []
+    routed = [f'iifname "{name}" accept' for name in wishes.routing]
+    return [*routed, *(f'iifname "{name}" oifname "{name}" accept' for name in machine.bridges), "meta nfproto ipv4 drop"]
+
+
+def ruleset(wishes: Wishes, machine: Surroundings) -> str:
+    """Return the nftables rules of all job networks of a node. Pure; replaces what an earlier life left."""
+    ranges, node_ports, private = wishes.ranges, wishes.node_ports, wishes.private
     strangers = f"udp dport {VXLAN_PORT} ip saddr != {{ {', '.join(private)} }} drop" if private else ""
     listed = ", ".join(map(str, node_ports))
     allowed = f'iifname "{PREFIX}*" tcp dport {{ {listed} }} accept' if node_ports else ""
-    leave = "accept" if outgoing else "reject with icmpx admin-prohibited"
-    from_jobs = f"ip saddr {{ {', '.join(SOURCES)} }}"
+    leave = "accept" if wishes.outgoing else "reject with icmpx admin-prohibited"
+    link_local, transit = map("\n    ".join, (_link_local_rules(wishes, machine.name_servers), _transit_rules(wishes, machine)))
     return f"""
-table inet {TABLE} {{}}
-delete table inet {TABLE}
+{_DELETE_FILTER}
 table inet {TABLE} {{
+  chain sources {{
+    type filter hook prerouting priority -300; policy accept;
+    iifname "{PREFIX}*" fib saddr . iif oif missing drop
+  }}
   chain input {{
     type filter hook input priority -5; policy accept;
     iifname "{PREFIX}*" ct state established,related accept
@@ -74,13 +136,15 @@ table inet {TABLE} {{
   chain forward {{
     type filter hook forward priority -5; policy accept;
     iifname "{PREFIX}*" oifname "{PREFIX}*" drop
-    iifname "{PREFIX}*" ip saddr != {SUBNET} drop
+    iifname "{PREFIX}*" ip saddr != {ranges.jobs} drop
     iifname "{PREFIX}*" meta nfproto ipv6 drop
     iifname "{PREFIX}*" tcp dport {NODE_PORTS[0]}-{NODE_PORTS[-1]} reject with tcp reset
     iifname "{PREFIX}*" udp dport {VXLAN_PORT} drop
+    {link_local}
     iifname "{PREFIX}*" {leave}
     oifname "{PREFIX}*" ct state established,related accept
     oifname "{PREFIX}*" drop
+    {transit}
   }}
   chain output {{
     type filter hook output priority -5; policy accept;
@@ -89,14 +153,19 @@ table inet {TABLE} {{
   }}
   chain services {{
     type nat hook prerouting priority -100; policy accept;
-    iifname "{PREFIX}*" ip daddr {SERVICES} meta l4proto tcp redirect to :{SERVICE_PORT}
+    iifname "{PREFIX}*" ip daddr {ranges.services} meta l4proto tcp redirect to :{SERVICE_PORT}
   }}
   chain leaving {{
     type nat hook postrouting priority 100; policy accept;
-    ip saddr {SUBNET} oifname != "{PREFIX}*" masquerade
+    iifname "{PREFIX}*" oifname != "{PREFIX}*" masquerade
   }}
 }}
-{_DELETE_MARKS}
+{_marks_table(ranges)}"""
+
+
+def _marks_table(ranges: Ranges) -> str:
+    from_jobs = f"ip saddr {{ {', '.join(_sources(ranges))} }}"
+    return f"""{_DELETE_MARKS}
 table inet {MARKS_TABLE} {{
   chain input {{
     type filter hook input priority 1000; policy accept;
@@ -114,14 +183,26 @@ table inet {MARKS_TABLE} {{
 """
 
 
-def remove_policies() -> None:
-    """Stop blocking the jobs' addresses, when the node is down and no job is left."""
+def remove_rules(ranges: Ranges, routing: Sequence[str] = ()) -> None:
+    """Switch forwarding off and remove the tables and policies, when no job has a network any more. Raises NetworkFailed, OSError."""
+    forwarding.switch_off(routing)
     try:
-        for source in SOURCES:  # `ip xfrm policy delete` cannot name a policy whose mark is 0
+        for source in _sources(ranges):  # `ip xfrm policy delete` cannot name a policy whose mark is 0
             run_tool(f"ip xfrm policy deleteall src {source} action block priority 0".split())
-        run_tool(["nft", "-f", "-"], _DELETE_MARKS)
     except NetworkFailed as error:
         log.debug("this kernel has no XFRM policies to remove: %s", error)
+    run_tool(["nft", "-f", "-"], _DELETE_FILTER + _DELETE_MARKS)
+
+
+def _link_local_name_servers() -> list[str]:
+    servers = resolver.name_servers(resolver.read_resolver(resolver.choose_resolver()))
+    addresses = {IPv4Address(server.partition("%")[0]) for server in servers if resolver.serves_jobs(server)}
+    return sorted(str(address) for address in addresses if address in LINK_LOCAL)
+
+
+def _interfaces() -> dict[str, bool] | None:
+    """Return the forwarding flags; None if the machine routes, so that its interfaces are of no concern."""
+    return None if forwarding.machine_routes_all() else forwarding.flags()
 
 
 def _subscribe(protocol: int, group: int) -> socket.socket:
@@ -156,10 +237,10 @@ def _notifications(listener: socket.socket) -> Iterator[tuple[int | None, bytes]
 class JobRules:
     """The tables, the XFRM policies and IP forwarding in the caller's network namespace. One thread at a time may use it."""
 
-    def __init__(self, *, outgoing: bool, node_ports: Sequence[int] = (), private: Sequence[str] = ()) -> None:
-        """The arguments are those of `ruleset`."""
-        self._ruleset = ruleset(outgoing=outgoing, node_ports=node_ports, private=private)
-        self._outgoing = outgoing
+    def __init__(self, wishes: Wishes) -> None:
+        self._wishes = wishes
+        self._name_servers: list[str] = []
+        self._interfaces: dict[str, bool] | None = None
         self._listeners: dict[tuple[int, int], socket.socket] = {}
         self._is_stale = True
 
@@ -168,10 +249,12 @@ class JobRules:
         return [listener.fileno() for listener in self._listeners.values()]
 
     def is_stale(self) -> bool:
-        """Tell whether anything was changed since `load` was last called. This costs three system calls."""
+        """Tell whether anything was changed since `load` was last called. This runs no program."""
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
-        stopped = bool(list(self._received(_IPV4_NETCONF))) and self._lacks_forwarding()
-        self._is_stale |= self._count_transactions() > 0 or bool(removals) or stopped
+        rerouted = bool(list(self._received(_IPV4_NETCONF))) and _interfaces() != self._interfaces
+        self._is_stale |= (
+            self._count_transactions() > 0 or bool(removals) or rerouted or _link_local_name_servers() != self._name_servers
+        )
         return self._is_stale
 
     def load(self) -> None:
@@ -181,11 +264,17 @@ class JobRules:
         try:
             self._listen(_NFTABLES)
             self._listen(_IPV4_NETCONF)
-            run_tool(["nft", "-f", "-"], self._ruleset)
+            self._name_servers, self._interfaces = _link_local_name_servers(), _interfaces()
+            is_router = self._interfaces is None
+            machine = Surroundings(
+                is_router=is_router, bridges=() if is_router else forwarding.bridges(), name_servers=self._name_servers
+            )
+            run_tool(["nft", "-f", "-"], ruleset(self._wishes, machine))
             self._is_stale = self._count_transactions() > 1  # one of them is ours
             self._block_unmarked()
-            if self._lacks_forwarding():
-                FORWARDING.write_text("1")
+            if self._wishes.outgoing:
+                forwarding.switch_on()
+                self._interfaces = self._interfaces and dict.fromkeys(self._interfaces, True)
         except OSError as error:
             raise NetworkFailed(f"{error.filename or 'netlink'}: {error.strerror}", "see `xos doctor`") from error
 
@@ -197,7 +286,7 @@ class JobRules:
     def _block_unmarked(self) -> None:
         try:
             self._listen(_XFRM_POLICY)
-            run_tool(["ip", "-batch", "-"], BLOCK_UNMARKED)
+            run_tool(["ip", "-batch", "-"], block_unmarked(self._wishes.ranges))
         except (NetworkFailed, OSError) as error:
             log.warning("no XFRM policies, so a reload of the firewall leaves jobs unfiltered for a moment: %s", error)
 
@@ -207,9 +296,6 @@ class JobRules:
 
     def _received(self, channel: tuple[int, int]) -> Iterator[tuple[int | None, bytes]]:
         return _notifications(self._listeners[channel]) if channel in self._listeners else iter(())
-
-    def _lacks_forwarding(self) -> bool:
-        return self._outgoing and FORWARDING.read_text().strip() == "0"
 
     def _count_transactions(self) -> int:
         """Count the transactions that have changed our tables since the last call. Lost notifications count as several."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import fcntl
 import os
@@ -16,6 +17,8 @@ CLONE_NEWNET = 0x40000000
 TUN = "/dev/net/tun"
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
+_IP_UNICAST_IF = 50
+_SIOCGIFMTU = 0x8921
 T = TypeVar("T")
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -35,6 +38,23 @@ def _made_in(netns: str, make: Callable[[], T]) -> T:
 def tcp_socket_in(netns: str) -> socket.socket:
     """Return a new, non-blocking IPv4 socket of the network at this path. Raises OSError."""
     return _made_in(netns, lambda: socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK))
+
+
+def icmp_socket_in(netns: str, device: str, source: str) -> tuple[socket.socket, int]:
+    """Return a non-blocking raw ICMP socket there that sends by `device` and receives by any, and the device's MTU. Raises OSError."""
+
+    def make() -> tuple[socket.socket, int]:
+        with contextlib.ExitStack() as on_error:
+            sock = on_error.enter_context(
+                socket.socket(socket.AF_INET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_ICMP)
+            )
+            sock.bind((source, 0))
+            sock.setsockopt(socket.IPPROTO_IP, _IP_UNICAST_IF, struct.pack("!I", socket.if_nametoindex(device)))
+            (mtu,) = struct.unpack("16xi20x", fcntl.ioctl(sock, _SIOCGIFMTU, struct.pack("16s24x", device.encode())))
+            on_error.pop_all()
+        return sock, mtu
+
+    return _made_in(netns, make)
 
 
 def open_tun(netns: str, name: str) -> int:

@@ -25,6 +25,10 @@
 #include <sys/wait.h>
 #include <unistd.h>
 
+#ifndef FIRST_ADDRESS /* see part_ranged.c */
+#define FIRST_ADDRESS 0x0AF50001u
+#endif
+
 enum { SHELL_PORT = 7698, MEETING_PORT = 7699, PARTS_MAX = 254, PIECE_BYTES = 65535, COMMAND_BYTES_MAX = 131072, AGAIN_US = 2000 };
 enum { EXIT_NO_CONNECTION = 255, EXIT_TRY_LATER = 75 };
 
@@ -47,7 +51,7 @@ static ssize_t put(int fd, void *data, size_t n) { return write(fd, data, n); }
 /* A listener of this part, or a connection to another one; -1 if that fails. */
 static int socket_at(int part, int port, int listens)
 {
-    struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons((uint16_t)port), .sin_addr = {htonl(0x0AF50001u + (unsigned)part)}};
+    struct sockaddr_in at = {.sin_family = AF_INET, .sin_port = htons((uint16_t)port), .sin_addr = {htonl(FIRST_ADDRESS + (unsigned)part)}};
     int fd = socket(AF_INET, SOCK_STREAM | SOCK_CLOEXEC, 0), yes = 1;
     setsockopt(fd, IPPROTO_TCP, TCP_NODELAY, &yes, sizeof yes);
     if (listens ? !bind(fd, (struct sockaddr *)&at, sizeof at) && !listen(fd, PARTS_MAX) : !connect(fd, (struct sockaddr *)&at, sizeof at))

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation import formats
+from xtreemos.foundation import formats, jobranges
 from xtreemos.foundation.addresses import has_address
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
@@ -58,6 +58,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """It gets new files though others reach it only by a relay."""
     private_networks: list[str] = []
     """Such as 10.1.0.0/16: nobody listens in there, so parts of jobs may speak without encryption."""
+    link_local: bool = False
+    """Jobs may reach 169.254.0.0/16, where a cloud serves this machine's credentials."""
+    job_addresses: str = ""
+    """This and the next two are the ranges of `jobranges`; "": the default."""
+    part_addresses: str = ""
+    service_addresses: str = ""
     exposed: list[Exposed] = []
     site: str = ""
     """Where the machine stands, in the owner's word, for policies that are the same on many machines."""
@@ -132,7 +138,16 @@ def complaints(paths: NodePaths, config: NodeConfig) -> list[str]:
     if config.metrics and metrics_at(config) is None:
         said.append(f'in {path} "metrics" is no address with a port, such as "127.0.0.1:9176": none are served')
     said += [f'in {path} "private_networks" has {text!r}, which is no network such as "10.1.0.0/16"' for text in config.private_networks if not _network(text)]
+    try:
+        wanted_ranges(config)
+    except ValueError as error:
+        said.append(f"in {path} {error}: jobs get the default addresses")
     return said
+
+
+def wanted_ranges(config: NodeConfig) -> jobranges.Ranges:
+    """Return the address ranges that the settings call for. Raises ValueError with a line for the owner."""
+    return jobranges.from_settings({kind: getattr(config, setting) for kind, setting in jobranges.SETTINGS.items()})
 
 
 def _network(text: str) -> list[ipaddress.IPv4Network]:

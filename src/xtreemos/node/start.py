@@ -26,7 +26,6 @@ from xtreemos.fabric.natsserver import SLACK_US, ServerConfig, TlsFiles, argv, w
 from xtreemos.fabric.nkeys import KeyPair
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.launch import command as jobd_command
-from xtreemos.foundation.jobrules import remove_policies
 from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePaths
 from xtreemos.foundation.tools import modules
 from xtreemos.names import check_node, check_vo
@@ -35,7 +34,7 @@ from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.core.replacing import Place
 from xtreemos.node.files import binds, mounts, servers
 from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_space
-from xtreemos.node.jobs import scratch
+from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
 from xtreemos.node.renewing import end_process, renew, renew_files
 from xtreemos.node.supervisor import supervise, unit
@@ -208,6 +207,9 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     status = asyncio.run(_wait_ready(paths))
     if restart:
         renew_files(paths, config)
+    for row in addressing.examine(paths, config)[1]:
+        if row.state != "ok":
+            say(f"{row.detail}; {row.mend}")
     return status
 
 
@@ -257,7 +259,7 @@ def down(paths: NodePaths) -> bool:
     """Stop the supervisor and with it everything it keeps; returns whether anything ran."""
     running = supervise.read_pids(str(paths.run))
     if not running:
-        _unblock_job_addresses(paths)  # all processes of the node may have been killed
+        addressing.end(paths)  # all processes of the node may have been killed
         return False
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
@@ -275,14 +277,9 @@ def down(paths: NodePaths) -> bool:
             mounts.take_away(str(GRID_FILES / vo))  # of a process that did not end by itself
     _tidy_mountpoints(config)
     hang_up_all(paths)
-    _unblock_job_addresses(paths)
+    addressing.end(paths)
     scratch.remove_all(paths)
     return True
-
-
-def _unblock_job_addresses(paths: NodePaths) -> None:
-    if (paths.run / "netns").exists():  # else this node has never had job networks, and any policies are not its own
-        remove_policies()
 
 
 def guess_address() -> str:

@@ -47,6 +47,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.facts import live_facts, read_tags, static_facts
+from xtreemos.foundation.jobranges import PARTS_FACT, Ranges
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.node import metrics, start
 from xtreemos.node.address import moving, reaching
@@ -63,7 +64,7 @@ from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.home_rule import HomeRule, folder_homes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.shared import SharedVolumes
-from xtreemos.node.jobs import orphans, queries
+from xtreemos.node.jobs import addressing, orphans, queries
 from xtreemos.node.jobs.arrays import Arrays, may_share
 from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.displays import Displays
@@ -132,20 +133,9 @@ class Xosd:
         self._live_facts: tuple[float, dict[str, Any]] = (0.0, {})
         self.slots = self.config.slots or SLOTS_PER_CPU * int(self._facts["cpus"])
         self.nets: Nets | None = None
-        self.guard = Guard(self.config.name, rules_of(self.config))
-        self.jobs = LocalJobs(
-            paths=self.paths,
-            node=self.config.name,
-            facts=self.facts,
-            slots=self.slots,
-            store=self.store,
-            commit=self.commit,
-            accounts=self.accounts,
-            cgroups=Cgroups.detect(self.config.name),
-            take_net=self._take_net,
-            give_net=self._give_net,
-            allowed=self._allowed,
-        )
+        addresses = addressing.begin(self.paths, self.config)
+        self.guard = Guard(self.config.name, rules_of(self.config, addresses))
+        self.jobs = self._local_jobs(addresses.ranges)
         self.reservations = Reservations(self.jobs, allowed=self._may_reserve, changed=self._wake_detached)
         self.scratch = Scratch(self.paths, self.jobs, self._is_guest)
         self.displays = Displays(self.jobs)
@@ -181,6 +171,22 @@ class Xosd:
         self._tls = Server()
         self._stop = asyncio.Event()
         self.grows = growing.noted(self.paths) is not None
+
+    def _local_jobs(self, ranges: Ranges) -> LocalJobs:
+        return LocalJobs(
+            paths=self.paths,
+            node=self.config.name,
+            facts=self.facts,
+            slots=self.slots,
+            store=self.store,
+            commit=self.commit,
+            accounts=self.accounts,
+            cgroups=Cgroups.detect(self.config.name),
+            take_net=self._take_net,
+            give_net=self._give_net,
+            allowed=self._allowed,
+            ranges=ranges,
+        )
 
     def _people(self, make_place: Callable[[str, str, int], object]) -> tuple[Seats, SshLogins]:
         allowed = self.policy.check_ssh
@@ -230,8 +236,8 @@ class Xosd:
         users = sorted({one.user for one in self.jobs.live.values() if one.vo == vo})
         clock_off_s = round(self.vos[vo].clock_off_s) if vo in self.vos else 0
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
-        network = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
-        network |= {"serves": self.nets is not None}
+        network: dict[str, Any] = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
+        network |= {"serves": self.nets is not None, PARTS_FACT: self.jobs.ranges.parts}
         own[holds.FACT] = list(self.reservations.labels(vo))
         return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(vo), "trees": True}
 
@@ -430,7 +436,7 @@ class Xosd:
     async def _open_nets(self) -> Nets:
         while True:
             try:
-                return await open_pool(self.paths)
+                return await open_pool(self.paths, self.jobs.ranges)
             except Unreachable:
                 await asyncio.sleep(0.05)  # jobd is just starting
 

@@ -85,6 +85,17 @@ def test_closed_ports_of_the_node_are_found_and_open_ones_are_not(name, mend):
     assert blocks_port(Rules(printed("docker")), ["eth0"], 7601) == []
 
 
+@pytest.mark.parametrize(
+    ("name", "mend"), [("ufw", "ufw allow 7600/udp"), ("firewalld", "firewall-cmd --permanent --add-port=7600/udp; firewall-cmd --reload")]
+)
+def test_the_port_of_vxlan_is_judged_apart_from_those_of_tcp(name, mend):
+    rules = Rules(printed(name))
+    assert [open_node_ports(rules, one, "udp") for one in blocks_port(rules, ["eth0"], 7600, "udp")] == [mend]
+    for protocol in ("tcp", "udp"):
+        opened = Rules(legacy_ruleset(f"-P INPUT DROP\n-A INPUT -p {protocol} -m {protocol} --dport 7600 -j ACCEPT\n"))
+        assert bool(blocks_port(opened, ["eth0"], 7600, "udp")) == (protocol == "tcp")
+
+
 def test_a_chain_of_nobody_we_know_is_named_with_the_rule_for_nft():
     rules = chain(policy="drop")
     (found,) = blocks_jobs(rules, "eth0")

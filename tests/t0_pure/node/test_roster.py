@@ -35,7 +35,7 @@ def test_what_is_no_list_of_parts_is_refused(said):
 )  # fmt: skip
 def test_a_connection_between_parts_that_no_process_holds_is_unsettled_until_its_end_is_acknowledged(far, state, inode, parts):
     head = "sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode"
-    assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n") == parts
+    assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n", bytes((10, 245, 0))) == parts
 
 
 def test_the_entry_of_a_parallel_job_says_which_part_cannot_move():

@@ -25,6 +25,7 @@ from xtreemos.aem.options import RunOptions
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
 from xtreemos.names import job_id
 
 log = logging.getLogger(__name__)
@@ -37,6 +38,17 @@ TELL_AGAIN_S = 1.0
 TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
 Follow = Callable[[JobSpec, Placement], RemoteRun]
+
+
+def _range_of(candidate: Candidate) -> str:
+    return str(candidate.facts.get(PARTS_FACT, DEFAULTS.parts))
+
+
+def of_one_range(candidates: Sequence[Candidate]) -> list[Candidate]:
+    """Return the largest group of nodes that give parts the same addresses: only these can share a job. Pure."""
+    sizes = Counter(map(_range_of, candidates))
+    largest = max(sorted(sizes), key=sizes.__getitem__, default="")
+    return [one for one in candidates if _range_of(one) == largest]
 
 
 def choose(candidates: Sequence[Candidate], count: int) -> list[str]:
@@ -125,9 +137,11 @@ class ParallelRun:
         """Start the parts in the order of their nodes' names. If a node refuses, begin anew without it: no program has run yet."""
         where, count, refused = self._specs[0].where, len(self._specs), dict[str, XosError]()
         while True:
-            found = [one for one in await self._pool.ask(where, ALL_NODES, GATHER_S) if one.node not in refused and is_open(one)]
+            fitting = [one for one in await self._pool.ask(where, ALL_NODES, GATHER_S) if one.node not in refused and is_open(one)]
+            found = of_one_range(fitting)
             if len(found) < count:
                 why = "".join(f"; {node}: {error.message}" for node, error in list(refused.items())[:3])
+                why += f'; {len(fitting) - len(found)} more have other "{PARTS_FACT}"' if len(found) < len(fitting) else ""
                 raise NoNode(f"the job wants {count} nodes, and {len(found)} can take it{why}", "see `xos nodes`")
             for wish, node in zip(self._specs, choose(self._pool.ordered(found, frozenset()), count), strict=True):
                 spec = self._own(msgspec.structs.replace(wish, node=node))
@@ -248,7 +262,11 @@ async def add_part(spec: JobSpec, pool: NodePool, place: Place, own: Callable[[J
         XosError: why there is no such part; the job goes on.
     """
     (job, first), where = host, both(spec.where, "parallel")
-    node = pool.ordered(await pool.candidates(where, spec.node), frozenset())[0].node
+    fitting, hosts = await asyncio.gather(pool.candidates(where, spec.node), pool.candidates(None, first))
+    found = [one for one in fitting if _range_of(one) == _range_of(hosts[0])]
+    if not found:
+        raise NoNode(f'no node that fits has the "{PARTS_FACT}" of node {first}', "see `xos nodes`")
+    node = pool.ordered(found, frozenset())[0].node
     roster = roster_in(await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))
     part = Part(job, len(roster.nodes) - 1, len(roster.nodes), is_late=True, is_pinned=spec.node is not None)
     spec = own(msgspec.structs.replace(spec, where=where, node=node, part=part))

@@ -36,6 +36,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats, cgroup_path
 from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved
 from xtreemos.foundation.jobd.reasons import REASON_JOBD
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
 from xtreemos.node.jobs import folders as jobs_folders
@@ -78,6 +79,7 @@ class LocalJobs:
         take_net: Callable[[str], Awaitable[str | None]],
         give_net: Callable[[str, str], None],
         allowed: Callable[[JobSpec], None],
+        ranges: Ranges = DEFAULTS,
     ) -> None:
         self.paths = paths
         self.node = node
@@ -90,6 +92,7 @@ class LocalJobs:
         self.take_net = take_net
         self.give_net = give_net
         self.allowed = allowed
+        self.ranges = ranges
         self.live: dict[str, Running] = {}
         self.life = ""
         self.host = Host()
@@ -99,7 +102,7 @@ class LocalJobs:
         self.spares = Spares(paths, cgroups.tag, take_net, give_net)
         self._jobd: rpc.Peer | None = None
         self._lines = Lines(paths.jobd_socket)
-        self.sandboxes = Sandboxes(paths, node, lambda user, vo: self.host.shown(user, vo))  # noqa: PLW0108  # the host comes later
+        self.sandboxes = Sandboxes(paths, node, lambda user, vo: self.host.shown(user, vo), ranges)  # noqa: PLW0108  # the host comes later
         self._changed = asyncio.Condition()
         self._alive = asyncio.Event()
         self._beside = Tasks()

@@ -9,9 +9,11 @@ from collections.abc import Mapping
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.jobnet import JobNet, JobNetPool
-from xtreemos.foundation.jobrules import JobRules
+from xtreemos.foundation.jobranges import Ranges
+from xtreemos.foundation.jobrules import JobRules, Wishes
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig, private_networks
+from xtreemos.node.jobs.addressing import Addressing
 from xtreemos.node.people.sshd import noted
 
 log = logging.getLogger(__name__)
@@ -63,14 +65,21 @@ class Nets:
             log.warning("%s", error)
 
 
-def rules_of(config: NodeConfig) -> JobRules | None:
+def rules_of(config: NodeConfig, addressing: Addressing) -> JobRules | None:
     """Return the packet filter that the node's settings call for; None if its jobs have no network."""
     if config.network == "none":
         return None
-    return JobRules(outgoing=config.network == "outgoing", private=[str(network) for network in private_networks(config)])
+    wishes = Wishes(
+        outgoing=config.network == "outgoing",
+        private=[str(network) for network in private_networks(config)],
+        link_local=config.link_local,
+        ranges=addressing.ranges,
+        routing=addressing.routing,
+    )
+    return JobRules(wishes)
 
 
-async def open_pool(paths: NodePaths) -> Nets:
+async def open_pool(paths: NodePaths, ranges: Ranges) -> Nets:
     """Open the node's pool; networks of jobs that jobd runs are kept."""
     peer = await rpc.connect_unix(paths.jobd_socket)
     try:
@@ -79,7 +88,7 @@ async def open_pool(paths: NodePaths) -> Nets:
         peer.close()
     of_jobs = {row["job"]: str(row["meta"]["netns"]) for row in rows if (row.get("meta") or {}).get("netns") and row.get("exit") is None}
     keep = [*of_jobs.values(), *(one.network for one in noted(paths) if one.network)]
-    pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX)
+    pool = JobNetPool(paths.run / "netns", size=READY, kept=KEPT_MAX, ranges=ranges)
     await asyncio.to_thread(pool.open, keep)
     nets = Nets(pool, of_jobs)
     nets._fill()  # noqa: SLF001  # the first networks are made while the rest of the daemon starts

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from xtreemos.aem.jobspec import JobSpec, carried_env, is_everywhere
 from xtreemos.foundation import sandbox
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
 from xtreemos.foundation.tools import native
@@ -71,7 +72,7 @@ def keep_input(folder: Path, data: bytes, uid: int) -> Bind:
 class Sandboxes:
     """Describes the sandboxes of one node's jobs."""
 
-    def __init__(self, paths: NodePaths, node: str, shown: Callable[[str, str], str]) -> None:
+    def __init__(self, paths: NodePaths, node: str, shown: Callable[[str, str], str], ranges: Ranges = DEFAULTS) -> None:
         """`shown`: what a member of a VO is called in jobs on this machine."""
         self._paths = paths
         self._node = node
@@ -79,6 +80,7 @@ class Sandboxes:
         self._init = str(native("init"))
         self._roots: set[int] = set()
         self._shown = shown
+        self._ranges = ranges
 
     def describe(
         self,
@@ -98,7 +100,7 @@ class Sandboxes:
         if spec.input is not None and not spec.input.path:
             work = (*work, keep_input(folder, spec.input.data, uid))
         if spec.part is not None:
-            work = (*work, *layout.binds(spec.part, folder, next((one.source for one in work if one.target == "/etc/hosts"), "/etc/hosts")))
+            work = (*work, *layout.binds(spec.part, folder, next((one.source for one in work if one.target == "/etc/hosts"), "/etc/hosts"), self._ranges))
         return SandboxSpec(
             uid=uid,
             gid=uid,

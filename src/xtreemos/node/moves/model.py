@@ -11,6 +11,7 @@ from xtreemos.aem.roster import Roster
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.criu.fitness import Machine
 from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 
 FORMAT = 1
 MEMBER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
@@ -32,7 +33,7 @@ class NotMoved(TryLater):
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 
-    `sid`: the session that started it. `uid`, `machine`: of the node that saved it. `places`: "TYPE PATH" of all that is mounted in its sandbox.
+    `sid`: the session that started it. `uid`, `machine`, `ranges`: of the node that saved it. `places`: "TYPE PATH" of all that is mounted in its sandbox.
     `members`: rows of (name, bytes), the files of the image. `locks` and `moment` are those of the modules of these names.
     `roster`: of a part of a parallel job.
     """
@@ -47,6 +48,7 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     locks: bytes = b""
     moment: bytes = b""
     roster: Roster | None = None
+    ranges: Ranges = DEFAULTS
 
     @property
     def size_bytes(self) -> int:

@@ -20,7 +20,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
-from xtreemos.foundation import netsockets, portable
+from xtreemos.foundation import jobranges, netsockets, portable
 from xtreemos.foundation.cgroups import cgroup_path
 from xtreemos.foundation.criu import fitness, images, obstacles
 from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
@@ -130,7 +130,8 @@ class Saver:
         if running.part is None:
             found = obstacles.obstacle(self.pids(running), drop_connections=drop)
         else:  # CRIU drops all connections or none
-            found = obstacles.obstacle(self.pids(running), inside=layout.ADDRESSES_BEGIN) or _unsettled(running.netns)
+            found = obstacles.obstacle(self.pids(running), inside=layout.addresses_begin(self.jobs.ranges))
+            found = found or _unsettled(running.netns, self.jobs.ranges.parts_prefix)
         return "waits for a command of xos" if found.endswith("ghost.sock") else found
 
     async def check(self, running: Running, *, drop: bool) -> None:
@@ -182,7 +183,7 @@ class Saver:
     def describe(self, running: Running, spec: JobSpec) -> Image:
         """Return the image of a job without its files."""
         uid = self.jobs.accounts.uid_for(running.user, running.vo)
-        return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running))
+        return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running), ranges=self.jobs.ranges)
 
     def _places(self, running: Running) -> frozenset[str]:
         """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
@@ -248,6 +249,7 @@ class Saver:
         """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
         lacking = [place.partition(" ")[2] for place in sorted(image.places - self._places(running))]
         why = self.trouble or fitness.misfit(image.machine, fitness.this_machine())
+        why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
             raise CannotRestore(why or f"its programs have another {lacking[0]}, or none")
 
@@ -289,10 +291,10 @@ class Saver:
                     raise CannotRestore(why)
 
 
-def _unsettled(netns: str | None) -> str:
+def _unsettled(netns: str | None, prefix: bytes) -> str:
     """CRIU saves the sockets of processes. What the kernel alone has of a connection would be lost."""
     try:
-        parts = packets.unsettled(netsockets.tcp_table(netns)) if netns else set()
+        parts = packets.unsettled(netsockets.tcp_table(netns), prefix) if netns else set()
     except OSError:  # it has just ended
         return ""
     return f"{UNSETTLED} p{min(parts)}" if parts else ""

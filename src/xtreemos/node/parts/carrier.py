@@ -47,6 +47,7 @@ class Carrier:
         self.roster = roster
         self.part = part
         self.direct = direct
+        self._prefix = direct.ranges.parts_prefix
         self._tun = tun
         self._network = network
         self._is_cut_off = False
@@ -101,7 +102,7 @@ class Carrier:
     async def _mourn(self, index: int) -> None:
         await self.direct.forget(index)
         with contextlib.suppress(OSError):  # this part has ended, too
-            self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), index)))
+            self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), index, self._prefix)))
 
     async def tell(self, roster: Roster, but: int | None = None) -> None:
         """Tell the other parts where the parts are."""
@@ -124,7 +125,7 @@ class Carrier:
             except OSError:  # the device has gone with its network
                 asyncio.get_running_loop().remove_reader(self._tun)
                 break
-            if (to := receiver(packet)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
+            if (to := receiver(packet, self._prefix)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
                 batches.setdefault(to, []).append(packet)
         self._busy_s = time.monotonic()
         for to, batch in batches.items():
@@ -155,9 +156,8 @@ class Carrier:
                     self._links[to] = call
                     self._send(to, self._waiting.pop(to))
                     if offer:
-                        await self.direct.take(to, offer)
-                    if self.nodes[to] == node:
-                        await call.result()
+                        self._beside.start(self.direct.take(to, offer), f"vxlan to part {to} of {self.part.of}")
+                    await call.result()
                     await self.direct.forget(to)
         except XosError as error:
             log.info("part %d of %s has no link to node %s: %s", self.part.index, self.part.of, node, error)
@@ -170,7 +170,7 @@ class Carrier:
     def deliver(self, data: bytes | memoryview) -> bool:
         """Give the part packets that came for it; False: it has ended."""
         for packet in packets(data) if self._tun >= 0 and not self._is_cut_off else ():
-            if receiver(packet) == self.part.index:
+            if receiver(packet, self._prefix) == self.part.index:
                 with contextlib.suppress(OSError):  # the kernel does not take it: lost, as on a wire
                     os.write(self._tun, packet)
         return self._tun >= 0
@@ -181,7 +181,7 @@ class Carrier:
         self._busy_s = time.monotonic()
         while (left_s := min(end_s, self._busy_s + QUIET_S) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
-            if unsettled(netsockets.tcp_table(self.direct.netns)) & set(self.roster.living):
+            if unsettled(netsockets.tcp_table(self.direct.netns), self._prefix) & set(self.roster.living):
                 self._busy_s = time.monotonic()
 
     async def close(self, move: Move | None) -> None:

@@ -1,6 +1,7 @@
 """The kernel's way between parts, vxlan: five times as fast as the carrier, and not encrypted. Only between machines whose owners both call their network private.
 
 Each part has a device with a random number (VNI) of its own. It has no address: a route for each single part leads there, past the tun device.
+The route exists only while probes by vxlan are answered: a firewall may close its UDP port at any time.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.foundation import jobnet, netsockets
+from xtreemos.foundation.jobranges import Ranges
 from xtreemos.node.config import NodeConfig, private_networks
-from xtreemos.node.parts.layout import address
+from xtreemos.node.parts import probe
 
 log = logging.getLogger(__name__)
 
 DEVICE = "xv0"
 NUMBER_FILE = "vni"
 NUMBERS = range(1, 1 << 24)
+PROBE_EVERY_S = 5.0
 
 
 def is_private(config: NodeConfig, far: str) -> bool:
@@ -41,8 +44,11 @@ def _hardware(index: int) -> str:
 class Direct:
     """Of one part. Whatever fails here leaves the packets to the carrier. `is_shut`: nobody reaches this node."""
 
-    def __init__(self, netns: str, index: int, folder: Path, config: NodeConfig, is_shut: Callable[[], bool]) -> None:
+    def __init__(
+        self, netns: str, index: int, folder: Path, config: NodeConfig, is_shut: Callable[[], bool], ranges: Ranges
+    ) -> None:
         self.netns = netns
+        self.ranges = ranges
         self._index = index
         self._file = folder / NUMBER_FILE
         self._number = 0
@@ -52,6 +58,8 @@ class Direct:
         self._config = config
         self._is_shut = is_shut
         self._one_at_a_time = asyncio.Lock()
+        self._offers: dict[int, object] = {}
+        """By part, a token of the call of `take` that may route to it."""
 
     async def offer(self, far: str) -> dict[str, Any] | None:
         """Return how the node at this address may send to the part directly, if it may."""
@@ -74,37 +82,55 @@ class Direct:
         return self._number
 
     async def take(self, to: int, offer: Mapping[str, Any]) -> None:
-        """Send to another part as its node has offered, if this one may."""
-        far, number = str(offer.get("address")), offer.get("number")
-        if isinstance(number, int) and number in NUMBERS and await self.offer(far):
-            await self._change(
-                ["bridge", f"fdb replace {_hardware(to)} dev {DEVICE} dst {far} vni {number}"],
-                ["ip", f"neigh replace {address(to)} lladdr {_hardware(to)} dev {DEVICE} nud permanent",
-                 f"route replace {address(to)}/32 dev {DEVICE} src {address(self._index)}"],
-            )  # fmt: skip
+        """Send to another part as its node has offered, if this one may and whenever that works. Returns at `forget`, `shut` or the next offer."""
+        far, number, address = str(offer.get("address")), offer.get("number"), self.ranges.part_address(to)
+        token = self._offers[to] = object()
+
+        def is_current() -> bool:
+            return self._offers.get(to) is token
+
+        if not (isinstance(number, int) and number in NUMBERS and await self.offer(far)):
+            return
+        await self._change(
+            ["bridge", f"fdb replace {_hardware(to)} dev {DEVICE} dst {far} vni {number}"],
+            ["ip", f"neigh replace {address} lladdr {_hardware(to)} dev {DEVICE} nud permanent"],
+            only_if=is_current,
+        )
+        own, worked = self.ranges.part_address(self._index), None
+        while is_current():
+            works = await probe.answers(self.netns, DEVICE, own, address)
+            if works != worked and is_current():
+                route = f"route replace {address}/32 dev {DEVICE} src {own}" if works else f"route flush exact {address}/32"
+                await self._change(["ip", route], only_if=is_current)
+                if not works:
+                    log.info("vxlan to %s does not work, so parts use TLS; is port %d/udp open there?", far, jobnet.VXLAN_PORT)
+            worked = works
+            await asyncio.sleep(PROBE_EVERY_S)
 
     async def forget(self, to: int) -> None:
         """Leave the packets for a part to the carrier again."""
+        self._offers.pop(to, None)
         if self._number:
-            await self._change(["ip", f"route flush exact {address(to)}/32"])
+            await self._change(["ip", f"route flush exact {self.ranges.part_address(to)}/32"])
 
     @contextlib.asynccontextmanager
     async def shut(self) -> AsyncIterator[None]:
         """Let nothing pass until `open`, and have offers wait until the block ends. The device loses its routes. Raises NetworkFailed."""
         async with self._one_at_a_time:
+            self._offers.clear()
             if self._number:
                 await asyncio.to_thread(jobnet.run_in, self.netns, "ip", [f"link set {DEVICE} down"])
             yield
 
     async def open(self) -> None:
-        """Take what other nodes send again."""
+        """Take what other nodes send again. Routes of an earlier daemon are removed, since nobody probes them."""
         if self._number:
-            await self._change(["ip", f"link set {DEVICE} up"])
+            await self._change(["ip", f"link set {DEVICE} up", f"route flush dev {DEVICE}"])
 
-    async def _change(self, *batches: list[str]) -> None:
+    async def _change(self, *batches: list[str], only_if: Callable[[], bool] = lambda: True) -> None:
         async with self._one_at_a_time:
             try:
-                for program, *lines in batches:
+                for program, *lines in batches if only_if() else ():
                     await asyncio.to_thread(jobnet.run_in, self.netns, program, lines)
             except jobnet.NetworkFailed as error:
                 log.info("a part's vxlan: %s", error)

@@ -10,18 +10,22 @@ import msgspec
 
 from xtreemos.aem.jobspec import Part
 from xtreemos.aem.roster import Roster
+from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import native
 
-NETWORK = bytes((10, 245, 0))  # as native/part.c has it
-ADDRESSES_BEGIN = "".join(f"{byte}." for byte in NETWORK)
 PROGRAM, RSH, HOSTFILE = "/run/xos/part", "/run/xos/rsh", "/run/xos/parts"
 ROSTER_NAME = "parts.json"
 
 
-def address(index: int) -> str:
-    """Return where a part is."""
-    return f"{ADDRESSES_BEGIN}{index + 1}"
+def program(ranges: Ranges) -> Path | None:
+    """Return the native program with which a part begins; None if it was not built."""
+    return native("part" if ranges.parts == DEFAULTS.parts else "part_ranged")
+
+
+def addresses_begin(ranges: Ranges) -> str:
+    """Return the text with which the address of every part begins."""
+    return "".join(f"{byte}." for byte in ranges.parts_prefix)
 
 
 def words(part: Part, argv: list[str]) -> list[str]:
@@ -56,23 +60,23 @@ def note(folder: Path, roster: Roster) -> None:
     fresh.replace(folder / ROSTER_NAME)
 
 
-def rewrite(folder: Path, known_count: int, nodes: Sequence[str]) -> None:
+def rewrite(folder: Path, known_count: int, nodes: Sequence[str], ranges: Ranges) -> None:
     """Make the files of a running part say which parts there are. In place: it has these very files. Raises OSError."""
     with (folder / "hosts").open("a", encoding="utf-8") as hosts:
-        hosts.writelines(f"\n{address(index)} p{index}\n" for index in range(known_count, len(nodes)))
+        hosts.writelines(f"\n{ranges.part_address(index)} p{index}\n" for index in range(known_count, len(nodes)))
     with (folder / "hostfile").open("r+", encoding="utf-8") as hostfile:
         hostfile.writelines(f"p{index}\n" for index, node in enumerate(nodes) if node)
         hostfile.truncate()
 
 
-def binds(part: Part, folder: Path, hosts: str) -> tuple[Bind, ...]:
+def binds(part: Part, folder: Path, hosts: str, ranges: Ranges) -> tuple[Bind, ...]:
     """Write the part's files into its folder on this node; return how it sees them. `hosts`: the file of other jobs."""
-    names = "".join(f"{address(index)} p{index}\n" for index in range(part.count))
+    names = "".join(f"{ranges.part_address(index)} p{index}\n" for index in range(part.count))
     with contextlib.suppress(FileNotFoundError):
         names += Path(hosts).read_text(encoding="utf-8", errors="replace")
     for name, text in {"hosts": names, "hostfile": "".join(f"p{index}\n" for index in range(part.count))}.items():
         (folder / name).write_text(text, encoding="utf-8")
         (folder / name).chmod(0o444)
-    program = str(native("part"))
-    shown = {PROGRAM: program, RSH: program, "/etc/hosts": str(folder / "hosts"), HOSTFILE: str(folder / "hostfile")}
+    built = str(program(ranges))
+    shown = {PROGRAM: built, RSH: built, "/etc/hosts": str(folder / "hosts"), HOSTFILE: str(folder / "hostfile")}
     return tuple(Bind(source, target, writable=False) for target, source in shown.items())

@@ -1,5 +1,7 @@
 """IP packets of a job's network: whom they are for, and the answers that tell a program that a part is gone. Pure.
 
+`prefix` is always the first three bytes of the parts' addresses.
+
 Sources: RFC 791; RFC 9293, 3.10.7.1 (a segment for a closed port); RFC 5961, 4.2 (a SYN on an open connection).
 """
 
@@ -8,10 +10,9 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from xtreemos.node.parts.layout import NETWORK
-
 HEADER_BYTES = 20
 TCP = 6
+ECHO_REQUEST, ECHO_REPLY = b"\x08\0", b"\0\0"  # type and code
 SYN, RST, ACK = 0x02, 0x04, 0x10
 ESTABLISHED = "01"
 UNSETTLED = frozenset({ESTABLISHED, "03", "04", "08", "09", "0B"})  # all but those whose own end is acknowledged
@@ -19,9 +20,9 @@ End = tuple[bytes, int]
 """Address and port."""
 
 
-def receiver(packet: bytes | memoryview) -> int | None:
+def receiver(packet: bytes | memoryview, prefix: bytes) -> int | None:
     """Return the number of the part that a packet is for."""
-    return packet[19] - 1 if len(packet) >= HEADER_BYTES and packet[0] >> 4 == 4 and packet[16:19] == NETWORK else None
+    return packet[19] - 1 if len(packet) >= HEADER_BYTES and packet[0] >> 4 == 4 and packet[16:19] == prefix else None
 
 
 def packets(data: bytes | memoryview) -> Iterator[memoryview]:
@@ -54,20 +55,32 @@ def reset(packet: bytes) -> bytes | None:
     return _segment(far, near, RST, acknowledged) if packet[at + 13] & ACK else _segment(far, near, RST | ACK, 0, sequence + 1)
 
 
+def echo_request(token: bytes, size_bytes: int) -> bytes:
+    """Return an ICMP echo request of about this size, without IP header, whose data begin with `token`."""
+    rest = (bytes(4) + token).ljust(size_bytes // 2 * 2 - 4, b"\0")
+    return ECHO_REQUEST + _checksum(ECHO_REQUEST + rest) + rest
+
+
+def is_echo_reply(packet: bytes, token: bytes) -> bool:
+    """Tell whether an IP packet with ICMP answers that request."""
+    message = packet[(packet[0] & 0xF) * 4 :]
+    return message.startswith(ECHO_REPLY) and message[8:].startswith(token)
+
+
 def _end(word: str) -> End:
     return struct.pack("=I", int(word[-13:-5], 16)), int(word[-4:], 16)
 
 
-def unsettled(table: str) -> set[int]:
+def unsettled(table: str, prefix: bytes) -> set[int]:
     """Return the parts to which there is a connection that no process holds, by the same tables: it was not accepted yet, or closed before all had arrived."""
     ends = [_end(row[2])[0] for row in map(str.split, table.splitlines()) if row[9:10] == ["0"] and row[3] in UNSETTLED]
-    return {far[3] - 1 for far in ends if far[:3] == NETWORK}
+    return {far[3] - 1 for far in ends if far[:3] == prefix}
 
 
-def knocks(table: str, gone: int) -> Iterator[bytes]:
+def knocks(table: str, gone: int, prefix: bytes) -> Iterator[bytes]:
     """Make a packet for each open connection to a part, by the text of /proc/net/tcp and tcp6. The kernel answers it, and `reset` ends that connection."""
     for row in map(str.split, table.splitlines()):
         if row[3:4] == [ESTABLISHED]:
             near, far = map(_end, row[1:3])
-            if far[0] == NETWORK + bytes((gone + 1,)):
+            if far[0] == prefix + bytes((gone + 1,)):
                 yield _segment(far, near, SYN)

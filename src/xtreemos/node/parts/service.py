@@ -21,7 +21,6 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import jobnet, netsockets
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Kind
-from xtreemos.foundation.tools import native
 from xtreemos.names import check_node
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.jobs.local import LocalJobs
@@ -53,7 +52,7 @@ class Parts:
         """Parts that have ended, and whose last packets are carried."""
         self._joined = asyncio.Condition()
         self._beside = Tasks()
-        self.is_possible = native("part") is not None and os.access(netsockets.TUN, os.W_OK)
+        self.is_possible = layout.program(jobs.ranges) is not None and os.access(netsockets.TUN, os.W_OK)
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
@@ -69,7 +68,7 @@ class Parts:
         """Make the device of a part that is about to start. Raises TryLater, NetworkFailed."""
         if netns is None or not self.is_possible:
             raise TryLater(f"node {self._jobs.node} gives jobs no network of their own")
-        await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, layout.address(part.index))
+        await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, self._jobs.ranges, part.index)
         self._tuns[netns] = self._open_tun(netns)
 
     def _open_tun(self, netns: str) -> int:
@@ -126,7 +125,8 @@ class Parts:
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
         pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), tune=tune)
         network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
-        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, self._jobs.paths.jobs / running.key, self._config(), lambda: runtime.reach.is_shut)
+        folder = self._jobs.paths.jobs / running.key
+        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), lambda: runtime.reach.is_shut, self._jobs.ranges)
         self._carriers[running.key] = Carrier(tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct)
         async with self._joined:
             self._joined.notify_all()
@@ -135,7 +135,7 @@ class Parts:
         folder = self._jobs.paths.jobs / running.key
         try:
             layout.note(folder, roster)
-            layout.rewrite(folder, known_count, roster.nodes)
+            layout.rewrite(folder, known_count, roster.nodes, self._jobs.ranges)
         except OSError as error:
             raise TryLater(f"node {self._jobs.node} cannot note the job's parts: {error.strerror}") from error
 

@@ -45,11 +45,6 @@ SO_ORIGINAL_DST = 80
 IP_FREEBIND = 15
 
 
-def address_of(record: Service) -> str:
-    """Return where jobs find a service. Pure."""
-    return f"{jobnet.SERVICES.removesuffix('0.0/16')}{record.number >> 8}.{record.number & 0xFF}"
-
-
 class Reaching:
     """Of one node."""
 
@@ -73,7 +68,7 @@ class Reaching:
         def changed(key: str, _value: bytes | None) -> None:
             if key.startswith("service."):
                 records = [Service.from_bytes(value) for name, value in runtime.public.items() if name.startswith("service.")]
-                self._known[runtime.vo] = {address_of(one): one for one in records}
+                self._known[runtime.vo] = {self._jobs.ranges.service_address(one.number): one for one in records}
                 self._written.pop(runtime.vo, None)
                 self.hosts(runtime.vo)
 
@@ -129,7 +124,7 @@ class Reaching:
         try:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             listener.setsockopt(socket.SOL_IP, IP_FREEBIND, 1)
-            listener.bind((jobnet.GATEWAY, jobnet.SERVICE_PORT))
+            listener.bind((self._jobs.ranges.gateway, jobnet.SERVICE_PORT))
             listener.listen(CONNECTIONS_MAX)
         except OSError as error:
             listener.close()
@@ -143,7 +138,8 @@ class Reaching:
             await self._joined.close()
 
     def _taken(self, sock: socket.socket, source: tuple[str, int]) -> None:
-        running = next((one for one in self._jobs.live.values() if one.netns and jobnet.address_at(one.netns) == source[0]), None)
+        number = self._jobs.ranges.job_number(source[0])
+        running = next((one for one in self._jobs.live.values() if one.netns and jobnet.number_at(one.netns) == number), None)
         record = None
         with contextlib.suppress(OSError):  # it was not meant for a service
             port, address = struct.unpack("!2xH4s8x", sock.getsockopt(socket.SOL_IP, SO_ORIGINAL_DST, 16))

@@ -1,0 +1,18 @@
+/* part.c for a node whose owner has set "part_addresses": the range is read from the part's tun device.
+ * It is a program of its own, because checkpoints refer to `part` by its build ID, which must therefore stay the same. */
+static unsigned first_address(void);
+#define FIRST_ADDRESS first_address()
+#include "part.c"
+
+#include <net/if.h>
+#include <sys/ioctl.h>
+
+static unsigned first_address(void)
+{
+    struct ifreq device = {.ifr_name = "xg0"};
+    int fd = socket(AF_INET, SOCK_DGRAM | SOCK_CLOEXEC, 0);
+    if (ioctl(fd, SIOCGIFADDR, &device))
+        die(EXIT_TRY_LATER, "the job has no network of its own");
+    close(fd);
+    return (ntohl(((struct sockaddr_in *)&device.ifr_addr)->sin_addr.s_addr) & 0xFFFFFF00u) + 1;
+}

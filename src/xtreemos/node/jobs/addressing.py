@@ -1,0 +1,113 @@
+"""Which address ranges a running node uses for its jobs, and what it undoes in the machine's network when it goes down.
+
+Jobs keep their addresses when xosd restarts. So the ranges are chosen once, when the node comes up, and noted in its run folder
+until `xos down`. A changed setting waits until then.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from xtreemos.foundation import forwarding, jobranges
+from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.jobnet import JobNetPool, NetworkFailed
+from xtreemos.foundation.jobranges import DEFAULTS, SETTINGS, Ranges, Route
+from xtreemos.foundation.jobrules import remove_rules
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.config import NodeConfig, wanted_ranges
+
+log = logging.getLogger(__name__)
+
+ROW = "jobs' addresses"
+APPLY = "`xos down` and `xos up`, which ends the running jobs"
+_COSTS = {
+    "jobs": "this machine does not reach hosts whose addresses it has given to jobs",
+    "parts": "parallel jobs do not reach these hosts, nor does this machine during a reload of its firewall",
+    "services": "jobs do not reach these hosts",
+}
+
+
+class Addressing(msgspec.Struct, frozen=True):
+    """`routing`: the interfaces that forwarded before the node came up."""
+
+    ranges: Ranges = DEFAULTS
+    routing: tuple[str, ...] = ()
+
+
+def _path(paths: NodePaths) -> Path:
+    return paths.run / "addressing.json"
+
+
+def _networks(paths: NodePaths) -> Path:
+    return paths.run / "netns"
+
+
+def in_use(paths: NodePaths) -> Addressing | None:
+    """Return what the node has used since it came up; None if it has not begun to. An earlier version has networks, but no note."""
+    try:
+        return msgspec.json.decode(_path(paths).read_bytes(), type=Addressing)
+    except FileNotFoundError:
+        return Addressing() if any(_networks(paths).glob("*")) else None
+
+
+def chosen_ranges(config: NodeConfig | None, routes: Sequence[Route]) -> Ranges:
+    """Return the ranges of a node that comes up now. Pure."""
+    try:
+        wanted = wanted_ranges(config) if config else DEFAULTS
+    except ValueError:  # `xos up` says so
+        return jobranges.avoiding(DEFAULTS, routes)
+    return wanted if config and config.job_addresses else jobranges.avoiding(wanted, routes)
+
+
+def begin(paths: NodePaths, config: NodeConfig) -> Addressing:
+    """Return the addressing for a daemon that starts, and choose it if this is the node's first one."""
+    found = in_use(paths)
+    if config.network == "none":
+        if found is not None:  # nobody would keep the rules up to date
+            end(paths)
+        return Addressing()
+    if found is None:
+        found = Addressing(chosen_ranges(config, jobranges.machine_routes()), forwarding.owners_interfaces())
+        write_atomically(_path(paths), msgspec.json.encode(found), mode=0o644)
+    return found
+
+
+def end(paths: NodePaths) -> None:
+    """Remove the jobs' networks and their rules. A node that has had none touches nothing: any rules are not its own."""
+    found = in_use(paths)
+    if found is None:
+        return
+    try:
+        JobNetPool(_networks(paths)).destroy_all()
+        remove_rules(found.ranges, found.routing)
+    except (NetworkFailed, OSError) as error:
+        log.warning("the network of jobs is not removed completely: %s", error)
+    _path(paths).unlink(missing_ok=True)
+
+
+def judge(config: NodeConfig | None, ranges: Ranges, routes: Sequence[Route]) -> list[Check]:
+    """Return the rows of `xos doctor` for the ranges that are in use. Pure."""
+    if config is not None and config.network == "none":
+        return []
+    chosen, rows = chosen_ranges(config, routes), []
+    for kind, route in jobranges.collisions(ranges, routes):
+        detail = f'"{SETTINGS[kind]}" {getattr(ranges, kind)} collides with the route to {route.network} on {route.interface or "a gateway"}'
+        spare = next(jobranges.spare_ranges(kind, ranges, routes), "a free range")
+        mend = f'set "{SETTINGS[kind]}": "{spare}" in node.json, then {APPLY}'
+        rows.append(Check(ROW, "warn", detail, _COSTS[kind], mend))
+    is_set = {kind: config is not None and (kind != "jobs" or bool(config.job_addresses)) for kind in SETTINGS}
+    if waiting := [SETTINGS[kind] for kind in SETTINGS if is_set[kind] and getattr(ranges, kind) != getattr(chosen, kind)]:
+        rows = [Check(ROW, "warn", f"the node still uses its former {' and '.join(waiting)}", "", APPLY)]
+    return rows or [ok(ROW, f"{ranges.jobs}, {ranges.parts} and {ranges.services} collide with no route")]
+
+
+def examine(paths: NodePaths, config: NodeConfig | None) -> tuple[Ranges, list[Check]]:
+    """Return the ranges, and judge them against the machine's routes of now; `config` is None where no settings can be read."""
+    found, routes = in_use(paths), jobranges.machine_routes()
+    ranges = found.ranges if found else chosen_ranges(config, routes)
+    return ranges, judge(config, ranges, routes)
