@@ -163,7 +163,7 @@ def messages() -> str:
 
 # -------------------------------------------------------------------------------------------------------------------- methods
 
-METHOD = re.compile(r"`(?P<name>[a-z.]+)(?: (?P<takes>\{.*?\}))?` of (?P<who>[^:]+): (?P<told>.+)", re.DOTALL)
+METHOD = re.compile(r"`(?P<name>[a-z._]+)(?: (?P<takes>\{.*?\}))?` of (?P<who>[^:]+): (?P<told>.+)", re.DOTALL)
 """How the docstring of a node's handler begins."""
 
 

@@ -22,7 +22,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.errors import PermissionRefused, TryLater, XosError
+from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric import rpc, stream, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.grow import backup, restore_grown
@@ -281,6 +281,8 @@ async def enlist(paths: NodePaths, config: NodeConfig, call: ServerCall) -> Node
         raise PermissionRefused(f"{call.caller} is no core node")
     if not has_grid_keys(paths.private):
         raise PermissionRefused(f"the owner of {config.name} did not agree to carry the fabric", "join with --core")
+    if missing := {"peers", "accounts", "grid"} - call.params.keys():
+        raise UsageError(f"core.enlist lacks the parameters {', '.join(sorted(missing))}")
     peers = [str(one) for one in call.params["peers"]]
     config = msgspec.structs.replace(config, grid=str(call.params["grid"]))
     config = start.carry_fabric(
