@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -9,7 +10,7 @@ import sys
 import pytest
 
 from kits import released
-from kits.grid import ROOT, Grid
+from kits.grid import ROOT, Grid, until
 from kits.years import shift_server
 
 EVERYDAY = """
@@ -82,6 +83,15 @@ def _upgrade(new: Grid, node: str) -> None:
     released.wait_serving(new, node)
 
 
+def _check_status(new: Grid, node: str, outdated: dict[str, bool]) -> None:
+    """`outdated`: the old nodes, each with whether it is a core node."""
+    rows = [{"node": name, "core": core} for name, core in outdated.items()]
+    until(lambda: json.loads(new.out("xos status --json", user=None, node=node))["vos"][0]["outdated"] == rows, f"{rows} are outdated")
+    line = f"VO demo: machines with an earlier version: {', '.join(outdated)}. Log-ins there hand out tickets"
+    said = until(lambda: line in (text := new.out("xos status", node=node)) and text, "the old machines are named")
+    assert ("core nodes with an earlier version: n1. They do not check" in said) == any(outdated.values())
+
+
 def _check(grid: Grid, here: str, there: str) -> None:
     said = grid.out(f"set {there} {here}\n{EVERYDAY}", node=here, timeout_s=300)
     assert not said, f"from {here} to {there}: {said}"
@@ -97,6 +107,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         _upgrade(new, "n3")
         session.communicate(b"6\n")
     assert session.returncode == 6, "an ssh session goes on over the upgrade of its node"
+    _check_status(new, "n3", {"n1": True, "n2": False})
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
     first = new.out("xos sub -- true", node="n3").strip()
@@ -109,6 +120,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
+    _check_status(new, "n1", {"n2": False})
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
     follower = new.out(f"xos sub --after {running}:any -- test -e go", node="n3").strip()

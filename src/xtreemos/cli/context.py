@@ -81,7 +81,7 @@ async def admin_call(method: str, params: dict[str, Any] | None = None, timeout_
 
 async def node_status() -> dict[str, Any]:
     """Ask this machine's xosd how the node is; anybody may. Raises Unreachable if it is down."""
-    status: dict[str, Any] = await _xosd_call(node_paths().guests_socket, "status", None, 10.0)
+    status: dict[str, Any] = await _xosd_call(node_paths().guests_socket, "status", {"outdated": True}, 10.0)
     return status
 
 

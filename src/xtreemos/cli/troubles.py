@@ -6,7 +6,7 @@ Most is told by its daemon. Full disks are looked for here, since a daemon that 
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +14,13 @@ from xtreemos.fabric import diskroom
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.paths import NodePaths
+
+NAMED_MAX = 10
+OLD_MACHINES = (
+    "Log-ins there hand out tickets for files unasked and believe any node's answer. "
+    "These machines restore programs as root and have no attested site, owner or labels"
+)
+OLD_CORE_NODES = "They do not check a job's ticket against its placement, and they accept an administrator's role in a job"
 
 
 def full_disks(paths: NodePaths) -> list[Check]:
@@ -51,7 +58,24 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
     rows += [Check("fabric", "warn", ailment) for ailment in found.get("ailments", ())]
-    return rows
+    return rows + [check for row in found["vos"] for check in _outdated(row["vo"], row.get("outdated", ()))]
+
+
+def _outdated(vo: str, machines: Sequence[Mapping[str, Any]]) -> list[Check]:
+    """Name the machines of a VO that run an earlier version, and the guards that are missing because of them."""
+    groups = (
+        ("machines", [row["node"] for row in machines], OLD_MACHINES),
+        ("core nodes", [row["node"] for row in machines if row["core"]], OLD_CORE_NODES),
+    )
+    return [
+        Check(f"VO {vo}", "warn", f"VO {vo}: {kind} with an earlier version: {_listed(names)}. {weakness}", "", "upgrade them")
+        for kind, names, weakness in groups
+        if names
+    ]
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:NAMED_MAX]) + (f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else "")
 
 
 def line(row: Check) -> str:

@@ -36,6 +36,7 @@ from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
+from xtreemos.node.outdated import Outdated
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
@@ -86,6 +87,7 @@ class Admin:
 
     def __init__(self, node: Daemon) -> None:
         self.node = node
+        self._outdated = Outdated()
 
     def methods(self) -> dict[str, Handler]:
         """Return the table of the socket that only uid 0 may use."""
@@ -120,8 +122,8 @@ class Admin:
         """Return the table for every user of the machine: nothing in it is a secret or changes anything."""
         return {"status": self._status}
 
-    async def _status(self, _call: ServerCall) -> Any:
-        """`status` of any process of the machine: how the node and its VOs are, as `xos status` shows it."""
+    async def _status(self, call: ServerCall) -> Any:
+        """`status {outdated?}` of any process of the machine: how the node and its VOs are, as `xos status` shows it. With `outdated` each VO's nodes are asked for their version."""
         node = self.node
         await node.guard.restore()
         rows = []
@@ -135,6 +137,8 @@ class Admin:
                 "clock_off_s": round(runtime.clock_off_s),
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
             })  # fmt: skip
+            if call.params.get("outdated"):
+                rows[-1]["outdated"] = await self._outdated.of(runtime)
         running = read_pids(str(node.paths.run))
         own = node.fabric_disk.told.operators if node.fabric_disk is not None else ""
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in node.vos.values() if runtime.fabric.state.connected))}

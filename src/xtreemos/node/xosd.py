@@ -83,6 +83,7 @@ from xtreemos.node.jobs.service import JobService, guarded
 from xtreemos.node.jobs.topic_door import keeper_for
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
+from xtreemos.node.outdated import GENERATION
 from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.policy import NodePolicy
@@ -597,6 +598,7 @@ class Xosd:
             "running": self.jobs.running_count,
             "ssh": self.ssh.port(runtime.vo),
             "relays": self._relays(runtime.vo),
+            "generation": GENERATION,
         }
         return queries.answer(message.data, self.facts(runtime.vo), me, members=len(runtime.nodes), is_reserved=self.reservations.is_taken(runtime.vo))
 

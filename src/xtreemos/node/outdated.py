@@ -1,0 +1,59 @@
+"""Which machines of a VO run an earlier version, for `xos status`: their guards are weaker, and that affects everybody's programs."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, gather
+from xtreemos.errors import XosError
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.model import PublicNode
+
+log = logging.getLogger(__name__)
+
+GENERATION: Final = 1
+"""A node reports this in its answers to queries; nodes that report none are outdated. Raise it when old nodes become a risk again."""
+FRESH_S: Final = 2.0
+"""Any local process may ask for the status, so all nodes of a VO are queried at most this often."""
+
+
+def outdated_among(answers: Iterable[Mapping[str, Any]], nodes: Mapping[str, PublicNode]) -> list[dict[str, Any]]:
+    """Return rows `{node, core}`, sorted by name, for the registered nodes whose answers show an earlier version. Pure."""
+    names = {str(answer.get("node")) for answer in answers if not _is_current(answer.get("generation"))}
+    return [{"node": name, "core": nodes[name].core} for name in sorted(names & nodes.keys())]
+
+
+def _is_current(generation: object) -> bool:
+    return isinstance(generation, int) and generation >= GENERATION
+
+
+class Outdated:
+    """Asks the nodes of each VO for their version, and keeps the answer for FRESH_S."""
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[float, list[dict[str, Any]]]] = {}
+        self._asking = asyncio.Lock()
+
+    async def of(self, runtime: VoRuntime) -> list[dict[str, Any]]:
+        """Return the rows of `outdated_among` for the nodes that answer now."""
+        async with self._asking:
+            asked_s, rows = self._known.get(runtime.vo, (-math.inf, []))
+            if time.monotonic() - asked_s > FRESH_S:
+                rows = outdated_among(await _answers(runtime), runtime.nodes)
+                self._known[runtime.vo] = (time.monotonic(), rows)
+            return rows
+
+
+async def _answers(runtime: VoRuntime) -> list[dict[str, Any]]:
+    if not runtime.fabric.state.connected:
+        return []
+    try:
+        return await gather(runtime.fabric, "", ALL_NODES, GATHER_S)
+    except XosError as error:
+        log.info("VO %s: the versions of its nodes are not known: %s", runtime.vo, error)
+        return []
