@@ -20,7 +20,10 @@ OLD_MACHINES = (
     "Log-ins there hand out tickets for files unasked and believe any node's answer. "
     "These machines restore programs as root and have no attested site, owner or labels"
 )
-OLD_CORE_NODES = "They do not check a job's ticket against its placement, and they accept an administrator's role in a job"
+OLD_CORE_NODES = (
+    "They do not check a job's ticket against its placement, they accept an administrator's role in a job, "
+    "and anybody who reaches their object server can destroy its replicas"
+)
 
 
 def full_disks(paths: NodePaths) -> list[Check]:

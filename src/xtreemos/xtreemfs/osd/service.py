@@ -154,8 +154,7 @@ class Service:
             self.counters[name] = self.counters.get(name, 0) + 1
             self.last_request_s = time.monotonic()
             try:
-                if call.caller.kind not in ("node", "local") or (call.caller.kind == "local" and call.caller.uid != 0):
-                    raise CapabilityRefused(f"{call.caller} is no node of this VO")
+                self._node_of(call.caller)
                 call.decode(parts_of)
                 if handler == self._status:  # a caller that asks wants to know whether we are there, however busy the disks are
                     return await handler(call)
@@ -194,7 +193,12 @@ class Service:
     # ------------------------------------------------------------------------------------------------------------- rights
 
     def _node_of(self, caller: Caller) -> str:
-        return caller.name if caller.kind == "node" else self._directory.node
+        """Return the node that calls; root of this machine counts as this node. Raises CapabilityRefused for any other caller."""
+        if caller.kind == "local" and caller.uid == 0:
+            return self._directory.node
+        if caller.kind != "node":
+            raise CapabilityRefused(f"{caller} is no node of this VO")
+        return caller.name
 
     def _judge(self, call: ServerCall, rights: Rights, column: int, *, write: bool) -> Capability:
         if not 0 <= column < WIDTH_MAX:
