@@ -56,7 +56,7 @@ class Modules(build_py):
             for name in ("node", "session"):
                 build(f"carrier/{name}", Path(self.build_lib) / f"xtreemos/native/{name}-carrier", "-pie", "-fPIE")  # they load OpenSSL
             build("drmaa/drmaa", Path(self.build_lib) / "xtreemos/native/libdrmaa.so", *LIBRARY)
-            for name in ("criu", "catch", "view", "shm"):
+            for name in ("criu", "restore", "catch", "view", "shm"):
                 build(f"preload/{name}", Path(self.build_lib) / f"xtreemos/native/libxos{name}.so", "-shared", "-fPIC")
 
 

@@ -1,4 +1,4 @@
-"""Who may call a node about moves and checkpoints: users about their own jobs, and nodes of the job's VO that the owner trusts."""
+"""Who may call a node about moves and checkpoints: users about their own jobs, and nodes that run the job, if the owner accepts them."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ import msgspec
 import pytest
 
 from kits.nodejobs import USER, VO, NodeKit
-from xtreemos.aem.jobspec import JobSpec
-from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.aem.jobspec import JobSpec, to_wire
+from xtreemos.aem.manager.signed import Submission
+from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.criu.fitness import this_machine
 from xtreemos.foundation.criu.wire import BadImage
@@ -22,6 +23,7 @@ JOB = "jaaaaaaaaaaaa"
 SPEC = JobSpec(job=JOB, vo=VO, user=USER, argv=["true"])
 IMAGE = Image(spec=SPEC, sid="s", uid=5000, machine=this_machine(), places=frozenset())
 OF_USERS = ("job.move", "job.follow", "job.save", "checkpoint.list", "checkpoint.read", "checkpoint.remove")
+NO_CONSENT = "move-without-consent"
 N2 = Caller("node", vo=VO, name="n2")
 
 
@@ -79,6 +81,62 @@ def test_the_owners_rules_hold_for_what_arrives(kit):
     trust.set_trusted(kit.paths, ["all"])
     kit.refusal = XosError("not at night")
     assert take(kit, N2) == kit.refusal.code
+
+
+def moves(kit, *calls, runtime=None):
+    """Make calls on one node, whose owner's rules refuse every job. Return the code of each refusal, and the jobs that reached the rules."""
+    judged = []
+
+    def allowed(spec):
+        judged.append(spec)
+        raise UsageError("not at night")
+
+    async def ask():
+        methods, codes = MoveService(kit.jobs, {VO: runtime}, lambda _vo: True).methods(), []
+        async with kit.serving():
+            for caller, method, params in calls:
+                try:
+                    await methods[method](SimpleNamespace(caller=caller, method=method, params=params))
+                except XosError as error:
+                    codes.append(error.code)
+        return codes
+
+    kit.jobs.allowed = allowed
+    return asyncio.run(ask()), judged
+
+
+def sends(node, spec=SPEC, **more):
+    image = msgspec.msgpack.encode(msgspec.structs.replace(IMAGE, spec=spec))
+    return Caller("node", vo=VO, name=node), "move.take", {"attempt": 2, "arrives": "word", "image": image, **more}
+
+
+def expects(user, spec=SPEC):
+    return Caller("user", vo=VO, name=user), "move.expect", {"spec": to_wire(spec), "sender": "n2"}
+
+
+def test_a_node_cannot_send_a_program_in_the_name_of_a_user_who_has_not_sent_it_there(kit):
+    other_job = msgspec.structs.replace(SPEC, job="jbbbbbbbbbbbb")
+    calls = sends("n2"), expects("bob"), expects(USER), sends("n3"), sends("n2", other_job), sends("n2"), sends("n2")
+    codes, judged = moves(kit, *calls)
+    assert codes == [NO_CONSENT, PermissionRefused.code, NO_CONSENT, NO_CONSENT, UsageError.code, NO_CONSENT]
+    assert judged == [SPEC]
+
+
+def test_a_moved_job_has_the_limits_that_its_user_gave_it_whatever_the_sender_says(kit):
+    narrow = msgspec.structs.replace(SPEC, wall_s=60.0, where="cpus>0")
+    assert moves(kit, expects(USER, narrow), sends("n2", SPEC))[1] == [narrow]
+
+
+def test_a_detached_job_is_taken_only_with_its_submission_and_from_the_node_where_it_is_placed(kit):
+    signed = msgspec.structs.replace(SPEC, detached=True, wall_s=60.0)
+    claimed = msgspec.structs.replace(signed, wall_s=None)
+
+    async def ask_core(_method, params):
+        return {"placed": params["node"] == "n2"}
+
+    core = SimpleNamespace(verify_submission=lambda record: Submission(signed, expects(USER)[0], record), ask_core=ask_core)
+    calls = sends("n2", claimed), sends("n3", claimed, submission=b"signed"), sends("n2", claimed, submission=b"signed")
+    assert moves(kit, *calls, runtime=core) == ([NO_CONSENT, NO_CONSENT, UsageError.code], [signed])
 
 
 def test_an_image_names_no_file_outside_its_folder(kit):

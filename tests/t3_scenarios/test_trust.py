@@ -231,17 +231,15 @@ def test_a_list_of_an_earlier_version_means_the_machines_that_its_owner_saw(n1, 
     assert (n1.moves.trust.accepted("demo"), n1.takes("n3", "phys")) == (accepted, stored == "all\n")
 
 
-@pytest.mark.parametrize("default", [(), (trust.ALL,)])
-def test_the_default_holds_until_the_owner_says_otherwise_and_can_be_restored(n1, monkeypatch, default):
-    monkeypatch.setattr(trust, "DEFAULT", default)
+def test_the_default_holds_until_the_owner_says_otherwise_and_can_be_restored(n1):
     n1.demo.join("n2")
-    assert n1.takes("n2") == bool(default)
+    assert n1.takes("n2")
     n1.wish()
     assert not n1.takes("n2")
     n1.wish("n2")
     assert n1.takes("n2")
     trust.set_trusted(n1.kit.paths, None)
-    assert n1.takes("n2") == bool(default)
+    assert n1.takes("n2")
 
 
 @pytest.mark.log_warnings("cannot be used")

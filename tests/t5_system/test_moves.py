@@ -144,7 +144,7 @@ def test_nobody_moves_or_saves_the_job_of_another_and_an_owner_takes_only_from_w
         listed = grid.out("xos trust n2 n9", user=None).splitlines()
         accepting = grid.out("xos nodes --where trusts==n2")
     finally:
-        grid.out("xos trust all", user=None)
+        grid.out("xos trust --default", user=None)
     assert ("n2 is the machine that has this name in VO" in listed[1], "n9 is not known yet" in listed[2], "n1" in accepting) == (True,) * 3
     assert (named.returncode, b"its owner can say: xos trust n2" in named.stderr) == (75, True), named
     assert (unnamed.returncode, b"no other node" in unnamed.stderr) == (75, True), unnamed

@@ -111,14 +111,15 @@ def test_the_page_cache_is_not_a_jobs_memory(node):
 
 
 def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
-    script = "exec 3</sys/fs/cgroup/pids.max; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3; ls -d /sys/fs/cgroup/*/ 2>&- || true"
+    node.out("echo 1 >/proc/sys/kernel/yama/ptrace_scope")  # as Ubuntu has it
+    script = "exec 3</sys/fs/cgroup/pids.max; ipcmk -M 9 >/dev/null; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3; ipcs -m | grep -c ^0x; ls -d /sys/fs/cgroup/*/ 2>&- || true"
     job = begin(node, script)
     node.wait(f"xos logs {job} | grep -q '^[0-9]'")
     word = node.out(f"xos logs {job}").split()[1]
     checkpoint = node.out(f"xos checkpoint {job}")
     node.out(f"xos kill -9 {job}; xos wait {job} || test $? = 137; {RUN} -- touch on")
     again = node.out(f"xos restart {checkpoint}").split()[-1]
-    assert node.out(f"xos wait {again}; xos logs {again}").split() == ["ready", word, word, "4096"]
+    assert node.out(f"xos wait {again}; xos logs {again}").split() == ["ready", word, word, "4096", "1"]
 
 
 def test_a_login_that_runs_out_of_memory_ends_nothing_else(node, bystander):

@@ -20,7 +20,7 @@ def trust(
     nodes: Annotated[list[str] | None, typer.Argument(metavar="[all | none | NODE[@VO]...]", help="In place of what was said before.")] = None,
     default: Annotated[bool, typer.Option("--default", help="Forget what was said before.")] = False,
 ) -> None:
-    """Say from which machines this one takes running programs and checkpoints. Their owners could become root here: name only those whom you trust so far."""
+    """Say from which machines this one takes running programs and checkpoints. By default it takes them from all machines of its VOs."""
     from xtreemos.node.config import load_node
     from xtreemos.node.moves.trust import ALL, check_word, read_wish, set_trusted
 

@@ -57,6 +57,21 @@ def pidfd_getfd(pidfd: int, fd: int) -> int:
     return _call_libc("syscall", _PIDFD_GETFD, pidfd, fd, 0)
 
 
+def setns(fd: int) -> None:
+    """Move the calling thread into the namespace of `fd`. Raises OSError."""
+    _call_libc("setns", fd, 0)
+
+
+def mount(source: str, target: str, flags: int) -> None:
+    """Bind or remount a path. Raises OSError."""
+    _call_libc("mount", os.fsencode(source), os.fsencode(target), 0, flags, 0)
+
+
+def umount(target: str, flags: int) -> None:
+    """Unmount, as umount2(2). Raises OSError."""
+    _call_libc("umount2", os.fsencode(target), flags)
+
+
 def pread_nowait(fd: int, buffer: bytearray, offset: int) -> int:
     """Read into `buffer` from the page cache only, and return the number of bytes.
 

@@ -3,9 +3,8 @@
 `bundle_config` is pure; `probe_system` looks at the machine once per node; `write_bundle` makes the folder that jobd starts.
 
 What a job sees: the machine's programs and libraries read-only, its own /tmp, /run and /dev (with the machine's GPUs), its home and working folders, its
-own PID, mount, IPC, UTS, network and cgroup namespaces, no capability, no way to gain one, the filter of `seccomp`.
-There is **no user namespace**: CRIU cannot dump binds of files outside of one as external mounts of a container inside one, so
-it would cost migration; a grid user has a uid of its own per VO and node, which keeps people apart, and a job is refused to
+own PID, mount, IPC, UTS, network and cgroup namespaces, no capability, no way to gain one, the filter of `seccomp`, a filter for devices.
+There is **no user namespace**: a grid user has a uid of its own per VO and node, which keeps people apart, and a job is refused to
 make user namespaces of its own. PID 1 is `native/init.c`; the job is its child (see there why).
 A job may write to the FIFO of its own init: what comes through it is the job's word about itself, never more.
 
@@ -39,6 +38,7 @@ _MASKED = (
     "/proc/acpi", "/proc/kcore", "/proc/keys", "/proc/latency_stats", "/proc/timer_list", "/proc/sched_debug", "/proc/scsi",
     "/sys/firmware", "/sys/devices/virtual/powercap",
 )  # fmt: skip
+_USUAL_DEVICES = ((1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2), (136, None))  # null zero full random urandom tty ptmx pts/*
 _READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 _SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
@@ -142,45 +142,46 @@ class SandboxSpec:
             raise BadSandbox("a job never runs as root", "log in as a member of the VO")
 
 
-def _mount(kind: str, target: str, *options: str, source: str | None = None) -> dict[str, Any]:
+def mount(kind: str, target: str, *options: str, source: str | None = None) -> dict[str, Any]:
+    """Return an entry of `mounts`."""
     return {"destination": target, "type": kind, "source": source or kind, "options": list(options)}
 
 
-def _bind(source: str, target: str, *, writable: bool = False) -> dict[str, Any]:
+def bind(source: str, target: str, *, writable: bool = False) -> dict[str, Any]:
     """Show a host path. Without a word on propagation it is as private as all of the container's mounts are (crun's default)."""
-    return _mount("bind", target, "bind", "nosuid", "nodev", "rw" if writable else "ro", source=source)
+    return mount("bind", target, "bind", "nosuid", "nodev", "rw" if writable else "ro", source=source)
 
 
 def _bind_system(path: str) -> dict[str, Any]:
     """Show a system folder read-only. A mount below whose server is dead does not delay this: no file system is asked."""
-    return _mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else _bind(path, path)
+    return mount("bind", path, "rbind", "rro", "rnosuid", "rnodev", source=path) if path in SOFTWARE else bind(path, path)
 
 
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:
     quiet = ("nosuid", "nodev", "noexec")
     mounts = [_bind_system(path) for path in spec.system.folders]
     mounts += [
-        _mount("proc", "/proc", *quiet),
-        _mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=65536k"),
-        _mount("devpts", "/dev/pts", "nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"),
-        _mount("tmpfs", "/dev/shm", *quiet, "mode=1777", f"size={spec.tmp_bytes}"),  # noqa: S108  # the job's own
-        _mount("mqueue", "/dev/mqueue", *quiet),
-        _mount("sysfs", "/sys", *quiet, "ro"),
+        mount("proc", "/proc", *quiet),
+        mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=65536k"),
+        mount("devpts", "/dev/pts", "nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"),
+        mount("tmpfs", "/dev/shm", *quiet, "mode=1777", f"size={spec.tmp_bytes}"),  # noqa: S108  # the job's own
+        mount("mqueue", "/dev/mqueue", *quiet),
+        mount("sysfs", "/sys", *quiet, "ro"),
         # The job's own group only: runtimes size their heaps and thread pools by its limits.
-        _mount("cgroup", "/sys/fs/cgroup", *quiet, "ro"),
-        _mount("tmpfs", "/run", "nosuid", "nodev", "mode=755", "size=64m"),
-        _bind(spec.init_path, INNER_INIT),
-        _bind(spec.fifo_dir, INNER_FIFO_DIR, writable=True),
+        mount("cgroup", "/sys/fs/cgroup", *quiet, "ro"),
+        mount("tmpfs", "/run", "nosuid", "nodev", "mode=755", "size=64m"),
+        bind(spec.init_path, INNER_INIT),
+        bind(spec.fifo_dir, INNER_FIFO_DIR, writable=True),
     ]
     if spec.userdb_dir:
-        mounts.append(_bind(spec.userdb_dir, "/run/systemd/userdb"))
+        mounts.append(bind(spec.userdb_dir, "/run/systemd/userdb"))
     if resolver:
-        mounts.append(_bind(resolver.source, resolver.place))  # after the tmpfs on /run, which would cover it
-    binds = {(bind.target or bind.source): bind for bind in (Bind(spec.home), *spec.work)}
+        mounts.append(bind(resolver.source, resolver.place))  # after the tmpfs on /run, which would cover it
+    binds = {(one.target or one.source): one for one in (Bind(spec.home), *spec.work)}
     own = [place for place in ("/tmp", "/var/tmp") if place not in binds]  # noqa: S108  # the job's own, where it is given none
-    mounts += [_mount("tmpfs", place, "nosuid", "nodev", "mode=1777", f"size={spec.tmp_bytes}") for place in own]
+    mounts += [mount("tmpfs", place, "nosuid", "nodev", "mode=1777", f"size={spec.tmp_bytes}") for place in own]
     # outer folders first: a bind below another must not be covered by it
-    mounts += [_bind(bind.source, target, writable=bind.writable) for target, bind in sorted(binds.items())]
+    mounts += [bind(one.source, target, writable=one.writable) for target, one in sorted(binds.items())]
     return mounts
 
 
@@ -238,6 +239,13 @@ def _for_crun(args: list[str], env: list[str]) -> tuple[list[str], list[str]]:
     return [args[0], "--latin-1", *args[1:]], env
 
 
+def _device_filter(devices: tuple[Device, ...]) -> list[dict[str, Any]]:
+    """Return rules under which a job opens its own devices and terminals, and no other device whatever file leads to it."""
+    numbers = [*_USUAL_DEVICES, *((one.major, one.minor) for one in devices)]
+    rules = [{"type": "c", "major": major} | ({} if minor is None else {"minor": minor}) for major, minor in numbers]
+    return [{"allow": False, "access": "rwm"}, *({"allow": True, "access": "rw"} | rule for rule in rules)]
+
+
 def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> dict[str, Any]:
     """Return the OCI `config.json` of the job. Limits are not in it: jobd's groups keep them (see `cgroups`)."""
     empty: list[str] = []
@@ -267,6 +275,7 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
                 {"type": "c", "path": one.path, "major": one.major, "minor": one.minor, "fileMode": 0o666, "uid": 0, "gid": 0}
                 for one in spec.system.devices
             ],
+            "resources": {"devices": _device_filter(spec.system.devices)},
             "cgroupsPath": spec.cgroup_path,
             "maskedPaths": [*_MASKED, *spec.hidden],
             "readonlyPaths": list(_READ_ONLY),
@@ -299,8 +308,8 @@ def make_root(root: Path, system: SystemTree) -> None:
 def mount_points(config: dict[str, Any]) -> list[str]:
     """Return the destinations that lie in the root itself, not in something that was mounted before."""
     found: list[str] = []
-    for mount in config["mounts"]:
-        target = mount["destination"]
+    for entry in config["mounts"]:
+        target = entry["destination"]
         if not any(target.startswith(f"{outer}/") for outer in found):
             found.append(target)
     return found

@@ -27,12 +27,6 @@ _POLL_S = 0.1
 def found(lab: Lab, node: Node) -> None:
     """Found the grid on the first node."""
     _xos(lab, node, ["up", "--name", node.name, "--address", node.address, "--core", "--files", lab.files])
-    _trust(lab, node)
-
-
-def _trust(lab: Lab, node: Node) -> None:
-    """All machines have one owner, so programs may move between them."""
-    _xos(lab, node, ["trust", "all"])
 
 
 def boot(lab: Lab, node: Node) -> None:
@@ -70,7 +64,6 @@ def join(lab: Lab, node: Node, token: str) -> None:
     """Start the machine's software and make it a resource of the VO; its owner consents. The token is no word of `ps`."""
     core, address = ["--core"] if node.core else [], [] if lab.has_router(node) else ["--address", node.address]
     _xos(lab, node, ["join", "-", "--name", node.name, *address, *core, "--yes", "--files", lab.files], stdin=token + "\n")
-    _trust(lab, node)
 
 
 def wait_ready(lab: Lab, node: Node, admin: str) -> None:

@@ -1,8 +1,6 @@
 """What we read and change in CRIU's images, and what is seen to keep a job where it is."""
 
 import contextlib
-import io
-import tarfile
 
 import msgspec
 import pytest
@@ -42,22 +40,34 @@ def test_an_image_stays_byte_for_byte_and_a_damaged_one_raises_nothing_but_bad_i
         wire.rewrite(image(*messages)[:cut] + noise, wire.below((1,), list))
 
 
-def test_images_get_the_numbers_that_their_user_has_here_and_root_stays_root(tmp_path):
-    def core(uid, groups):
+def test_a_thread_gets_its_users_numbers_and_the_sandboxs_limits_and_keeps_only_filters_of_its_own():
+    def core(uid, groups, limit, *more):
         ids = [(number, VARINT, uid) for number in range(1, 9)]
-        return image(inside(5, inside(10, [*ids, (9, VARINT, 77), *((14, VARINT, gid) for gid in groups)])))
+        limits = inside(8, inside(1, [(1, VARINT, 5), (2, VARINT, limit)]))
+        return image([*inside(3, limits), *inside(5, [*inside(10, [*ids, (9, VARINT, 77), *((14, VARINT, gid) for gid in groups)]), *more])])
 
-    (tmp_path / "core-2.img").write_bytes(core(5000, [9]))
-    (tmp_path / "ghost-file-1.img").write_bytes(image([(1, VARINT, 5000), (2, VARINT, 0), (3, VARINT, 5000)]) + b"content")
-    with tarfile.open(tmp_path / "tmpfs-dev-1.tar.gz.img", "w:gz") as archive:
-        member = tarfile.TarInfo("shared")
-        member.uid, member.size = 5000, 2
-        archive.addfile(member, io.BytesIO(b"hi"))
-    images.adapt(tmp_path, images.Place("/job", "n2", 6000, (12, 11)), uid_was=5000)
-    assert (tmp_path / "core-2.img").read_bytes() == core(6000, [11, 12])
-    assert (tmp_path / "ghost-file-1.img").read_bytes() == image([(1, VARINT, 6000), (2, VARINT, 0), (3, VARINT, 5000)]) + b"content"
-    with tarfile.open(tmp_path / "tmpfs-dev-1.tar.gz.img") as archive:
-        assert [(one.uid, one.gid, archive.extractfile(one).read()) for one in archive] == [(6000, 0, b"hi")]
+    def adapted(saved):
+        return images.core(saved, filters, uid=6000, groups=(12, 11), hard_limit=lambda _resource: 100)
+
+    def chain(first):
+        return image([*inside(1, [(1, SIZED, first)]), *inside(1, [(1, SIZED, b"own"), (2, VARINT, 0)])])
+
+    of_node, own = [(11, VARINT, 2), (12, VARINT, 0)], [(11, VARINT, 2), (12, VARINT, 1)]
+    filters = images.Filters(chain(b"node"), core(5000, [], 7, *of_node))
+    assert adapted(core(0, [0], 999, *of_node, (16, VARINT, 2))) == core(6000, [11, 12], 100)
+    assert adapted(core(5000, [9], 7, *own)) == core(6000, [11, 12], 7, *own)
+    assert filters.image() == chain(images.ALLOW_ALL)
+
+
+def test_only_the_file_systems_that_a_job_can_write_to_are_unpacked():
+    mounts = ([(3, VARINT, device), (7, SIZED, place)] for device, place in enumerate((b"/dev", b"/dev/shm", b"/run", b"/dev/shm/../..")))
+    assert images.archives(image(*mounts)) == {"/dev/shm": "tmpfs-dev-1.tar.gz.img"}
+
+
+@given(st.lists(FIELDS, max_size=2), st.sampled_from([images.clocks_ns, images.archives, images.files]))
+def test_any_image_raises_nothing_but_bad_image(messages, read):
+    with contextlib.suppress(wire.BadImage):
+        read(image(*messages))
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ from xtreemos.aem.agent.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, P
 from xtreemos.aem.agent.reserving import Reserving
 from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
-from xtreemos.fabric.rpc import ClientCall, ConnectionLost
+from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.words import bytes_of
@@ -176,11 +176,22 @@ class AgentCore:
         async def introduce() -> None:
             try:
                 await self.pool.peer(other)
+                await self._expect(job, node, other)
                 await self.pool.call(node, "job.follow", {"job": job, "node": other})
             except XosError as error:  # then the job stays where it is
                 log.info("job %s is not followed to node %s: %s", job, other, error)
 
         self._beside.start(introduce(), f"follow {job} to {other}")
+
+    async def _expect(self, job: str, node: str, other: str) -> None:
+        """Give `other` the user's consent to the move of a job from `node`."""
+        if job not in self.runs:
+            return
+        try:
+            await self.pool.call(other, "move.expect", {"spec": to_wire(self.runs[job].spec), "sender": node})
+        except RemoteError as error:
+            if error.code not in (NoSuchMethod.code, "not-for-you"):  # a node of an earlier version needs no consent
+                raise
 
     def _arrived(self, spec: JobSpec) -> None:
         if spec.part is not None:

@@ -11,11 +11,13 @@ from pathlib import Path
 import msgspec
 
 from xtreemos.foundation import tools
+from xtreemos.foundation.criu import bundle
 from xtreemos.foundation.doctor import CRIU_LEAST, version_of
 from xtreemos.foundation.facts import os_name
 from xtreemos.foundation.jobd.container import PRELOAD
 
 ASK_S = 10.0
+PTRACE_SCOPE = Path("/proc/sys/kernel/yama/ptrace_scope")
 INSTRUCTIONS = re.compile(r"s?sse|avx|amx|fma|bmi|f16c|v?aes|v?pclmul|sha_|gfni|adx|abm|popcnt|movbe|movdir|rdrand|rdseed|rdpid|xsave|rtm|fsgsbase")
 """Flags of a processor that a program may have looked at when it began, and goes by since."""
 MORE_INSTRUCTIONS = frozenset({
@@ -90,6 +92,8 @@ def trouble() -> str:
         return "it has no CRIU that works"
     if "+CRIU" not in crun or version_of(criu) < CRIU_LEAST or tools.native(PRELOAD) is None:
         return "its crun or CRIU is too old"
-    if tools.native(XSAVE) is None:
+    if tools.native(XSAVE) is None or tools.native(bundle.PRELOAD) is None:
         return "its native programs are not built"
+    if PTRACE_SCOPE.exists() and int(PTRACE_SCOPE.read_text()) > 1:
+        return "its setting kernel.yama.ptrace_scope lets no user restore a program"
     return ""

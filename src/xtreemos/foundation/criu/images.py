@@ -1,100 +1,116 @@
-"""Makes the images of a job fit the machine that restores it: its control group, its host name, and the numbers of its user and groups there."""
+"""Changes the images of a job so that an unprivileged CRIU restores them into a sandbox that exists already. Pure.
+
+CRIU has saved a whole container: namespaces, mounts, control groups, filter and credentials. The restoring node supplies all of these,
+so they are taken out or replaced. This module runs inside the sandbox and imports little, because its start is part of a move's pause.
+Source: the field numbers are those of `images/*.proto` in CRIU's source.
+"""
 
 from __future__ import annotations
 
-import tarfile
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
-from pathlib import Path
+import struct
+from collections.abc import Callable, Sequence
 
 from xtreemos.foundation.criu import wire
 from xtreemos.foundation.criu.wire import SIZED, VARINT, BadImage, Change, Field
 
-CREDENTIALS = (5, 10)  # core_entry.thread_core.creds
-GROUPS = 14
-OWNERS = (
-    ("files.img", (16, 13), (2, 3), False),  # names of Unix sockets
-    ("files.img", (16,), (19, 20), False),  # the sockets themselves
-    ("files.img", (18,), (5, 6), False),  # pipes
-    ("tty-info.img", (), (14, 15), False),
-    ("memfd.img", (), (2, 3), False),
-    ("ghost-file-*.img", (), (1, 2), True),  # deleted files that are open
-    ("ipcns-shm-*.img", (1,), (2, 3, 4, 5), True),
-    ("ipcns-sem-*.img", (1,), (2, 3, 4, 5), True),
-)
-"""Where owners stand: files, the way to a message, its fields with a uid or gid, and whether data follows the first message."""
+LEFT_OUT = ("cgroup.img", "apparmor.img", "binfmt-misc.img")
+"""CRIU would act on these although it makes no namespace."""
+WRITABLE = (b"/dev/shm", b"/tmp", b"/var/tmp")
+"""The file systems in memory that a job can write to. The content of all others, /dev included, is the node's."""
+INHERITED = (6, 8, 9, 10, 11, 12)
+"""The namespaces in `task_kobj_ids_entry` that CRIU is to leave alone: all but PID and IPC (see `native/preload/restore.c`)."""
+ALLOW_ALL = struct.pack("=HBBI", 0x06, 0, 0, 0x7FFF0000)  # BPF_RET | BPF_K, SECCOMP_RET_ALLOW
+
+_TASK, _THREAD = 3, 5  # core_entry
+_RLIMITS, _TASK_CGROUPS = 8, 9  # task_core_entry
+_CREDENTIALS, _FILTER_MODE, _FILTER, _THREAD_CGROUPS = 10, 11, 12, 16  # thread_core_entry
+_GROUPS, _LABELS = 14, (15, 16, 17)  # creds_entry
+_MOUNT_IDS = (((3,), 7), ((16,), 17), ((13, 5, 7), 5))  # file_entry: of a file, a Unix socket and an inotify watch
 
 
-@dataclass(frozen=True, slots=True)
-class Place:
-    """Where a job is to be restored. `cgroup`: the path of its v2 group; `uid` is the user's own group, too."""
-
-    cgroup: str
-    hostname: str
-    uid: int
-    groups: tuple[int, ...]
+def _without(*numbers: int) -> Change:
+    return lambda fields: [one for one in fields if one[0] not in numbers]
 
 
-def adapt(folder: Path, place: Place, *, uid_was: int) -> None:
-    """Change the images in `folder`. Blocks. Raises BadImage, OSError."""
-    for pattern, change, only_first in _changes(place, uid_was):
-        for path in folder.glob(pattern):
-            path.write_bytes(wire.rewrite(path.read_bytes(), change, only_first=only_first))
-    if uid_was != place.uid:
-        for path in folder.glob("tmpfs-*.tar.gz.img"):
-            _own_archive(path, {uid_was: place.uid})
+def _each(*changes: Change) -> Change:
+    def change_all(fields: list[Field]) -> list[Field]:
+        for change in changes:
+            fields = change(fields)
+        return fields
+
+    return change_all
 
 
-def _changes(place: Place, uid_was: int) -> Iterator[tuple[str, Change, bool]]:
-    yield "cgroup.img", _only_v2(place.cgroup.encode()), False
-    yield "utsns-*.img", lambda fields: [(1, SIZED, place.hostname.encode()), *(one for one in fields if one[0] != 1)], False
-    yield "core-*.img", wire.below(CREDENTIALS, _credentials(place)), False
-    if uid_was != place.uid:
-        for pattern, path, numbers, only_first in OWNERS:
-            yield pattern, wire.below(path, _renumber(numbers, {uid_was: place.uid})), only_first
+def _first(image: bytes) -> list[Field]:
+    found = wire.messages(image)
+    if not found:
+        raise BadImage("one of CRIU's images is empty")
+    return found[0]
 
 
-def _only_v2(path: bytes) -> Change:
-    """Leave of all hierarchies only v2, with the new group. Whoever restores has joined the v1 groups, if there are any, and the job stays in them.
-
-    With the old names the job would be outside of its limits and its freezer, and could not be saved again.
-    """
-    member = wire.encode([(1, SIZED, b""), (2, SIZED, path), (3, VARINT, len(path))])  # name, path, how much of it is the namespace's root
-    in_sets = wire.below((1,), lambda fields: [*(one for one in fields if one[0] != 2), (2, SIZED, member)])
-    controller: Field = (2, SIZED, wire.encode([(1, SIZED, b"")]))
-    return lambda fields: [*(one for one in in_sets(fields) if one[0] != 2), controller]
+def inventory(image: bytes, ids_of_init: bytes) -> bytes:
+    """Return `inventory.img` as if CRIU had run in the job's own namespaces. Raises BadImage, as all functions here."""
+    ids = [one for one in _first(ids_of_init) if one[0] in INHERITED]
+    return wire.rewrite(image, wire.below((3,), lambda fields: [*_without(*INHERITED)(fields), *ids]))
 
 
-def _credentials(place: Place) -> Change:
-    """A job cannot change its ids: all eight are its user's. Its groups are those that the user has now."""
-    ids: list[Field] = [(number, VARINT, place.uid) for number in range(1, 9)]
-    groups: list[Field] = [(GROUPS, VARINT, gid) for gid in sorted(place.groups)]
-    return lambda fields: [*ids, *(one for one in fields if one[0] > len(ids) and one[0] != GROUPS), *groups]
+def files(image: bytes) -> bytes:
+    """Return `files.img` with paths that are relative to the sandbox's root and to no saved mount."""
+    return wire.rewrite(image, _each(*(wire.below(path, _without(number)) for path, number in _MOUNT_IDS)))
 
 
-def _renumber(numbers: tuple[int, ...], new: Mapping[int, int]) -> Callable[[list[Field]], list[Field]]:
-    return lambda fields: [
-        (number, kind, new.get(value, value) if number in numbers and isinstance(value, int) else value) for number, kind, value in fields
-    ]
+class Filters:
+    """The saved system call filters. The old node's filter is dropped, and the filters that a program has added to it stay."""
+
+    def __init__(self, image: bytes, core_of_init: bytes) -> None:
+        self._image = image
+        self._rows = [wire.decode(row) for _number, _kind, row in _first(image) if isinstance(row, bytes)] if image else []
+        self._of_node = wire.string(self._row(wire.integer(_first(core_of_init), _THREAD, _FILTER)), 1)
+
+    def _row(self, index: int | None) -> list[Field]:
+        return self._rows[index] if index is not None and index < len(self._rows) else []
+
+    def image(self) -> bytes:
+        """Return `seccomp.img`."""
+        opened: Field = (1, SIZED, ALLOW_ALL)
+        return wire.rewrite(self._image, wire.below((1,), lambda row: [opened if one[2] == self._of_node else one for one in row]))
+
+    def thread(self, fields: list[Field]) -> list[Field]:
+        """Return a `thread_core_entry` without a filter, unless the thread has more than one."""
+        has_own = wire.integer(self._row(wire.integer(fields, _FILTER)), 2) is not None
+        return fields if has_own else _without(_FILTER_MODE, _FILTER)(fields)
 
 
-def _own_archive(path: Path, new: Mapping[int, int]) -> None:
-    """Change the owners of what was in a file system in memory."""
-    fresh = path.with_suffix(".new")
-    try:
-        with tarfile.open(path) as source, tarfile.open(fresh, "w:gz", compresslevel=1, format=tarfile.GNU_FORMAT) as target:
-            for member in source:
-                owners = {"uid": new.get(member.uid, member.uid), "gid": new.get(member.gid, member.gid)}
-                owned = _changed(member, **owners, type=tarfile.REGTYPE if member.isreg() else member.type)  # holes are written out
-                target.addfile(owned, source.extractfile(member) if member.isreg() else None)
-    except tarfile.TarError as error:
-        raise BadImage(f"{path.name} cannot be read") from error
-    fresh.replace(path)
+def core(image: bytes, filters: Filters, *, uid: int, groups: Sequence[int], hard_limit: Callable[[int], int]) -> bytes:
+    """Return a `core-*.img` for a user with these numbers. `hard_limit(resource)`: what the sandbox allows, as an unsigned number."""
+    ids: list[Field] = [(number, VARINT, uid) for number in range(1, 9)]
+    replaced = _without(*range(1, 9), _GROUPS, *_LABELS)
+
+    def credentials(fields: list[Field]) -> list[Field]:
+        return [*ids, *replaced(fields), *((_GROUPS, VARINT, gid) for gid in sorted(groups))]
+
+    def limits(rows: list[Field]) -> list[Field]:
+        return [wire.below((1,), _at_most(hard_limit(resource)))([row])[0] for resource, row in enumerate(rows)]
+
+    task = _each(_without(_TASK_CGROUPS), wire.below((_RLIMITS,), limits))
+    thread = _each(_without(_THREAD_CGROUPS), filters.thread, wire.below((_CREDENTIALS,), credentials))
+    return wire.rewrite(image, _each(wire.below((_TASK,), task), wire.below((_THREAD,), thread)))
 
 
-def _changed(member: tarfile.TarInfo, **new: int | bytes) -> tarfile.TarInfo:
-    """As `TarInfo.replace` of later Pythons."""
-    changed = tarfile.TarInfo()
-    for name, value in {**member.get_info(), **new}.items():
-        setattr(changed, name, value)
-    return changed
+def _at_most(limit: int) -> Change:
+    return lambda fields: [(number, kind, min(value, limit) if isinstance(value, int) else value) for number, kind, value in fields]
+
+
+def archives(mountpoints: bytes) -> dict[str, str]:
+    """Return the names that the archives of the job's writable file systems in memory have, by mount point."""
+    rows = [(wire.string(mount, 7), wire.integer(mount, 3)) for mount in wire.messages(mountpoints)]
+    return {place.decode(): f"tmpfs-dev-{device}.tar.gz.img" for place, device in rows if place in WRITABLE}
+
+
+def clocks_ns(image: bytes) -> dict[str, int]:
+    """Return what the job's two monotonic clocks showed when it was saved, out of `timens-*.img`."""
+    fields = _first(image)
+    return {
+        name: (wire.integer(fields, number, 1) or 0) * 10**9 + (wire.integer(fields, number, 2) or 0)
+        for number, name in ((1, "monotonic"), (2, "boottime"))
+    }

@@ -90,13 +90,38 @@ def below(path: Sequence[int], change: Change) -> Change:
     ]
 
 
-def rewrite(image: bytes, change: Change, *, only_first: bool = False) -> bytes:
-    """Return a file with its messages changed. `only_first`: behind the first one there are other bytes. Raises BadImage."""
-    at = 8 if image.startswith(COMMON_MAGIC) else 4
-    parts = [image[:at]]
-    while at < len(image) and not (only_first and len(parts) > 1):
+def _head_bytes(image: bytes) -> int:
+    return 8 if image.startswith(COMMON_MAGIC) else 4
+
+
+def messages(image: bytes) -> list[list[Field]]:
+    """Return the messages of a file that has nothing else. Raises BadImage."""
+    found, at = [], _head_bytes(image)
+    while at < len(image):
         size, at = _take(image, at, 4)
         message, at = _take(image, at, int.from_bytes(size, "little"))
-        changed = encode(change(decode(message)))
-        parts += [len(changed).to_bytes(4, "little"), changed]
-    return b"".join([*parts, image[at:]])
+        found.append(decode(message))
+    return found
+
+
+def rewrite(image: bytes, change: Change) -> bytes:
+    """Return a file with its messages changed. Raises BadImage."""
+    changed = (encode(change(fields)) for fields in messages(image))
+    return image[: _head_bytes(image)] + b"".join(len(one).to_bytes(4, "little") + one for one in changed)
+
+
+def integer(fields: Sequence[Field], *path: int) -> int | None:
+    """Return the first integer that the field numbers of `path` lead to; None if there is none. Raises BadImage."""
+    value = _value(fields, path)
+    return value if isinstance(value, int) else None
+
+
+def string(fields: Sequence[Field], *path: int) -> bytes:
+    """Return the first string or message that the field numbers of `path` lead to; b"" if there is none. Raises BadImage."""
+    value = _value(fields, path)
+    return value if isinstance(value, bytes) else b""
+
+
+def _value(fields: Sequence[Field], path: Sequence[int]) -> int | bytes | None:
+    value = next((value for found, _kind, value in fields if found == path[0]), None)
+    return _value(decode(value), path[1:]) if path[1:] and isinstance(value, bytes) else None if path[1:] else value

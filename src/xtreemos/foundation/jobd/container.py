@@ -4,30 +4,29 @@ crun runs detached and ends when the container runs; its first process is then j
 done by hand: the container is dead, what is left is a small folder of crun's and an empty control group, and another run of
 crun per job would cost more than the job.
 
-To save and restore, crun calls CRIU, with `native/preload/criu.c` in it. Both run as root with the group of the job's user: to the grid's files
-they are that user then. A restore has mounts of its own, since one that fails leaves the user's shared root folder mounted in the bundle.
+To save, crun calls CRIU, with `native/preload/criu.c` in it. Both run as root with the group of the job's user: to the grid's files
+they are that user then. A restore is a start with another configuration (see `restorer`).
 """
 
 from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import socket
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.frames import CHUNK_BYTES
-from xtreemos.foundation.jobd.model import FDS_FROM, STDERR, Saved, StartFailed, StartRequest, Stdio
+from xtreemos.foundation.jobd.model import FDS_FROM, RESTORE_CONFIG, StartFailed, StartRequest, Stdio
 from xtreemos.foundation.jobd.sealed import SealedProgram
 
 PROGRAM_FD = 15  # the runtime's program in the child
 SAFE_FD = 16  # sources of dup2 in the child lie above its targets
 COMPLAINT_BYTES = 65536  # more than it ever says
 PRELOAD = "libxoscriu.so"  # beside init
-# The v2 group is ours to make, and `criu.images` has named it. The job's network has nobody in it who could send while it is saved.
+# The control groups are ours to make. The job's network has nobody in it who could send while it is saved.
 CRIU_WORDS = ("--manage-cgroups-mode=ignore", "--network-lock", "skip", "--file-locks", "--tcp-established")
 GHOST_BYTES_MAX = 1 << 30  # of a deleted file that is open
 CRUN_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -50,40 +49,33 @@ class Runtime:
         if console:
             run += ["--console-socket", console]
         if request.restore is not None:
-            launch += ["--own-mounts", "--gid", str(request.restore.uid)]
-            return self._words(request, launch, ["restore", *run, *_places(request, request.restore.images)])
+            run += ["--config", f"{request.bundle}/{RESTORE_CONFIG}"]
         if handed_on:
             run += ["--preserve-fds", str(handed_on)]
         return self._words(request, launch, ["run", *run])
 
     def save_argv(self, request: StartRequest, images: str, uid: int, pid: int) -> list[str]:
         """Return the command line that saves the container of `request`, whose user is `uid` and init `pid`, and leaves it as it is."""
-        # only for a terminal that is mounted somewhere CRIU makes it before it forks, so that all processes have it as theirs
+        # A released node gives the terminal to all processes of the restored job only if the terminal is mounted somewhere.
         console = ["--console", str(pid)] if request.spare and request.stdio is Stdio.PTY else []
-        return self._words(request, [*console, "--gid", str(uid)], ["checkpoint", "--leave-running", *_places(request, images)])
+        places = ["--image-path", images, "--work-path", str(job_folder(request))]
+        return self._words(request, [*console, "--gid", str(uid)], ["checkpoint", "--leave-running", *places, *CRIU_WORDS])
 
     def _words(self, request: StartRequest, launch: list[str], command: list[str]) -> list[str]:
         log = str(job_folder(request) / "crun.log")
         crun = [*self.crun.words, "--root", str(self.state_dir), "--log", log, "--cgroup-manager", "cgroupfs"]
         return [str(self.init), "--launch", "--program", str(PROGRAM_FD), *launch, "--", *crun, *command, request.container]
 
-    def criu_env(self, request: StartRequest, options: Sequence[str]) -> dict[str, str]:
-        """Return the environment in which crun saves or restores the container of `request`. `options`: for CRIU, beside those that crun knows."""
+    def save_env(self, request: StartRequest, pid: int) -> dict[str, str]:
+        """Return the environment in which crun saves the container of `request`, whose init is `pid`."""
         config = job_folder(request) / "criu.conf"
-        config.write_text("".join(f"{line}\n" for line in (f"ghost-limit {GHOST_BYTES_MAX}", *options)))
-        return {"PATH": f"{self.crun.folder}:{CRUN_PATH}", "LD_PRELOAD": str(self.init.with_name(PRELOAD)), "CRIU_CONFIG_FILE": str(config)}
-
-    def restore_env(self, request: StartRequest, saved: Saved, group: Path) -> dict[str, str]:
-        """Return the environment in which the container of `request` is restored, frozen, into the v2 `group`; tell crun which pipes were its streams."""
-        assert request.restore is not None
-        pipes = {number: f"pipe:[{inode}]" for number, inode in saved.pipes.items()}
-        options = ["tcp-close"] if request.restore.drop_connections else []
-        if request.with_stderr_pipe:
-            options.append(f"inherit-fd fd[{FDS_FROM}]:{pipes.pop(STDERR)}")
-        # crun has noted what init has as 0, 1 and 2, and init has let go of them
-        Path(request.restore.images, "descriptors.json").write_text(json.dumps([pipes.get(number, "/dev/null") for number in range(3)]))
-        terminal = {"CRIU_TAKE_TERMINAL": str(saved.foreground), "CRIU_TERMINAL_SIZE": f"{request.rows} {request.cols}"}
-        return self.criu_env(request, options) | (terminal if request.stdio is Stdio.PTY else {}) | {"CRIU_FREEZE_FILE": str(group / "cgroup.freeze")}
+        config.write_text(f"ghost-limit {GHOST_BYTES_MAX}\n")
+        return {
+            "PATH": f"{self.crun.folder}:{CRUN_PATH}",
+            "LD_PRELOAD": str(self.init.with_name(PRELOAD)),
+            "CRIU_CONFIG_FILE": str(config),
+            "CRIU_JOB_ROOT": f"/proc/{pid}/root",
+        }
 
     def spawn(self, argv: list[str], fds: Sequence[int], env: dict[str, str] | None = None, *, is_new: bool = False) -> int:
         """Start `argv` with `fds` as 0, 1, 2, ... and crun's program open; return its process id. `fds` stay open here.
@@ -115,18 +107,27 @@ class Runtime:
                 self.bury(entry.name)
 
 
-def _places(request: StartRequest, images: str) -> list[str]:
-    return ["--image-path", images, "--work-path", str(job_folder(request)), *CRIU_WORDS]
-
-
-def criu_complaint(log: Path) -> str:
+def criu_complaint(log: Iterable[str]) -> str:
     """Why CRIU gave up, in its own words: the first of its errors, as the others follow from it. "" if it said nothing."""
-    with contextlib.suppress(FileNotFoundError), log.open(errors="replace") as lines:
-        for line in lines:
-            _before, found, said = line.partition("Error (")
-            if found:
-                return said.partition("): ")[2].strip()[:300]
+    for line in log:
+        _before, found, said = line.partition("Error (")
+        if found:
+            return "".join(filter(str.isprintable, said.partition("): ")[2].strip()[:300]))
     return ""
+
+
+def listen_in(folder: Path, name: str, backlog: int) -> socket.socket:
+    """Return a new socket in a job's `fifo` folder, to which the job's processes can connect. Raises OSError."""
+    (folder / name).unlink(missing_ok=True)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK) as listener:
+        place = os.open(folder, os.O_PATH | os.O_CLOEXEC)
+        try:
+            listener.bind(f"/proc/self/fd/{place}/{name}")  # a socket's path is short
+        finally:
+            os.close(place)
+        (folder / name).chmod(0o666)
+        listener.listen(backlog)
+        return listener.dup()
 
 
 def job_folder(request: StartRequest) -> Path:

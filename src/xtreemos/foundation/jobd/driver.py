@@ -151,7 +151,7 @@ class Jobd:
         return job
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
-        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "spares": True, "carries": True}
+        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True}
         connection.send(Kind.RESULT, frame.channel, answer)
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:

@@ -86,8 +86,7 @@ class Hold:
             saved = self._job.saved()
             Path(images, SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved))
             argv = self._runtime.save_argv(request, images, self._wanted.uid, self._job.pid or 0)
-            env = self._runtime.criu_env(request, []) | {"CRIU_JOB_ROOT": f"/proc/{self._job.pid}/root"}
-            child = self._runtime.spawn(argv, [said, says, says], env)
+            child = self._runtime.spawn(argv, [said, says, says], self._runtime.save_env(request, self._job.pid or 0))
         except (OSError, XosError) as error:
             os.close(said)
             self._fail(str(error))
@@ -98,7 +97,7 @@ class Hold:
         self._loop.on_child(child, lambda status: self._on_saved(status, said, saved.written))
 
     def _on_saved(self, status: int, said: int, written: int) -> None:
-        why = (criu_complaint(self._job.folder / "dump.log") or complaint(said, status)) if status else ""
+        why = (_complaint_in(self._job.folder / "dump.log") or complaint(said, status)) if status else ""
         os.close(said)
         self._saving = False
         if self._over:
@@ -135,6 +134,12 @@ class Hold:
             self._over = True
             if not self._saving:
                 self._job.go_on()
+
+
+def _complaint_in(log: Path) -> str:
+    with contextlib.suppress(FileNotFoundError), log.open(errors="replace") as lines:
+        return criu_complaint(lines)
+    return ""
 
 
 def _is_in_vfork(group: Path) -> bool:

@@ -28,7 +28,6 @@ from xtreemos.foundation.jobd.container import (
     Console,
     Runtime,
     complaint,
-    criu_complaint,
     job_folder,
     plumbing,
     plumbing_of_spare,
@@ -64,6 +63,7 @@ from xtreemos.foundation.jobd.model import (
     BadRequest,
     Busy,
     NoSpare,
+    Restore,
     SaidStarted,
     Saved,
     StartFailed,
@@ -75,6 +75,7 @@ from xtreemos.foundation.jobd.model import (
     window_size,
 )
 from xtreemos.foundation.jobd.reach import Reach, each, signal_program
+from xtreemos.foundation.jobd.restorer import Restorer
 from xtreemos.foundation.jobd.spare import Spare
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES, Reader, SpoolStream, send_spooled
 from xtreemos.foundation.jobd.task import Tasks
@@ -146,6 +147,7 @@ class Job:
         self.tasks: Tasks | None = None
         self._signals = 0  # number of the last signal taken from an attachment that numbers them
         self._saved = Saved()  # what it was restored from
+        self._restorer: Restorer | None = None
         self._pipes: dict[int, int] = {}  # see `Saved`
         self._call_off: Callable[[], None] = lambda: None
         self._used_before_s = (0.0, 0.0)  # in its group, by the jobs of a spare sandbox
@@ -166,7 +168,9 @@ class Job:
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
-            child = self._runtime.spawn(argv, inner, self._prepare_restore(inner, outer), is_new=self.request.restore is None)
+            if self.request.restore:
+                self._prepare_restore(self.request.restore, inner, outer)
+            child = self._runtime.spawn(argv, inner, is_new=True)
         except (OSError, XosError, msgspec.MsgspecError) as cause:
             error = cause if isinstance(cause, XosError) else StartFailed(f"job {self.request.job}: {cause}")
             self._abort(outer, console)
@@ -203,17 +207,14 @@ class Job:
         (self.folder / "jobd.json").write_text(json.dumps({"job": self.request.job, "meta": self.request.meta}))
         self._fifo = os.open(fifo, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
 
-    def _prepare_restore(self, inner: list[int], outer: list[int]) -> dict[str, str] | None:
-        """Make the new pipes what the old ones were; return the runtime's environment. None: it is no restore."""
-        restore = self.request.restore
-        if restore is None:
-            return None
+    def _prepare_restore(self, restore: Restore, inner: list[int], outer: list[int]) -> None:
+        """Make the new pipes what the old ones were."""
         self._saved = msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved)
         for fd in inner:
             os.fchown(fd, restore.uid, restore.uid)  # as a start does: else /dev/stdout could not be opened
         if self.request.stdio is Stdio.PIPES:
             unread.fill_pipe(outer[0], self._saved.unread)
-        return self._runtime.restore_env(self.request, self._saved, self.group.v2)
+        self._restorer = Restorer(self._loop, self._cgroups, self.group, self.folder, restore.uid)
 
     @property
     def group(self) -> Group:
@@ -233,6 +234,8 @@ class Job:
             self.tasks.release()
         if console:
             console.close()
+        if self._restorer:
+            self._restorer.close()
         if self._group:
             self._cgroups.kill(self._group)
         self._bury()
@@ -242,8 +245,6 @@ class Job:
         self, status: int, outer: list[int], console: Console | None, done: Callable[[XosError | None], None]
     ) -> None:
         try:
-            if status and self.request.restore:
-                raise StartFailed(criu_complaint(self.folder / "restore.log") or complaint(outer[-1], status))
             if status:
                 raise StartFailed(f"the container of {self.request.job} did not start: {complaint(outer[-1], status)}")
             self.pid = read_pid(self.folder)
@@ -256,14 +257,24 @@ class Job:
             return
         if self.request.stdio not in (Stdio.PIPES, Stdio.SPOOL) and not self.request.with_stderr_pipe:
             os.close(outer.pop())  # the runtime had nothing to complain about
+        if self._restorer:
+            self._restorer.follow(self.pid, lambda why: self._on_restored(why, outer, done))
+            return
         self._connect(outer)
         if self.tasks:
             self.tasks.listen()
-        if self.request.restore:  # a restored init does not say `started`
-            self._apply(Restored(self._saved.past))
-            done(None)
-        else:
-            self._when_started = done
+        self._when_started = done
+        self._loop.on_child(self.pid, self._on_container_ended)
+
+    def _on_restored(self, why: str, outer: list[int], done: Callable[[XosError | None], None]) -> None:
+        assert self.pid is not None
+        if why:
+            self._abort(outer, None)
+            done(StartFailed(why))
+            return
+        self._connect(outer)
+        self._apply(Restored(self._saved.past))  # a restored init does not say `started`
+        done(None)
         self._loop.on_child(self.pid, self._on_container_ended)
 
     def _begin(self) -> None:
@@ -419,7 +430,8 @@ class Job:
             self._on_fifo(READ)
             return self.machine.program_is_over
 
-        if not signal_program(self.pid, number, self._pids if group else None, is_over=is_over):
+        restorer = self._restorer.pid if self._restorer else 0
+        if not signal_program(self.pid, number, self._pids if group else None, is_over=is_over, restorer=restorer):
             self._apply(Ordered(number, Reach.TREE))
 
     def _signal_tree(self, number: int) -> None:

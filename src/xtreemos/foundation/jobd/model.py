@@ -22,6 +22,9 @@ PARK_NAME = "park"  # beside it: the socket at which the init of a spare sandbox
 SPARES = "spares"  # in RUN: their folders
 ORDER_BYTES_MAX = 128 * 1024
 SAVED_NAME = "jobd.saved"  # among CRIU's images: `Saved` as MessagePack
+RESTORE_CONFIG = "restore.json"  # in the bundle: see `criu.bundle`
+RESTORE_FOLDER = "/run/xos/restore"  # in the sandbox, during a restore
+RESTORE_SOCKET, RESTORE_LOG = "restore", "restore.log"  # beside the FIFO, during a restore
 ENOENT = 2
 T = TypeVar("T")
 
@@ -141,11 +144,10 @@ class ExitRecord:
 
 
 class Restore(msgspec.Struct, frozen=True):
-    """Of a job that is not started but made again from `images`, the folder of CRIU's files. `uid`: of its user here."""
+    """Of a job that is not started but made again from `images`, by its bundle's `RESTORE_CONFIG`. `uid`: of its user here."""
 
     images: str
     uid: int
-    drop_connections: bool = False
 
 
 class Seen(msgspec.Struct, frozen=True):

@@ -36,14 +36,15 @@ class Reach(StrEnum):
         return cls.GROUP if params.get("group") else cls.PROGRAM
 
 
-def signal_program(keeper: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool]) -> bool:
+def signal_program(keeper: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool], restorer: int = 0) -> bool:
     """Send a signal to the program of `keeper`, or to those of `pids` that are in its process group.
 
     `is_over` reads all that the keeper said, and tells whether the program has ended. Returns False if so: nothing was sent then.
+    `restorer`: a dead child that a restored keeper may not have reaped yet.
     """
     try:
         with open(f"/proc/{keeper}/task/{keeper}/children", encoding="ascii") as children:
-            first = int(children.read().partition(" ")[0] or 0)
+            first = next((pid for pid in map(int, children.read().split()) if pid != restorer), 0)
         held = portable.pidfd_open(first) if first else -1
     except (FileNotFoundError, ProcessLookupError):
         held = -1

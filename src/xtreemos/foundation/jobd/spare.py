@@ -12,12 +12,13 @@ import fcntl
 import os
 import socket
 from collections.abc import Callable
+from functools import partial
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.cgroups import Cgroups
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.connection import Connection
-from xtreemos.foundation.jobd.container import Runtime, complaint, job_folder, plumbing, read_pid, remove_tree
+from xtreemos.foundation.jobd.container import Runtime, complaint, job_folder, listen_in, plumbing, read_pid, remove_tree
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.model import FIFO_NAME, PARK_NAME, NoSpare, StartFailed, StartRequest
 from xtreemos.foundation.jobd.unread import TIOCGPTPEER
@@ -47,7 +48,7 @@ class Spare:
         self._request = request
         self._connection, self._channel = line
         self._gone = gone
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_NONBLOCK)
+        self._listener: socket.socket | None = None
         self._waiting: socket.socket | None = None
         self._job_ended: Callable[[int], None] | None = None
         self._is_wanted = True
@@ -57,7 +58,8 @@ class Spare:
         self._connection.channels[self._channel] = self
         inner, outer = plumbing(self._request, [])
         try:
-            self._listen()
+            self.uid = self.fifo.stat().st_uid
+            self._listener = listen_in(self.fifo.parent, PARK_NAME, 1)
             child = self._runtime.spawn(self._runtime.argv(self._request, join=self.group.join_folders, console=None), inner, is_new=True)
         except (OSError, XosError) as error:
             self._fail(str(error), outer)
@@ -68,16 +70,6 @@ class Spare:
         self._loop.call_later(START_TIMEOUT_S, lambda: None if self.pid else os.kill(child, SIGKILL))
         self._loop.on_child(child, lambda status: self._on_runtime_ended(status, outer))
 
-    def _listen(self) -> None:
-        self.uid = self.fifo.stat().st_uid
-        folder = os.open(self.fifo.parent, os.O_PATH | os.O_CLOEXEC)
-        try:
-            self._listener.bind(f"/proc/self/fd/{folder}/{PARK_NAME}")  # a socket's path is short
-        finally:
-            os.close(folder)
-        self.fifo.with_name(PARK_NAME).chmod(0o666)
-        self._listener.listen(1)
-
     def _on_runtime_ended(self, status: int, outer: list[int]) -> None:
         if status:
             self._fail(complaint(outer[-1], status), outer)
@@ -85,7 +77,8 @@ class Spare:
         for fd in outer:
             os.close(fd)
         self.pid = read_pid(job_folder(self._request))
-        self._loop.register(self._listener.fileno(), READ, self._on_knock)
+        assert self._listener is not None
+        self._loop.register(self._listener.fileno(), READ, partial(self._on_knock, self._listener))
         self._loop.on_child(self.pid, self._on_ended)
 
     def _fail(self, why: str, outer: list[int]) -> None:
@@ -96,8 +89,8 @@ class Spare:
         self._cgroups.kill(self.group)
         self._bury()
 
-    def _on_knock(self, _events: int) -> None:
-        line, _ = self._listener.accept()
+    def _on_knock(self, listener: socket.socket, _events: int) -> None:
+        line, _ = listener.accept()
         if peer_ids(line)[0] != self.pid:  # the job sees this socket, too
             line.close()
             return
@@ -121,8 +114,9 @@ class Spare:
 
     def _bury(self) -> None:
         self.on_gone()
-        self._loop.unregister(self._listener.fileno())
-        self._listener.close()
+        if self._listener is not None:
+            self._loop.unregister(self._listener.fileno())
+            self._listener.close()
         self._runtime.bury(self._request.job)
         remove_tree(job_folder(self._request))
         self._remove_group()

@@ -1,17 +1,7 @@
-/* Preloaded into CRIU, for things that it has no option for. Nothing here prints: CRIU's children use descriptor 2 for their own ends.
+/* Preloaded into the CRIU that saves a job, for things that it has no option for. Nothing here prints.
  *
- * The terminal. CRIU forks a session before its leader has taken the terminal, so only PID 1 would have one: shells and editors break. With
- * CRIU_TAKE_TERMINAL set, PID 1 takes it as soon as CRIU has made it. The value is the process group in the foreground, which CRIU forgets if the terminal
- * was opened twice. And CRIU saves an open /dev/tty only of a session leader in the foreground, which
- * `less` or a shell in a job never is; so it is shown the terminal that /dev/tty stands for. CRIU_TERMINAL_SIZE, rows and columns, is set before
- * anybody has the terminal: when CRIU sets it, the job gets a SIGWINCH that interrupts no call, for which nano drops the next key.
- *
- * A restore that does not run yet. CRIU_FREEZE_FILE names the job's cgroup.freeze; it is set before CRIU lets go of the first process. So a node
- * can have a job complete before anybody decides that it runs there.
- *
- * The job's files at a restore. CRIU runs as root and opens them by their saved paths, and the user decides what such a path leads to by then. So they
- * are opened with the user's rights and without following a link. The user's id is CRIU's group id; the other groups stand in a file beside
- * CRIU_CONFIG_FILE. Neither needs anything of jobd, which may be of an earlier version.
+ * The terminal. CRIU saves an open /dev/tty only of a session leader in the foreground, which `less` or a shell in a job never is; so it is
+ * shown the terminal that /dev/tty stands for.
  *
  * Files of the grid. When another machine changes a folder, the kernel forgets its names, and /proc calls what is open in it "(deleted)". With
  * CRIU_JOB_ROOT set to the job's root, CRIU is told the plain name if that still leads to the same file.
@@ -27,14 +17,12 @@
 #include <limits.h>
 #include <linux/capability.h>
 #include <linux/major.h>
-#include <linux/openat2.h>
 #include <stdarg.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
-#include <sys/ptrace.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
@@ -109,28 +97,6 @@ static int own_nr_open(void)
 
 /* ---- the terminal ---- */
 
-static void take_terminal(int master)
-{
-    static int done;
-    int unlocked = 0;
-    if (done || !getenv("CRIU_TAKE_TERMINAL") || getpid() != 1 || getsid(0) != 1) return;
-    done = 1;
-    int terminal = ioctl(master, TIOCSPTLCK, &unlocked) ? -1 : ioctl(master, TIOCGPTPEER, O_RDWR | O_NOCTTY);
-    if (terminal < 0) return;
-    const char *said = getenv("CRIU_TERMINAL_SIZE");
-    struct winsize size = {0};
-    if (said && sscanf(said, "%hu %hu", &size.ws_row, &size.ws_col) == 2) ioctl(terminal, TIOCSWINSZ, &size);
-    ioctl(terminal, TIOCSCTTY, 0);
-    close(terminal);
-}
-
-/* Where PID 1 opens the terminal for the job, all process groups are there. */
-static void give_terminal(int terminal)
-{
-    const char *group = getenv("CRIU_TAKE_TERMINAL");
-    if (group && atoi(group) > 0 && getpid() == 1) tcsetpgrp(terminal, atoi(group));
-}
-
 /* If `fd` is /dev/tty, put the terminal itself in its place. Where that fails, CRIU refuses the job. */
 static void name_terminal(int fd, const char *root)
 {
@@ -156,78 +122,6 @@ ssize_t recvmsg(int line, struct msghdr *message, int flags)
     return length;
 }
 
-/* ---- the job's files at a restore ---- */
-
-enum { GROUPS_MAX = 65536, KERNEL_FLAGS = 0x20 | 0x4000000 }; /* /proc shows FMODE_EXEC and FMODE_NONOTIFY, which openat2 refuses */
-
-static struct {
-    uid_t uid; /* 0: this is no restore */
-    int count;
-    gid_t groups[GROUPS_MAX];
-} user;
-
-static void __attribute__((constructor)) learn_user(void)
-{
-    char path[PATH_MAX];
-    const char *config = getenv("CRIU_CONFIG_FILE"), *name = config ? strrchr(config, '/') : NULL;
-    if (!name || !getenv("CRIU_FREEZE_FILE")) return;
-    user.uid = getgid();
-    snprintf(path, sizeof path, "%.*s/groups", (int)(name - config), config);
-    FILE *file = fopen(path, "re");
-    if (!file) return;
-    while (user.count < GROUPS_MAX && fscanf(file, "%u", &user.groups[user.count]) == 1) user.count++;
-    fclose(file);
-}
-
-static int begins_with(const char *path, const char *start)
-{
-    return !strncmp(path, start, strlen(start));
-}
-
-/* CRIU opens the job's files relative to the job's root. The user cannot change a name in /proc, nor in /dev outside of its two shared folders. */
-static int is_jobs_file(int folder, const char *path)
-{
-    struct stat init;
-    if (!user.uid || folder == AT_FDCWD || fstatat(folder, "run/xos/init", &init, AT_SYMLINK_NOFOLLOW)) return 0;
-    if (begins_with(path, "dev/")) return begins_with(path, "dev/shm/") || begins_with(path, "dev/mqueue/");
-    return !begins_with(path, "proc/");
-}
-
-static int open_without_links(int folder, const char *path, int flags, int mode)
-{
-    int valid = flags & O_PATH ? O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC : ~KERNEL_FLAGS;
-    struct open_how how = {.flags = (unsigned)(flags & valid), .mode = (unsigned)mode, .resolve = RESOLVE_NO_SYMLINKS};
-    return (int)syscall(SYS_openat2, folder, path, &how, sizeof how);
-}
-
-/* A process that cannot change its rights ends, and the restore with it. */
-static void act_as(uid_t uid, gid_t gid, int count, const gid_t *groups)
-{
-    syscall(SYS_setfsuid, uid);
-    syscall(SYS_setfsgid, gid);
-    if (syscall(SYS_setgroups, count, groups) || (uid_t)syscall(SYS_setfsuid, -1) != uid || (gid_t)syscall(SYS_setfsgid, -1) != gid) _exit(1);
-}
-
-/* The user's own files are opened whatever their mode: programs write to read-only files that they have made, and the owner could chmod them. */
-static int open_as_user(int folder, const char *path, int flags, int mode)
-{
-    static gid_t groups[GROUPS_MAX];
-    struct stat status;
-    int count = getgroups(GROUPS_MAX, groups);
-    act_as(user.uid, user.uid, user.count, user.groups);
-    int fd = open_without_links(folder, path, flags, mode), why = errno;
-    act_as(geteuid(), getegid(), count, groups);
-    if (fd < 0 && why == EACCES && !(flags & (O_CREAT | O_TRUNC))) {
-        fd = open_without_links(folder, path, flags, 0);
-        if (fd >= 0 && (fstat(fd, &status) || status.st_uid != user.uid)) {
-            close(fd);
-            fd = -1;
-        }
-    }
-    errno = why;
-    return fd;
-}
-
 /* ---- all opens ---- */
 
 static int ends_in(const char *path, const char *end)
@@ -239,12 +133,8 @@ static int ends_in(const char *path, const char *end)
 static int opened(int folder, const char *path, int flags, va_list rest)
 {
     int mode = flags & O_CREAT || (flags & O_TMPFILE) == O_TMPFILE ? va_arg(rest, int) : 0;
-    if (is_jobs_file(folder, path)) return open_as_user(folder, path, flags, mode);
     if (ends_in(path, "fs/nr_open") && !may_raise_limits()) return own_nr_open();
-    int fd = (int)syscall(SYS_openat, folder, path, flags, mode);
-    if (fd >= 0 && ends_in(path, "ptmx")) take_terminal(fd);
-    if (fd >= 0 && ends_in(path, "dev/pts/0")) give_terminal(fd);
-    return fd;
+    return (int)syscall(SYS_openat, folder, path, flags, mode);
 }
 
 int openat64(int folder, const char *path, int flags, ...)
@@ -283,35 +173,4 @@ ssize_t readlinkat(int folder, const char *link, char *name, size_t room)
 ssize_t readlink(const char *link, char *name, size_t room)
 {
     return readlinkat(AT_FDCWD, link, name, room);
-}
-
-/* ---- a restore that does not run yet ---- */
-
-/* A job that cannot be held must not run: its processes die with the CRIU that made them. */
-static void freeze_once(pid_t pid)
-{
-    static int done;
-    char theirs[64], space[64] = "", own[64] = "";
-    const char *path = getenv("CRIU_FREEZE_FILE");
-    if (done || !path) return;
-    snprintf(theirs, sizeof theirs, "/proc/%d/ns/pid", pid);
-    if (readlink(theirs, space, sizeof space - 1) > 0 && readlink("/proc/self/ns/pid", own, sizeof own - 1) > 0 && !strcmp(space, own))
-        return; /* no process of the job: CRIU tries what the kernel can */
-    done = 1;
-    int fd = open(path, O_WRONLY | O_CLOEXEC);
-    if (fd < 0 || write(fd, "1", 1) != 1) _exit(1);
-    close(fd);
-}
-
-long ptrace(enum __ptrace_request request, ...)
-{
-    va_list list;
-    va_start(list, request);
-    pid_t pid = va_arg(list, pid_t);
-    void *address = va_arg(list, void *), *data = va_arg(list, void *);
-    va_end(list);
-    if (request == PTRACE_DETACH) freeze_once(pid);
-    long (*real)(enum __ptrace_request, pid_t, void *, void *);
-    *(void **)&real = dlsym(RTLD_NEXT, "ptrace");
-    return real(request, pid, address, data);
 }

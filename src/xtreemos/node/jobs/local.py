@@ -97,7 +97,7 @@ class LocalJobs:
         self.life = ""
         self.host = Host()
         self.jobd_saves = False
-        """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
+        """Whether the jobd that runs, which outlives upgrades, knows checkpoints and restores them without root."""
         self._jobd_has_spares = False
         self.spares = Spares(paths, cgroups.tag, take_net, give_net)
         self._jobd: rpc.Peer | None = None
@@ -153,7 +153,7 @@ class LocalJobs:
         life = f"{hello['pid']}@{hello['started_at']}"
         rows = await peer.call("list", timeout_s=10)
         known = {split_key(row["job"]): row for row in rows}
-        self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
+        self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("restores")), bool(hello.get("spares"))
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:

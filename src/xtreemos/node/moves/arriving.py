@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import PermissionRefused, XosError
@@ -25,6 +26,7 @@ from xtreemos.node.jobs.orphans import KEEP_ENDED_S
 from xtreemos.node.jobs.refusals import NodeFull
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import members
+from xtreemos.node.moves.consent import Consent, Consents, NoConsent
 from xtreemos.node.moves.model import Image, read_image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.trust import Trust
@@ -38,14 +40,15 @@ WAITS_S = KEEP_ENDED_S
 class Arriving:
     """Takes jobs of other nodes."""
 
-    def __init__(self, saver: Saver, trust: Trust) -> None:
+    def __init__(self, saver: Saver, trust: Trust, consents: Consents) -> None:
+        self._consents = consents
         self._trust = trust
         self._saver = saver
         self._jobs = saver.jobs
         self._beside = Tasks()
 
     async def take(self, call: ServerCall) -> Any:
-        """`move.take {attempt, arrives, image}` of a node that the owner trusts: makes a frozen copy of a job, and answers `{store}` when that is complete.
+        """`move.take {attempt, arrives, image, submission?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
 
         `image` is without files. After the EVENT `{type: "ready"}` the caller sends the whole one as an EVENT, and its files as DATA.
         """
@@ -54,6 +57,7 @@ class Arriving:
         attempt, word = int(call.params.get("attempt") or 0), str(call.params.get("arrives") or "")
         if about.spec.vo != call.caller.vo or attempt < 2 or not word:
             raise PermissionRefused(f"{call.caller} cannot send attempt {attempt} of a job of VO {about.spec.vo}")
+        about = await self._as_consented(call, about)
         refusal = self._jobs.refusal(about.spec) or (None if self._jobs.free else NodeFull(f"node {self._jobs.node} is full"))
         self._jobs.host.decided(about.spec, refusal)
         if refusal is not None:
@@ -69,6 +73,19 @@ class Arriving:
             self._beside.start(self._give_up(copying), f"give up {about.spec.job}")
             raise
         return {"store": self._jobs.store.store_id}
+
+    async def _as_consented(self, call: ServerCall, about: Image) -> Image:
+        """Return the description of a job as its user has given it. Raises NoConsent."""
+        claimed, sender, submission = about.spec, call.caller.name, call.params.get("submission")
+        consent = await self._consents.find(call.caller, claimed, submission if isinstance(submission, bytes) else b"")
+        if consent is None and not self._trust.is_typed():
+            raise NoConsent(
+                f"node {sender} does not show that it runs job {claimed.job} for {claimed.user}",
+                f"upgrade that node, the log-in's and the core nodes; or the owner of node {self._jobs.node} says: xos trust {sender}",
+            )
+        consent = consent or Consent(claimed, about.sid)
+        spec = replace(consent.spec, node=None, seen=None, drop_connections=claimed.drop_connections)
+        return replace(about, spec=spec, sid=consent.sid)
 
     async def _give_up(self, copying: asyncio.Future[Running]) -> None:
         await asyncio.wait([copying])

@@ -28,6 +28,7 @@ from xtreemos.node.moves import members, trust
 from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.model import Image, NotMoved
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -92,7 +93,8 @@ class Leaving:
     async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image) -> dict[str, Any]:
         await self._introduce(running, node)
         copy = {"job": running.job, "attempt": running.attempt + 1, "arrives": secrets.token_hex(16)}
-        call = await pool.open(node, "move.take", {**copy, "image": msgspec.msgpack.encode(about)})
+        shown = {"submission": submission_of(self._saver.jobs, running)} if running.detached else {}
+        call = await pool.open(node, "move.take", {**copy, **shown, "image": msgspec.msgpack.encode(about)})
         try:
             await call.receive()  # it would take it, and the sandbox is ready
             began_s = time.monotonic()

@@ -21,8 +21,7 @@ from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
 from xtreemos.foundation import jobranges, netsockets, portable
-from xtreemos.foundation.cgroups import cgroup_path
-from xtreemos.foundation.criu import fitness, images, obstacles
+from xtreemos.foundation.criu import bundle, fitness, obstacles
 from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
 from xtreemos.node.jobs import scratch
@@ -265,7 +264,7 @@ class Saver:
         if image.locks:
             await self._locks.inherit(whose, image.locks, running.job, running.attempt)
         try:
-            yield Restore(str(self.folder(running)), whose.uid, image.spec.drop_connections and running.part is None)
+            yield Restore(str(self.folder(running)), whose.uid)
         except RemoteError as error:
             if error.code != StartFailed.code:
                 raise
@@ -276,12 +275,8 @@ class Saver:
 
     def _lay_out(self, running: Running, image: Image, whose: Whose, others: Sequence[int]) -> None:
         folder = self.folder(running)
-        hostname = f"p{running.part.index}" if running.part else self.jobs.node
-        place = images.Place(cgroup_path(self.jobs.cgroups.tag, running.key), hostname, whose.uid, whose.groups)
         if running.arrives and image.roster is not None:
             layout.note(folder.parent, image.roster)
-        images.adapt(folder, place, uid_was=image.uid)
-        folder.with_name("groups").write_text(" ".join(map(str, whose.groups)))  # native/preload/criu.c opens the job's files with them
         for name in SPOOL_NAMES.values() if running.detached else ():
             (folder / name).replace(folder.parent / "spool" / name)
         if (folder / TMP_NAME).exists():
@@ -289,6 +284,8 @@ class Saver:
                 disk = scratch.folder_of(self.jobs.paths) / str(whose.uid)
                 if why := _copy_tmp("unpack", disk, whose.uid, others, stdin=archive.fileno()):
                     raise CannotRestore(why)
+        drop = image.spec.drop_connections and running.part is None
+        bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop)
 
 
 def _unsettled(netns: str | None, prefix: bytes) -> str:

@@ -18,6 +18,7 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.moves import checkpoints
 from xtreemos.node.moves.arriving import Arriving
 from xtreemos.node.moves.checkpoints import Checkpoints
+from xtreemos.node.moves.consent import Consents
 from xtreemos.node.moves.handing import Handing
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.leaving import Leaving
@@ -42,7 +43,8 @@ class MoveService:
         self.leaving = Leaving(self.saver, vos, manager_follows)
         self.handing = Handing(self.saver, self.leaving)
         self.trust = Trust(jobs.paths, jobs.node, vos)
-        self._arriving = Arriving(self.saver, self.trust)
+        self._consents = Consents(vos)
+        self._arriving = Arriving(self.saver, self.trust, self._consents)
         self._keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
 
     def facts(self, vo: str) -> dict[str, Any]:
@@ -83,6 +85,8 @@ class MoveService:
             "checkpoint.list": (user, self.listing),
             "checkpoint.read": (user, self.read),
             "checkpoint.remove": (user, self.remove),
+            "move.expect": (user, self._consents.expect),
+            "move.placed": (node, self._consents.placed),
             "move.take": (node, self._arriving.take),
             "move.drop": (node, self._arriving.drop),
         }

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 ALL: Final = "all"
-DEFAULT: Final[tuple[str, ...]] = ()
-"""The wish of an owner who has never typed `xos trust`: `()` for no other machine, `(ALL,)` for all machines of the node's VOs."""
+DEFAULT: Final = (ALL,)
+"""The wish of an owner who has never typed `xos trust`."""
 
 _STAMP = re.compile(r"^# typed at (\d+\.\d+)$", re.MULTILINE)
 
@@ -217,6 +217,10 @@ class Trust:
         if not {ALL, name} & set(self.accepted(vo)):
             word = f"{name}@{vo}" if len(self._vos) > 1 else name
             raise NotTrusted(f"node {self._own} takes no running programs from node {name}", f"its owner can say: xos trust {word}")
+
+    def is_typed(self) -> bool:
+        """Tell whether the owner has named the accepted machines. Only those are believed without the user's consent, which earlier versions do not give."""
+        return not read_wish(self._paths).is_default
 
     def check_sender(self, caller: Caller) -> None:
         """Raise NotTrusted unless this node accepts a job that moves here from `caller`, a node that its VO admits now."""

@@ -30,7 +30,7 @@ from xtreemos.vo.model import Proofs, PublicKeys
 VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry"})
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved"})
-"""Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there is `run.start`."""
+"""Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 TRIES_EACH: Final = 4
 
 
@@ -155,7 +155,7 @@ class Rights:
 
     def _why_not(self, call: ServerCall) -> str:
         caller = call.caller
-        if call.method == "run.start":
+        if call.method in ("run.start", "move.expect"):
             return family.why_no_child(from_wire(call.params.get("spec")), caller)
         job = str(call.params.get("job"))
         lines = [[above.job for above in one.ancestors] for one in self._jobs.live.values() if one.job == job]

@@ -1,0 +1,136 @@
+"""The OCI configuration under which a job is restored: the sandbox of a new job, with CRIU as its first process.
+
+The sandbox differs from a new job's in three points, which jobd takes back before the job runs (`foundation/jobd/restorer.py`): the tools and
+the images are mounted below `RESTORE_FOLDER`, /proc/sys is not read-only, and the processes have CAP_CHECKPOINT_RESTORE.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from xtreemos.foundation import sandbox, tools
+from xtreemos.foundation.criu import images, inside
+from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.foundation.jobd.model import (
+    FDS_FROM,
+    RESTORE_CONFIG,
+    RESTORE_FOLDER,
+    RESTORE_LOG,
+    RESTORE_SOCKET,
+    SAVED_NAME,
+    STDERR,
+    Saved,
+)
+
+PRELOAD = "libxosrestore.so"
+CAPABILITY = "CAP_CHECKPOINT_RESTORE"
+SMALL_IMAGE_BYTES = 256
+CRIU_OPTIONS = ("--unprivileged", "--restore-detached", "--manage-cgroups=ignore", "-v1", "--file-locks", "--tcp-established")
+CLOCKS = {"monotonic": time.CLOCK_MONOTONIC, "boottime": time.CLOCK_BOOTTIME}
+OWN_OFFSETS = Path("/proc/self/timens_offsets")
+
+
+@dataclass(frozen=True, slots=True)
+class Programs:
+    """What a restore runs: `mounts` are paths of this machine by their names below `RESTORE_FOLDER`; `python` is one of them."""
+
+    mounts: Mapping[str, Path]
+    python: str
+
+
+def find_programs() -> Programs:
+    """Return this installation's interpreter, modules, CRIU and preload. Raises ToolMissing."""
+    criu, home, preload = tools.criu_path().resolve(), Path(sys.base_prefix).resolve(), tools.native(PRELOAD)
+    python = Path(sys.executable).resolve()
+    if not python.is_relative_to(home):  # a virtual environment with a copy of the interpreter
+        python = home / "bin" / f"python{sys.version_info.major}.{sys.version_info.minor}"
+    if preload is None:
+        raise tools.ToolMissing(f"{PRELOAD} is not installed", "install XtreemOS with a C compiler")
+    prefix = criu.parent.parent
+    mounts = {"criu": prefix} if (prefix / "lib" / "ld.so").exists() else {"criu/bin/criu": criu}
+    mounts |= {"python": home, "modules/xtreemos": tools.modules() / "xtreemos", PRELOAD: preload}
+    return Programs(mounts, f"python/{python.relative_to(home)}")
+
+
+def restore_config(
+    config: Mapping[str, Any],
+    folder: Path,
+    programs: Programs,
+    *,
+    saved: Saved,
+    offsets_ns: Mapping[str, int],
+    drop_connections: bool,
+) -> dict[str, Any]:
+    """Return the configuration that restores the images in `folder` into the sandbox of `config`. Pure."""
+    process, linux, here = config["process"], config["linux"], RESTORE_FOLDER
+    work, events = f"{here}/work", sandbox.INNER_FIFO_DIR
+    fds = {STDERR: FDS_FROM if process["terminal"] else inside.STDERR_FD}
+    criu = [f"{here}/criu/bin/criu", "restore", f"--images-dir={work}", "--no-default-config", *CRIU_OPTIONS]
+    criu += [f"--inherit-fd=fd[{fds.get(stream, stream)}]:pipe:[{inode}]" for stream, inode in saved.pipes.items()]
+    criu += ["--tcp-close"] * drop_connections + ["--shell-job"] * process["terminal"]
+    env = {
+        "PATH": tools.SYSTEM_PATH,
+        "PYTHONPATH": f"{here}/modules",
+        "LD_LIBRARY_PATH": f"{here}/python/lib",
+        "RESTORE_PRELOAD": f"{here}/{PRELOAD}",
+        "RESTORE_SOCKET": f"{events}/{RESTORE_SOCKET}",
+    } | ({"RESTORE_FOREGROUND": str(saved.foreground)} if process["terminal"] else {})
+    mounts = [
+        sandbox.mount("tmpfs", here, "nosuid", "nodev", "mode=755", "size=1m"),
+        sandbox.mount("tmpfs", work, "nosuid", "nodev", "noexec", "mode=700", "size=256m", f"uid={process['user']['uid']}"),
+        *(sandbox.bind(str(source), f"{here}/{name}") for name, source in {"images": folder, **programs.mounts}.items()),
+    ]
+    offsets = {name: dict(zip(("secs", "nanosecs"), divmod(value, 10**9), strict=True)) for name, value in offsets_ns.items()}
+    first = [f"{here}/{programs.python}", "-SP", "-m", inside.__name__, f"{here}/images", work, f"{events}/{RESTORE_LOG}"]
+    return {
+        **config,
+        "process": {
+            **process,
+            "args": [*first, *criu],
+            "env": [f"{name}={value}" for name, value in env.items()],
+            "capabilities": {kind: [CAPABILITY] for kind in process["capabilities"]},
+        },
+        "mounts": [*config["mounts"], *mounts],
+        "hooks": {},  # CRIU's own processes get low numbers, which no process of a job has
+        "linux": {**linux, "readonlyPaths": [path for path in linux["readonlyPaths"] if path != "/proc/sys"]}
+        | ({"namespaces": [*linux["namespaces"], {"type": "time"}], "timeOffsets": offsets} if offsets else {}),
+    }
+
+
+def _offsets_ns(folder: Path) -> dict[str, int]:
+    """Return the offsets from the machine's clocks at which the job's clocks continue; none if either kernel has no time namespaces.
+
+    A time namespace gets its offsets before its first process, so these four numbers are all that root reads of CRIU's images.
+    """
+    path = next(folder.glob("timens-*.img"), None)
+    if path is None or not OWN_OFFSETS.exists():
+        return {}
+    with path.open("rb") as file:
+        saved = images.clocks_ns(file.read(SMALL_IMAGE_BYTES))
+    own = {name: int(s) * 10**9 + int(ns) for name, s, ns in map(str.split, OWN_OFFSETS.read_text().splitlines())}
+    return {name: saved[name] - time.clock_gettime_ns(clock) + own[name] for name, clock in CLOCKS.items()}
+
+
+def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool) -> None:
+    """Add the configuration for the images in `folder` to a job's bundle, and let the job's user read them. Raises BadImage, ToolMissing, OSError."""
+    try:
+        saved = msgspec.msgpack.decode((folder / SAVED_NAME).read_bytes(), type=Saved)
+    except msgspec.DecodeError as error:
+        raise BadImage("the saved job's streams cannot be read") from error
+    for path in folder.glob("*.img"):
+        os.chmod(path, 0o444)  # the job's folder around them is closed to all but root
+    folder.chmod(0o755)
+    config = json.loads((bundle / "config.json").read_bytes())
+    config = restore_config(
+        config, folder, find_programs(), saved=saved, offsets_ns=_offsets_ns(folder), drop_connections=drop_connections
+    )
+    (bundle / RESTORE_CONFIG).write_bytes(msgspec.json.encode(config))

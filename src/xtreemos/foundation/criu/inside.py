@@ -1,0 +1,90 @@
+"""`python -m xtreemos.foundation.criu.inside IMAGES WORK LOG CRIU [ARG]...`: the first process of a sandbox into which a job is restored.
+
+This process runs as the job's user. It writes the changed images into WORK, links the others there, unpacks the job's files in memory,
+and becomes CRIU. The job's standard error moves to descriptor 9, and errors go to the FIFO LOG in the format of CRIU's own.
+"""
+
+# pathlib and subprocess would double the start of this process.
+
+from __future__ import annotations
+
+import os
+import resource
+import sys
+
+from xtreemos.errors import XosError
+from xtreemos.foundation.criu import images
+from xtreemos.foundation.criu.wire import BadImage
+
+STDERR_FD = 9
+UNSIGNED = (1 << 64) - 1
+
+
+def _read(folder: str, name: str) -> bytes:
+    with open(f"{folder}/{name}", "rb") as file:
+        return file.read()
+
+
+def _hard_limit(number: int) -> int:
+    return resource.getrlimit(number)[1] & UNSIGNED
+
+
+def changed_images(folder: str, names: list[str]) -> dict[str, bytes]:
+    """Return the images that differ from the saved ones, by name. Raises BadImage, OSError."""
+    filters = images.Filters(_read(folder, "seccomp.img") if "seccomp.img" in names else b"", _read(folder, "core-1.img"))
+    changed = {
+        name: images.core(_read(folder, name), filters, uid=os.getuid(), groups=os.getgroups(), hard_limit=_hard_limit)
+        for name in names
+        if name.startswith("core-")
+    }
+    changed["inventory.img"] = images.inventory(_read(folder, "inventory.img"), _read(folder, "ids-1.img"))
+    changed["files.img"] = images.files(_read(folder, "files.img"))
+    return changed | ({"seccomp.img": filters.image()} if "seccomp.img" in names else {})
+
+
+def unpack(archive: str, place: str) -> None:
+    """Unpack the content of a file system in memory. Mount points exist already, and stay root's."""
+    arguments = [
+        "tar",
+        "--extract",
+        "--gzip",
+        "--preserve-permissions",
+        "--skip-old-files",
+        f"--file={archive}",
+        f"--directory={place}",
+    ]
+    if os.waitpid(os.posix_spawnp("tar", arguments, {"PATH": os.environ["PATH"]}), 0)[1]:
+        raise BadImage(f"the job's files in {place} cannot be unpacked")
+
+
+def lay_out(folder: str, work: str) -> None:
+    """Make `work` the folder of images that CRIU reads. Raises BadImage, OSError."""
+    names = [name for name in os.listdir(folder) if name.endswith(".img") and name not in images.LEFT_OUT]
+    changed = changed_images(folder, names)
+    for name in names:
+        if name in changed:
+            with open(f"{work}/{name}", "wb") as file:
+                file.write(changed[name])
+        else:
+            os.symlink(f"{folder}/{name}", f"{work}/{name}")
+        if name.startswith("mountpoints-"):
+            for place, archive in images.archives(_read(folder, name)).items():
+                if archive in names:
+                    unpack(f"{folder}/{archive}", place)
+
+
+def main() -> int:
+    """Become CRIU, or return 1."""
+    folder, work, log, *criu = sys.argv[1:]
+    os.dup2(2, STDERR_FD)
+    os.dup2(os.open(log, os.O_WRONLY), 2)
+    try:
+        lay_out(folder, work)
+        os.execve(criu[0], criu, {**os.environ, "LD_PRELOAD": os.environ["RESTORE_PRELOAD"], "LD_LIBRARY_PATH": ""})  # noqa: S606
+    except (XosError, OSError, ValueError) as error:
+        print(f"Error (images): {error}", file=sys.stderr)
+    return 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
