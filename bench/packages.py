@@ -29,7 +29,7 @@ def python_with(package: str) -> str:
     python = folder / "bin" / "python"
     if not python.exists():
         venv.create(folder, with_pip=True)
-    install = [python, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", package]
+    install = [str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", package]
     subprocess.run(install, check=True, capture_output=True, text=True, timeout=600)
     return str(python)
 

@@ -15,7 +15,7 @@ import pytest
 from kits.grid import ROOT
 from xtreemos.adapters.jupyter.far import PORTS
 
-XOS = '#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done\nshift\nXOS_NODE=n7 exec "$@"\n'
+XOS = '#!/bin/sh\nwhile [ "$1" != -- ]; do shift; done\nshift 2\nXOS_NODE=n7 exec python3 -I -S "$@"\n'  # a node's Python lacks this package
 KERNEL = """
 import json, os, selectors, signal, socket, sys, threading
 signal.signal(signal.SIGINT, lambda *_: print("interrupted", file=sys.stderr, flush=True))

@@ -19,7 +19,7 @@ from typing import Any
 
 from xtreemos.adapters.jupyter.machine import OPEN, Event
 from xtreemos.adapters.jupyter.pump import Pump
-from xtreemos.foundation import portable
+from xtreemos.foundation.portable import pidfd_open
 
 PORTS = ("shell_port", "iopub_port", "stdin_port", "control_port", "hb_port")
 """Of a connection file. The line calls them by their place here."""
@@ -89,7 +89,7 @@ class Far:
             print(f"{words[0]}: {error.strerror}", file=sys.stderr, flush=True)
             self._code, self._silent = 127, []
             return
-        end = portable.pidfd_open(self._kernel.pid)
+        end = pidfd_open(self._kernel.pid)
         self._line.watch(end, selectors.EVENT_READ, lambda _events: self._line.watch(end, 0, lambda _events: None))
 
     def _look(self) -> None:

@@ -68,7 +68,7 @@ class Near:
             raise ToolMissing("there is no command xos here", "put it on your PATH")
         listeners = [_listen(connection, connection[name]) for name in far.PORTS]
         code = json.dumps(
-            [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in (machine, pump, far)]
+            [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in (portable, machine, pump, far)]
         ).encode()
         self._job = subprocess.Popen(
             [xos, "run", *options, "--", "python3", "-c", _BOOT.format(size=len(code))],
