@@ -190,6 +190,8 @@ XOSD = (
     Row("checkpoint.list",      "F 0 + 0 F 0 F F F", shows=_job_id),
     Row("checkpoint.read",      "F W + W F W F F F", _checkpoint),
     Row("checkpoint.remove",    "F W + W F W F F F", _checkpoint),
+    Row("move.expect",          "F P + P F P F F F", lambda s: {"spec": _spec(s), "sender": "n2"}),
+    Row("move.placed",          "F F F F F F F + +", lambda s: {"node": "n2", **{key: s.asked_for_job[key] for key in ("job", "submission")}}),
     Row("move.take",            "F F F F F F F + U", then="bad-image"),
     Row("move.drop",            "F F F F F F F + +", _job),
     Row("part.join",            "F H + H F H F F F", _job, then=NO_PART),

@@ -116,8 +116,11 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
     else:
         new.out(f"job=$(xos sub --after {first} -- true) && xos wait $job", node="n3")
-        assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
         assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
+        refused = old.sh(f"set n2 n3\n{MOVE}\ntouch moved; xos wait $job", node="n2")
+        assert b"its jobd is of an earlier version" in refused.stderr, "no program is restored as root"
+        _upgrade(new, "n3")
+        assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     _check_status(new, "n1", {"n2": False})

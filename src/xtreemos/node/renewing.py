@@ -38,6 +38,23 @@ def renew(paths: NodePaths, *kinds: str, number: int = signal.SIGTERM) -> None:
                 end_process(pid, signal.SIGKILL, END_S)
 
 
+def renew_idle_jobd(paths: NodePaths) -> None:
+    """Replace a jobd that would restore programs as root, unless it has a job. Call while xosd starts, which gives it none."""
+    if asyncio.run(_is_old_and_idle(paths)):
+        renew(paths, "jobd")
+
+
+async def _is_old_and_idle(paths: NodePaths) -> bool:
+    try:
+        peer = await rpc.connect_unix(paths.jobd_socket)
+        try:
+            return not (await peer.call("hello", timeout_s=END_S)).get("restores") and not await peer.call("list", timeout_s=END_S)
+        finally:
+            peer.close()
+    except XosError:  # the supervisor is starting a new one
+        return False
+
+
 def renew_files(paths: NodePaths, config: NodeConfig) -> None:
     """Renew the file system's processes; xosd runs. Programs go on: a mount is handed over, not unmounted, and only once there are servers to write to."""
     folders = [paths.run / "fs" / vo for vo in config.vos]

@@ -36,7 +36,7 @@ from xtreemos.node.files import binds, mounts, servers
 from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_space
 from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
-from xtreemos.node.renewing import end_process, renew, renew_files
+from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
@@ -202,6 +202,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
     restart = restart and supervisor_pid(paths) is not None
     if restart:
         renew(paths, "xosd")
+        renew_idle_jobd(paths)
     elif supervisor_pid(paths) is None:
         _start_supervisor(paths)
     status = asyncio.run(_wait_ready(paths))

@@ -97,7 +97,9 @@ class LocalJobs:
         self.life = ""
         self.host = Host()
         self.jobd_saves = False
-        """Whether the jobd that runs, which outlives upgrades, knows checkpoints and restores them without root."""
+        """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
+        self.jobd_restores = False
+        """Whether it restores them without root."""
         self._jobd_has_spares = False
         self.spares = Spares(paths, cgroups.tag, take_net, give_net)
         self._jobd: rpc.Peer | None = None
@@ -153,7 +155,8 @@ class LocalJobs:
         life = f"{hello['pid']}@{hello['started_at']}"
         rows = await peer.call("list", timeout_s=10)
         known = {split_key(row["job"]): row for row in rows}
-        self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("restores")), bool(hello.get("spares"))
+        self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
+        self.jobd_restores = bool(hello.get("restores"))
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:

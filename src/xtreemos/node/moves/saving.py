@@ -84,6 +84,12 @@ class Saver:
         """Why this node can neither save nor restore; "" if it can."""
         return self._trouble or ("" if self.jobs.jobd_saves else "its jobd is of an earlier version until the node is started anew")
 
+    @property
+    def restore_trouble(self) -> str:
+        """Why this node cannot restore; "" if it can. It may still save, so that its jobs can leave."""
+        old = "its jobd is of an earlier version, until its owner types `xos up --restart` while it has no jobs"
+        return self.trouble or ("" if self.jobs.jobd_restores else old)
+
     def whose(self, user: str, vo: str) -> Whose:
         """Return a member with the numbers that they have here."""
         return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.host.gids(user, vo))
@@ -247,7 +253,7 @@ class Saver:
     def check_fit(self, running: Running, image: Image) -> None:
         """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
         lacking = [place.partition(" ")[2] for place in sorted(image.places - self._places(running))]
-        why = self.trouble or fitness.misfit(image.machine, fitness.this_machine())
+        why = self.restore_trouble or fitness.misfit(image.machine, fitness.this_machine())
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
             raise CannotRestore(why or f"its programs have another {lacking[0]}, or none")

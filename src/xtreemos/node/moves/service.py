@@ -49,7 +49,7 @@ class MoveService:
 
     def facts(self, vo: str) -> dict[str, Any]:
         """Return what this node says of itself in a VO about moves."""
-        return {"checkpoints": not self.saver.trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
+        return {"checkpoints": not self.saver.restore_trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
 
     async def run(self) -> None:
         """See to what is due, for ever."""
