@@ -172,15 +172,15 @@ def test_ray_computes_on_its_parts(four):
 def test_a_notebook_starts_once_opens_in_the_browser_and_tells_what_it_lacks(four):
     assert b"pip install jupyterlab" in four.sh("xos notebook --on 'node!=n1'", timeout_s=200).stderr
     client(four, "jupyter")
-    browser = '#!/bin/sh\ncurl -sS "$1"api/status >~/seen 2>&1'
+    browser = '#!/bin/sh\nurl=$(grep -om1 "http://[^\\"]*" "${1#file://}"); curl -sS "${url%%\\?*}api/status" "${url%%\\?*}api/status?${url#*\\?}" >~/said 2>&1; mv ~/said ~/seen'
     script = """
         cat >browser; chmod +x browser; export BROWSER=$PWD/browser
         for time in 1 2; do rm -f ~/seen; xos notebook --on 'node!=n1' --env PATH=/opt/bin:/usr/bin </dev/null &
-            until [ -s ~/seen ] || ! kill -0 $!; do sleep 0.1; done; kill $!; wait; grep -o kernels ~/seen; done
+            until [ -s ~/seen ] || ! kill -0 $!; do sleep 0.1; done; kill $!; wait; grep -o 'kernels\\|Forbidden' ~/seen; done
     """
     said = four.out(script, stdin=browser.encode(), timeout_s=400)
     four.kill_all()
-    assert [said.count(words) for words in ("starts as job", "runs as job", "kernels")] == [1, 1, 2]
+    assert [said.count(words) for words in ("starts as job", "runs as job", "Forbidden", "kernels")] == [1, 1, 2, 2]
 
 
 def test_the_world_reaches_a_service_only_while_its_user_and_the_owner_both_say_so(four):

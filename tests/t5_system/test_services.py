@@ -74,3 +74,34 @@ def test_copies_share_a_name(grid):
     grid.out(f"xos sub --name wiki --copies 2 {WEB}")
     until(lambda: json.loads(grid.out("xos services --json"))[0]["nodes"] == ["n1", "n2"], "one runs on each node")
     until(lambda: [grid.out(f"xos run --node {node} -- {GET} wiki:8080") for node in ("n1", "n2")] == ["n1\n", "n2\n"], "the nearest one answers")
+
+
+JUPYTER = """#!/usr/bin/env python3
+import http.server, os
+token = os.environ.get("JUPYTER_TOKEN") or open(os.environ["JUPYTER_TOKEN_FILE"]).read()
+class Answer(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.end_headers(); self.wfile.write(b"%r\\n" % (self.path == "/?token=" + token))
+    def log_message(self, *_): pass
+http.server.HTTPServer(("127.0.0.1", 8888), Answer).serve_forever()
+"""
+"""Reads its token as Jupyter does. The real one is in the soak, see test_routers.py."""
+BROWSER = """#!/bin/sh
+url=$(grep -om1 'http://[^"]*' "${1#file://}" | head -1); echo "${url#*=}" >~/token
+{ stat -c %a "${1#file://}"; echo "url = $url" | curl -sS -K -; cat /proc/[0-9]*/cmdline | grep -acf ~/token; } >~/said 2>/dev/null; mv ~/said ~/seen
+"""
+
+
+def test_a_notebook_has_a_token_that_is_in_no_command_line_or_log(grid):
+    grid.out("mkdir -p stand-in; cat >stand-in/jupyter", stdin=JUPYTER.encode())
+    script = """
+        cat >stand-in/browser; chmod +x stand-in/*; export BROWSER=$PWD/stand-in/browser JUPYTER_TOKEN=other
+        for time in 1 2; do rm -f seen; xos notebook --node n1 --env PATH=$PWD/stand-in:/usr/bin </dev/null >printed 2>&1 &
+            until [ -e seen ] || ! kill -0 $!; do sleep 0.05; done; kill $!; wait; cat seen token; done
+        { cat printed; xos ps --json; } | grep -cf token; true
+    """
+    said = grid.out(script, stdin=BROWSER.encode()).split()
+    token = said[3]
+    assert (len(token), said) == (48, ["600", "True", "0", token] * 2 + ["0"])
+    logs = "/var/log/xtreemos /var/lib/xtreemos/node/vo"
+    assert grid.sh(f"grep -rlf - {logs}", stdin=token.encode(), user=None).returncode == 1

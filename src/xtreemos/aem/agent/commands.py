@@ -44,7 +44,7 @@ from xtreemos.aem.agent.tables import (
     since,
     top_screen,
 )
-from xtreemos.aem.jobspec import JobSpec, Winsize, from_wire
+from xtreemos.aem.jobspec import Input, JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import EXIT_FAILURE, NotFound, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
@@ -493,7 +493,9 @@ class Commands:
         return run
 
     async def _sub(self, words: list[str], hello: Hello, out: Out, given: Owned | None) -> int:
-        chosen = options.parse("sub", words)
+        return await self._submit(options.parse("sub", words), hello, out, given)
+
+    async def _submit(self, chosen: options.RunOptions, hello: Hello, out: Out, given: Owned | Input | None) -> int:
         if self.detached is None:
             raise UsageError("this VO takes no detached jobs")
         errors: list[XosError] = []
@@ -505,7 +507,9 @@ class Commands:
         else:
             spec = await submitting.job_of(chosen, hello, self.core, self.detached)
             notices = submitting.notices(chosen.notify, spec, spec.tasks())
-            if given is not None and not chosen.no_stdin and spec.input is None:
+            if isinstance(given, Input):
+                spec = msgspec.structs.replace(spec, input=given)
+            elif given is not None and not chosen.no_stdin and spec.input is None:
                 read = await input_for(given, hello.pid, spec.user, spec.vo, out.error)
                 spec = msgspec.structs.replace(spec, input=read)
             await self.core.check(spec)
@@ -540,14 +544,15 @@ class Commands:
         services, (name, asked) = self._named(), notebook.submission(self.core.user, words)
         if (row := await services.job_of(name)) is None or has_ended(row):
             await out.write("JupyterLab starts as job ")
-            await self._sub(asked, hello, out, None)
+            await self._submit(options.parse("sub", asked), hello, out, notebook.new_input())
         else:
             await out.write(f"JupyterLab runs as job {row['job']}\n")
         if (ended := await services.wait_open(name)) is not None:
             await out.error(await stat.failure(self.core.pool, ended, "JupyterLab"))
             await out.error("it must be installed where nodes see it, such as in an activated venv in your home: pip install jupyterlab")
             return exit_code_of(ended["exit"]) or EXIT_FAILURE
-        return await services.forward("open", [name], hello, out.write, out.error)
+        token = notebook.token_of(await services.submission_of(name))
+        return await services.forward("open", [name], hello, out.write, out.error, token=token)
 
     # -- the VO ----------------------------------------------------------------------------------------------------------
 

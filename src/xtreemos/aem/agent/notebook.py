@@ -1,17 +1,22 @@
 """`xos notebook`: JupyterLab as a service of the user's own, started unless it runs, and shown in his browser.
 
-It asks for no token: only its user reaches the service, only his programs the port on his machine, and Jupyter refuses pages of other sites by itself.
+Only its user reaches the service, and only that user's programs reach the forwarded port. Jupyter asks for a token as well. The token is the job's
+standard input, so it is in no command line, and in no variable that kernels would hand on to the jobs that they start. A later log-in reads it from the submission.
 """
 
 from __future__ import annotations
 
 import re
+import secrets
 
 from xtreemos.aem import options
+from xtreemos.aem.jobspec import Input, JobSpec
 
 PORT = 8888
 OPTIONS = {"on": "EXPR", "node": "NAME", "cpus": "N", "memory": "SIZE", "gpus": "N", "time": "TIME", "cwd": "DIR", "env": "NAME[=VALUE]"}
-JUPYTER = ["jupyter", "lab", "--no-browser", "--ip=127.0.0.1", f"--port={PORT}", "--ServerApp.port_retries=0", "--IdentityProvider.token="]
+JUPYTER = ["jupyter", "lab", "--no-browser", "--ip=127.0.0.1", f"--port={PORT}", "--ServerApp.port_retries=0"]
+TOKEN_VARIABLES = ["--env=JUPYTER_TOKEN=", "--env=JUPYTER_TOKEN_FILE=/dev/stdin"]
+"""The first one would take precedence if the caller had it."""
 
 
 def submission(user: str, words: list[str]) -> tuple[str, list[str]]:
@@ -23,4 +28,14 @@ def submission(user: str, words: list[str]) -> tuple[str, list[str]]:
     parser.add_argument("--vo", action="append", help=options.HIDDEN)
     given = [f"--{option}={value}" for option, values in vars(parser.parse_args(words)).items() for value in values or ()]
     name = f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
-    return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", "--", *JUPYTER]
+    return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", *TOKEN_VARIABLES, "--", *JUPYTER]
+
+
+def new_input() -> Input:
+    """Return the standard input of a new notebook."""
+    return Input(data=secrets.token_hex(24).encode())
+
+
+def token_of(spec: JobSpec | None) -> str:
+    """Return the token of a submitted notebook; "" if an earlier version has started it without one."""
+    return spec.input.data.decode(errors="replace") if spec and spec.input else ""

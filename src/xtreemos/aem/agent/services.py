@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import html
 import json
 import os
 import socket
+import struct
 import subprocess
-from collections.abc import Awaitable, Callable
+import tempfile
+from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import msgspec
 
@@ -24,25 +28,36 @@ from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
+from xtreemos.foundation.paths import agent_dir
 from xtreemos.names import array_of, check_service
 
 CONNECTIONS_MAX = 256
 LOOK_S = 0.25
 Cda = Callable[[str, dict[str, Any]], Awaitable[Any]]
+Address = tuple[str, int]
 Write = Callable[[str], Awaitable[None]]
 
 
-def owner_of(table: str, port: int, to_port: int) -> int | None:
-    """Return the uid of who has connected from one port of this machine to another, by the kernel's table of TCP sockets. Pure."""
+def owner_of(table: str, caller: Address, to: Address) -> int | None:
+    """Return the uid of who has connected from one address of this machine to another, by the kernel's table of TCP sockets. Pure.
+
+    A port number is unique only for one address, and all of 127.0.0.0/8 is this machine's. So both ends are compared whole.
+    """
     rows = (line.split() for line in table.splitlines()[1:])
-    ends = f":{port:04X}", f"0100007F:{to_port:04X}"
-    return next((int(row[7]) for row in rows if row[1].endswith(ends[0]) and row[2].endswith(ends[1]) and row[9] != "0"), None)
+    local, remote = _as_in_table(caller), _as_in_table(to)
+    return next((int(row[7]) for row in rows if row[1] in local and row[2] in remote and row[9] != "0"), None)
 
 
-def _is_own(port: int, to_port: int) -> bool:
+def _as_in_table(address: Address) -> list[str]:
+    """Return how the kernel writes an IPv4 address with its port: for an IPv4 socket, and for an IPv6 socket."""
+    forms = socket.inet_aton(address[0]), socket.inet_pton(socket.AF_INET6, f"::ffff:{address[0]}")
+    return ["".join(f"{word:08X}" for (word,) in struct.iter_unpack("=I", form)) + f":{address[1]:04X}" for form in forms]
+
+
+def _is_own(caller: Address, to: Address) -> bool:
     for name in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError):  # no IPv6
-            if (uid := owner_of(Path(f"/proc/net/{name}").read_text(), port, to_port)) is not None:
+            if (uid := owner_of(Path(f"/proc/net/{name}").read_text(), caller, to)) is not None:
                 return uid == os.getuid()
     return False
 
@@ -75,6 +90,11 @@ class Services:
         record = (await self._records()).get(name)
         return next(iter(await self._detached.rows_of([record["job"]])), None) if record else None
 
+    async def submission_of(self, name: str) -> JobSpec | None:
+        """Return what the user last submitted under a name."""
+        record = (await self._records()).get(name)
+        return await self._detached.submission(record["job"]) if record else None
+
     async def wait_open(self, name: str) -> dict[str, Any] | None:
         """Wait until a service takes connections; if its job ends before, return its row."""
         while (row := await self.job_of(name)) is None or not has_ended(row):
@@ -104,8 +124,8 @@ class Services:
         await write(json.dumps(rows, indent=1) + "\n" if chosen.json else "".join("{:<20} {:>5} {:<12} {:<14} {}\n".format(*line) for line in lines))
         return 0
 
-    async def forward(self, command: str, words: list[str], hello: Hello, write: Write, say: Write) -> int:
-        """Carry out `xos forward`, or `xos open`, until cancelled."""
+    async def forward(self, command: str, words: list[str], hello: Hello, write: Write, say: Write, *, token: str = "") -> int:
+        """Carry out `xos forward`, or `xos open`, until cancelled. The browser shows `token` to the service."""
         text = "Bring a service to a port of this machine, for your own programs only" + (", and show it in your browser." if command == "open" else ".")
         parser = options.Parser(prog=f"xos {command}", description=text)
         parser.add_argument("name", metavar="NAME")
@@ -121,7 +141,7 @@ class Services:
         port, joined = listener.getsockname()[1], Tasks()
 
         def taken(sock: socket.socket, address: tuple[str, int]) -> None:
-            if len(joined) < CONNECTIONS_MAX and _is_own(address[1], port):
+            if len(joined) < CONNECTIONS_MAX and _is_own(address, ("127.0.0.1", port)):
                 joined.start(self._join(sock, chosen.name, say), f"forward to {chosen.name}").add_done_callback(lambda _task: sock.close())
             else:
                 sock.close()
@@ -129,9 +149,12 @@ class Services:
         stop = accept_each(listener, taken)
         try:
             await write(f"{chosen.name} is at 127.0.0.1:{port}; Ctrl-C ends that\n")
-            if command == "open":
-                await _browse(f"http://127.0.0.1:{port}/", hello, say)
-            return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # never
+            with _entrance(f"http://127.0.0.1:{port}/", token) as url:
+                if token:
+                    await write(f"its address with the token is in {url}\n")
+                if command == "open":
+                    await _browse(url, hello, say)
+                return await asyncio.get_running_loop().create_future()  # type: ignore[no-any-return]  # never
         finally:
             stop()
             await joined.close()
@@ -143,6 +166,19 @@ class Services:
             await self._dialer.join(sock, name)
         except XosError as error:
             await say(error.line())
+
+
+@contextlib.contextmanager
+def _entrance(url: str, token: str) -> Iterator[str]:
+    """Yield the address for a browser. Other users see a browser's arguments, so a token goes into a private page that redirects to `url`."""
+    if not token:
+        yield url
+        return
+    target = html.escape(f"{url}?token={quote(token)}")
+    with tempfile.NamedTemporaryFile("w", dir=agent_dir(), prefix="open-", suffix=".html") as page:
+        page.write(f'<!DOCTYPE html>\n<meta http-equiv="refresh" content="0;url={target}">\n<a href="{target}">Open</a>\n')
+        page.flush()
+        yield Path(page.name).absolute().as_uri()
 
 
 async def _browse(url: str, hello: Hello, say: Write) -> None:
