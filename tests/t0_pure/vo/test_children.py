@@ -10,7 +10,7 @@ import pytest
 from kits.vo import NOBODY, ROOT, START, World, proven
 from xtreemos.aem import family
 from xtreemos.aem.course import Course, FlowStep
-from xtreemos.aem.jobspec import Ancestor, JobSpec
+from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec
 from xtreemos.aem.manager.model import BadSubmission
 from xtreemos.aem.manager.signed import sign_submission, verify_submission
 from xtreemos.fabric import jwt
@@ -23,6 +23,8 @@ from xtreemos.vo.model import ISSUES_MAX, Revocation
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import sign_statement
 from xtreemos.vo.x509 import verify_x509
+from xtreemos.xtreemfs import ticket
+from xtreemos.xtreemfs.errors import TicketRefused
 
 A, B, C = (f"j{letter * 12}" for letter in "abc")
 CHECKPOINT = "c" + "a" * 12
@@ -146,8 +148,17 @@ def test_only_a_log_in_with_the_role_frees_the_service_name_of_another(world, lo
     assert run(world.cda.call("release_service", world.caller(login.credentials), {"name": "wiki"})) == {}
 
 
+VOLUMES = {"results": "rw", "data": "ro"}
 PARENT = JobSpec(
-    job=A, vo="demo", user="alice", argv=["make"], where="site==s1 or site==s2", cpus=2, memory_bytes=1 << 30, wall_s=1000
+    job=A,
+    vo="demo",
+    user="alice",
+    argv=["make"],
+    where="site==s1 or site==s2",
+    cpus=2,
+    memory_bytes=1 << 30,
+    wall_s=1000,
+    volumes=VOLUMES,
 )
 
 
@@ -170,6 +181,9 @@ def verified(world, signer, spec, stored_at=0.0):
         ({"where": "site==s1 or site==s2 or site==s3"}, "exceeds the --on"),
         ({"where": "(cpus) or (cpus) and (site==s1 or site==s2)"}, "exceeds the --on"),
         ({"where": "not (site==s1 or site==s2)"}, "exceeds the --on"),
+        ({"volumes": None}, "exceeds the --files"),
+        ({"volumes": {"data": "rw"}}, "exceeds the --files"),
+        ({"volumes": {"home-alice": "ro"}}, "exceeds the --files"),
         ({"cpus": None}, "exceeds the --cpus"),
         ({"memory_bytes": 2 << 30}, "exceeds the --memory"),
         ({"wall_s": None}, "exceeds the --time"),
@@ -186,6 +200,30 @@ def test_a_child_that_is_wider_than_its_parent_is_refused(world, login, changes,
     assert verified(world, login, child_of_parent(world, **changes)).job == B
     with pytest.raises(BadSubmission, match=why):
         verified(world, parent, child_of_parent(world, **changes))
+
+
+def test_a_child_has_its_parents_volumes_or_fewer():
+    def volumes(wish):
+        return family.inherit(msgspec.structs.replace(PARENT, job=B, volumes=wish), family.Parent(PARENT, 1, START), START).volumes
+
+    assert [volumes(None), volumes({"results": "ro"}), volumes({})] == [VOLUMES, {"results": "ro"}, {}]
+    with pytest.raises(BadSpec, match="has --files data:ro,results:rw, and its child cannot have more"):
+        volumes({"data": "rw"})
+
+
+def test_a_job_signs_no_ticket_for_other_volumes_than_its_own(world, login):
+    parent = of_job(world, login, A, limits=family.limits_for(PARENT, START))
+
+    def act(volumes):
+        made = ticket.Ticket("demo", "alice", "n3", START, START + 60, volumes=volumes)
+        record = ticket.sign_ticket(made, parent.credentials.x509, parent.keys.x509)
+        judge = ticket.chain_judge(lambda: world.trust, RevocationSet())
+        return ticket.verify_ticket(record, vo="demo", node="n3", now_s=START, verify_chain=judge).user
+
+    assert act({"data": "ro"}) == "alice"
+    for wider in (None, {"data": "rw"}):
+        with pytest.raises(TicketRefused, match="volumes that it does not have"):
+            act(wider)
 
 
 def test_a_job_gets_no_wider_credentials_by_vouching_for_a_child(world, login):
