@@ -6,6 +6,7 @@ import socket
 import tempfile
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from kits.grid import until
@@ -16,6 +17,7 @@ from xtreemos.foundation.criu import bundle, fitness, wire
 from xtreemos.foundation.criu.wire import VARINT
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd import repair
+from xtreemos.foundation.jobd.model import SAVED_NAME
 
 PY = "/usr/bin/python3"
 WAIT = "\nopen('ready', 'w').close()\nassert input() == 'go'\n"
@@ -225,7 +227,7 @@ for one, _other in (half, half6):
 CONNECTIONS_USED = r"""
 print(sent > 1 << 20, full[1].getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR), full[1].getsockopt(socket.SOL_TCP, 19))
 print(os.get_blocking(full[0].fileno()), os.get_blocking(full[1].fileno()))
-full[0].close()
+full[0].close(); full[1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
 print(len(full[1].makefile('rb').read()) == sent)
 for one, other in (half, half6):
     other.sendall(b'answer')
@@ -266,6 +268,19 @@ def test_a_restored_job_has_its_terminal_and_does_not_run_until_it_is_told_to(ki
     assert "frozen 1" in kit.space.run("cat", f"/sys/fs/cgroup/xtreemos-{kit.tag}/{job}/cgroup.events")
     assert (kit.home / "count").read_text() == counted
     assert finish(client, job).split() == ["go", "True"]
+
+
+def test_forged_streams_are_refused_or_cut_and_do_not_hold_jobd_up(kit, client):
+    images = save(kit, client, "", stdio="pty")
+    saved = msgspec.msgpack.decode((images / SAVED_NAME).read_bytes())
+    for forged in ({"written": -1}, {"past": {"ran_s": float("nan")}}, {"outputs": {1: [0, bytes(3 << 20)]}}):
+        (images / SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved | forged))
+        with pytest.raises(wire.BadImage):
+            restore(kit, client, images, stdio="pty")
+    (images / SAVED_NAME).write_bytes(msgspec.msgpack.encode(saved | {"unread": b"go\n" * 300_000}))
+    job = restore(kit, client, images, stdio="pty")
+    client.call("go", {"job": job})
+    assert collect(client, client.open("attach", {"job": job})).exit["code"] == 0
 
 
 def test_a_signal_right_after_a_restore_reaches_the_program(kit, client):

@@ -26,6 +26,7 @@ from xtreemos.foundation.jobd.model import (
     RESTORE_FOLDER,
     RESTORE_LOG,
     RESTORE_SOCKET,
+    SAVED_BYTES_MAX,
     SAVED_NAME,
     STDERR,
     Saved,
@@ -123,7 +124,10 @@ def _offsets_ns(folder: Path) -> dict[str, int]:
 def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool) -> None:
     """Add the configuration for the images in `folder` to a job's bundle, and let the job's user read them. Raises BadImage, ToolMissing, OSError."""
     try:
-        saved = msgspec.msgpack.decode((folder / SAVED_NAME).read_bytes(), type=Saved)
+        with (folder / SAVED_NAME).open("rb") as file:
+            saved = msgspec.msgpack.decode(file.read(SAVED_BYTES_MAX), type=Saved)
+        if (folder / SAVED_NAME).stat().st_size > SAVED_BYTES_MAX:
+            raise BadImage("the saved job's streams are too long")
     except msgspec.DecodeError as error:
         raise BadImage("the saved job's streams cannot be read") from error
     for path in folder.glob("*.img"):

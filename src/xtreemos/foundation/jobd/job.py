@@ -292,6 +292,7 @@ class Job:
             fds = dict(enumerate([outer[0], *outer]))
             if self.request.restore is None:
                 _set_size(outer[0], self.request.rows, self.request.cols)
+            os.set_blocking(outer[0], False)  # a forged image may have more input than a terminal takes
             unread.type_ahead(outer[0], self._saved.unread)
         self._pipes = {number: os.fstat(fd).st_ino for number, fd in fds.items() if self.request.stdio is not Stdio.PTY or number == STDERR}
         if self.request.stdio is Stdio.SPOOL:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 
@@ -380,13 +380,19 @@ class SaidLeft:
 InitLine = SaidStarted | SaidStopped | SaidContinued | SaidNoExec | SaidNoFolder | SaidUnwell | SaidEnded | SaidLeft
 
 
+SAVED_BYTES_MAX = 16 << 20
+_Seconds = Annotated[float, msgspec.Meta(ge=-1e12, le=1e12)]  # a clock may have been set back
+_Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+_Buffered = Annotated[bytes, msgspec.Meta(max_length=2 << 20)]  # `carried.RING_BYTES`
+
+
 class Past(msgspec.Struct, frozen=True):
     """What a job had behind it when it was saved, on all its nodes together: times in seconds, and what its init had said."""
 
-    ran_s: float = 0.0
-    user_s: float = 0.0
-    system_s: float = 0.0
-    stop_signal: int | None = None
+    ran_s: _Seconds = 0.0
+    user_s: _Seconds = 0.0
+    system_s: _Seconds = 0.0
+    stop_signal: Annotated[int, msgspec.Meta(gt=0, lt=65)] | None = None
     ended: SaidEnded | None = None
     left: tuple[str, ...] = ()
 
@@ -397,14 +403,15 @@ class Saved(msgspec.Struct, frozen=True):
     `pipes`: the inodes of the pipes that were its 0, 1 and 2, by which CRIU's images know them. `written`: bytes of standard input that
     it was given, of which it had not read the last ones, `unread`. `outputs`: by stream, what was not acknowledged, behind its offset.
     `signals`: the number of the last one that it got. `foreground`: the process group that had its terminal, by its number in the job.
+    Another node has written it, so its values are bounded.
     """
 
     past: Past = Past()
-    pipes: dict[int, int] = {}
-    written: int = 0
-    unread: bytes = b""
-    outputs: dict[int, tuple[int, bytes]] = {}
-    signals: int = 0
+    pipes: Annotated[dict[int, int], msgspec.Meta(max_length=3)] = {}
+    written: _Count = 0
+    unread: _Buffered = b""
+    outputs: dict[int, tuple[_Count, _Buffered]] = {}
+    signals: _Count = 0
     foreground: int = 0
 
 
