@@ -97,14 +97,14 @@ def plain(box: Box, work: Path, size_mb: int, rounds: int) -> list[str]:
     return box.inside(["env", f"PATH={Path(tools.criu_path()).parent}:{os.environ['PATH']}", "bash", "-c", script])
 
 
-def ours(name: str, size_mb: int, rounds: int) -> list[str]:
+def ours(name: str, size_mb: int, rounds: int, python: str = sys.executable) -> list[str]:
     """Return the command that moves a ticker between the nodes of a lab."""
     script = f"""
         xos run --node n2 -- python3 -c '{TICKER}' {size_mb} </dev/null & read go
         job=$(xos ps | awk 'NR==2 {{print $1}}')
         for n in $(seq {rounds}); do xos migrate $job >/dev/null; kill -USR1 $!; read go; done
         kill $!; wait"""
-    return [sys.executable, "-m", "xtreemos.lab.enter", "--name", name, "n1", "--user", "alice", "--", "bash", "-c", script]
+    return [python, "-m", "xtreemos.lab.enter", "--name", name, "n1", "--user", "alice", "--", "bash", "-c", script]
 
 
 def main() -> None:

@@ -1,4 +1,4 @@
-"""This version beside the released one: what a start of `true` costs its node in CPU time, and how long 1 GiB takes through pipes.
+"""This version beside a released one: the cost of a start of `true`, the pause of a move, and the time of 1 GiB through pipes.
 
 Each version has a lab; they take turns. All that the node's cgroup uses counts, also for sandboxes that are prepared for later.
 """
@@ -15,10 +15,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+import moves
 from xtreemos.lab import groups
 
 ROOT = Path(__file__).resolve().parents[1]
-RELEASED = "8ca72deb"
+FIRST, NEWEST = "8ca72deb", "e7f427b9"
+MOVES = 4
+MOVE = "pause of a move"
 STARTS = 100
 GIB = "dd if=/dev/zero bs=1M count=1024 status=none"
 SINK = "dd of=/dev/null bs=1M status=none"
@@ -56,8 +59,22 @@ def pipe_ms(script: str, checkout: Path, name: str) -> float:
     return (time.perf_counter() - between - (between - began)) * 1000
 
 
+def wait_ms(options: str, checkout: Path, name: str) -> float:
+    """Return how long a start takes for its user."""
+    return pipe_ms(f"for n in $(seq {STARTS}); do xos run --node n2 {options} -- true; done", checkout, name) / STARTS
+
+
+def pause_ms(checkout: Path, name: str) -> float:
+    """Return how long an idle Python program stands still when it moves, by its own clock."""
+    with moves.mover(moves.ours(name, 0, MOVES, python=str(checkout / ".venv/bin/python")), MOVES) as pauses:
+        return statistics.median(pauses) * 1000
+
+
 MEASURES: dict[str, Callable[[Path, str], float]] = {
     "CPU time of a start": start_ms,
+    "time of a start": partial(wait_ms, ""),
+    "time of a start in a new sandbox": partial(wait_ms, "--memory 1G"),
+    MOVE: pause_ms,
     "1 GiB to a program": partial(pipe_ms, f"{GIB} | {RUN} {SINK}"),
     "1 GiB from a program": partial(pipe_ms, f"{RUN} {GIB} | {SINK}"),
     "1 GiB there and back": partial(pipe_ms, f"{GIB} | {RUN} cat | {SINK}"),
@@ -68,15 +85,17 @@ def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    rounds = parser.parse_args().rounds
-    released = Path(subprocess.run([ROOT / "tools/released.sh", RELEASED], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
+    parser.add_argument("--release", choices=(FIRST, NEWEST), default=NEWEST)
+    chosen = parser.parse_args()
+    rounds, measures = chosen.rounds, {title: one for title, one in MEASURES.items() if (title, chosen.release) != (MOVE, FIRST)}
+    released = Path(subprocess.run([ROOT / "tools/released.sh", chosen.release], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     labs = {f"cpu{os.getpid()}-ours": ROOT, f"cpu{os.getpid()}-released": released}
     with contextlib.ExitStack() as stack:
         for name, checkout in labs.items():
             stack.callback(lab, checkout, name, "down")
             lab(checkout, name, "up", "--nodes", "2", "--core", "1")
-        print("| | XtreemOS | released | Ratio |\n|---|---|---|---|")
-        for title, measure in MEASURES.items():
+        print(f"| | XtreemOS | {chosen.release} | Ratio |\n|---|---|---|---|")
+        for title, measure in measures.items():
             samples = [[measure(checkout, name) for name, checkout in labs.items()] for _ in range(1 + rounds)][1:]
             ours, theirs = map(statistics.median, zip(*samples, strict=True))
             print(f"| {title} | {ours:,.1f} ms | {theirs:,.1f} ms | {ours / theirs:.2f} |", flush=True)
