@@ -116,10 +116,10 @@ def run_in(grid: Grid, node: str, kit: str, given: msgspec.Struct, timeout_s: fl
     return msgspec.json.decode(done.stdout)
 
 
-def ticket_of(issued: Issued, node: str) -> bytes:
-    """Return a log-in's ticket for a node."""
+def ticket_of(issued: Issued, node: str, **limits: Any) -> bytes:
+    """Return a log-in's ticket for a node; `limits` are further fields of it."""
     made = issued.credentials
-    return sign_ticket(Ticket(made.vo, made.name, node, int(time.time()), made.expires_at), made.x509, issued.keys.x509)
+    return sign_ticket(Ticket(made.vo, made.name, node, int(time.time()), made.expires_at, **limits), made.x509, issued.keys.x509)
 
 
 def ask_for_job(job: str, node: str, **word: bytes) -> tuple[SessionKeys, dict[str, Any]]:
@@ -203,7 +203,7 @@ class Callers:
             await self._cda(
                 "member", "claim_service", {"name": f"{methods.SERVICE}-{caller}", "port": 1, "share": "owner", "job": ""}
             )
-        self.tickets = {caller: ticket_of(self.issued[caller], "n2") for caller in ("guest", "member", "other", "admin")}
+        self.tickets = {caller: ticket_of(self.issued[caller], "n2") for caller in ("guest", "member", "other")}
         scene.ticket_for_core = ticket_of(self.issued["member"], "n1")
         self.fabrics["core"] = await connect_fabric("n1", self.demo, self.issued["core"], load_vo(KEYS), wait_s=ANSWER_S)
         for caller, user in (("adminjob", "alice"), ("job", scene.member)):
@@ -289,6 +289,7 @@ class Callers:
     async def _manager(self, caller: str, method: str, params: Any) -> Any:
         fabric = await self._fabric(caller)
         user = self.scene.member if caller in ("node", "core") else self.issued[caller].credentials.name
+        user = manager.SYSTEM if caller == "core" and method in ("placed", "moving") else user
         issued = self.issued[caller]  # whatever its roles, it claims the administrator's
         claim = sign_statement(role.DOMAIN, msgspec.msgpack.encode(int(time.time())), issued.credentials.x509, issued.keys.x509)
         asked = manager.encode(manager.Query(method=method, params=params, role=claim))
@@ -349,6 +350,7 @@ class Callers:
 
     async def open_mounts(self) -> None:
         """Give each caller a session with the MRC, as a mount process has one, and look the member's files up."""
+        self.tickets["admin"] = ticket_of(self.issued["admin"], "n2", volumes={methods.VOLUME: "rw"}, admin=True)
         for caller in methods.CALLERS[1:]:
             node = self.issued["core" if caller == "core" else "node"]
             self.mounts[caller] = Client(await connect(self.demo, self._records["mrc.n1"]["address"], node))

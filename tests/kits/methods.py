@@ -64,6 +64,7 @@ REFUSALS = {
     "V": "volume-unknown",
     "W": "no-checkpoint",
     "X": "not-connected",  # the server has refused the connection itself
+    "Y": "usage",  # for this caller there is no such method
 }
 """Error codes by their letter in a cell."""
 
@@ -167,7 +168,7 @@ XOSD = (
     Row("relay.line",           "F F F F F F F + +"),
     Row("relay.list",           "F + + + F + F F F"),
     Row("relay.open",           "F + + + + + + + +", lambda s: {"node": "nowhere", "door": "rpc"}, then="no-connection: no line"),
-    Row("files.delegate",       "F T + T F T F F F", lambda s: {"ticket": s.ticket_for_core}),
+    Row("files.delegate",       "F T + T + T T F F", lambda s: {"ticket": s.ticket_for_core}),
     Row("files.ask",            "F + + + F + F F F", lambda s: {"method": "volumes"}),
     Row("seat.take",            "F + + + F + F F F", then="usage: is no uid"),
     Row("run.carry",            "F + + + + + + F F"),
@@ -207,6 +208,7 @@ XOSD = (
     Row("service.find",         "F 0 + + F + F + +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": SERVICE, **{key: s.asked_for_job[key] for key in ("job", "submission")}}),
     Row("service.connect",      "F N + P F P F + B", lambda s: {"name": SERVICE, **s.answers["service.proof"]}, then="try-later: has not opened port"),
+    Row("files.roots",          "F + + + F + F F F", waits=True),
     Row("files.leave",          "F + + + F + F F F"),
 )
 """The node daemon's TLS port. The guest connects as a member of their own VO."""
@@ -263,12 +265,15 @@ MANAGER = (
     Row("service",              "X 0 + 0 + 0 0 P +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("submission",           "X 0 + 0 + 0 0 P +", _job, shows=_job_id),
     Row("kill",                 "X J + J + + J P +", lambda s: {"job": s.job, "signal": int(signal.SIGCONT)}),
+    Row("placed",               "X Y Y Y Y Y Y P +", lambda s: {"claims": [[s.member, "n1"]]}),
+    Row("moving",               "X Y Y Y Y Y Y P +", lambda s: {"job": s.job, "node": "n1", "target": ""}),
 )
-"""The manager of detached jobs, over NATS. Users ask in their own name, nodes in the member's."""
+"""The manager of detached jobs, over NATS. Users ask in their own name, nodes in the member's; the core node asks about placements as `system`."""
 
 SUBJECTS = (
     _sent("jobs.submit.bob.x",    "X P + P + P P P +"),
     _sent("jobs.q.bob.x",         "X P + P + P P P +"),
+    _sent("jobs.q.system.x",      "X P P P P P P P +"),
     _sent("cda.user.bob.x",       "X P + P + P P P +"),
     _sent("cda.node.n2.x",        "X P P P P P P + +"),
     _sent("nodes.query",          "X 0 + + + + + + +"),
@@ -300,7 +305,7 @@ LOGS = (
 
 MRC = (
     Row("mrc.session",          "P + + + + + + + +", lambda s: p.OpenSession(os.urandom(16).hex())),
-    Row("mrc.act",              "P P + P + + + P P", lambda s: p.Act(s.ticket, s.volume)),
+    Row("mrc.act",              "P P + P + + P P P", lambda s: p.Act(s.ticket, s.volume)),
     Row("mrc.renew",            "P I + I I I I I I", lambda s: p.Renew(s.members_session)),
     Row("mrc.names",            "P + + + + + + + +", lambda s: p.Names(())),
     Row("mrc.numbers",          "P + + + + + + + +", lambda s: p.Numbers((("u", s.member),))),
@@ -335,27 +340,27 @@ MRC = (
     Row("mrc.releases",         "P 0 + 0 + 0 0 0 0", lambda s: p.Releases((p.Release(s.file, 0, update=_update(s)),)), leased=True, shows=lambda s: "[0]"),
     Row("mrc.files",            "P E + E + E E E E", lambda s: protocol_ahead.AskFiles(s.who, s.file, 1), shows=lambda s: str(s.file)),
     Row("mrc.ahead",            "P E + E + E E E E", lambda s: protocol_ahead.AskAhead(s.who, s.root)),
-    Row("mrc.mkvol",            "P P + + + + + P P", lambda s: p.MakeVolume(s.who, f"of-{s.caller}", "shared", 0o700)),
-    Row("mrc.volstat",          "P V + 0 + + + 0 0", lambda s: p.VolumeStat(s.who, VOLUME), shows=lambda s: s.member),
+    Row("mrc.mkvol",            "P P + + + E + P P", lambda s: p.MakeVolume(s.who, f"of-{s.caller}", "shared", 0o700)),
+    Row("mrc.volstat",          "P V + 0 + + 0 0 0", lambda s: p.VolumeStat(s.who, VOLUME), shows=lambda s: s.member),
     Row("mrc.ownonlyat",        "P 0 + 0 + 0 0 0 0", lambda s: protocol_repair.OnlyAt(s.who, "n1"), shows=lambda s: "[2,"),
-    Row("mrc.events",           "P P + P + + + P P", lambda s: p.Follow(s.who, VOLUME, 0)),
-    Row("mrc.setquota",         "P P + P + + + P P", lambda s: p.SetQuota(s.who, VOLUME, "", 0, 0)),
-    Row("mrc.setahead",         "P P + P + + + P P", lambda s: protocol_ahead.SetAhead(s.who, VOLUME, True)),
-    Row("mrc.setcopies",        "P P + P + + + P P", lambda s: protocol_copies.SetCopies(s.who, VOLUME, 1)),
-    Row("mrc.setverify",        "P P + P + + + P P", lambda s: p.SetVerify(s.who, VOLUME, False)),
-    Row("mrc.setnights",        "P P + P + + + P P", lambda s: protocol_snapshots.SetNights(s.who, VOLUME, 0)),
-    Row("mrc.snapshot",         "P P + P + + + P P", lambda s: protocol_snapshots.MakeSnapshot(s.who, VOLUME, f"of-{s.caller}")),
-    Row("mrc.snapshots",        "P E + P + + + P P", lambda s: protocol_snapshots.ListSnapshots(s.who, VOLUME)),
-    Row("mrc.rmsnapshot",       "P P + P + + + P P", lambda s: protocol_snapshots.RemoveSnapshot(s.who, VOLUME, "none"), then="ENOENT"),
-    Row("mrc.rmvol",            "P P + P + + + P P", lambda s: p.RemoveVolume(s.who, VOLUME), then="ENOTEMPTY"),
-    Row("mrc.share",            "P P P P P + + P P", lambda s: p.ShareVolume(s.who, VOLUME, "phys", "")),
-    Row("mrc.status",           "P P P P P + + P P", lambda s: p.Status(s.who)),
-    Row("mrc.onlyat",           "P P P P P + + P P", lambda s: protocol_repair.OnlyAt(s.who, "n1")),
+    Row("mrc.events",           "P P + P + + P P P", lambda s: p.Follow(s.who, VOLUME, 0)),
+    Row("mrc.setquota",         "P P + P + + P P P", lambda s: p.SetQuota(s.who, VOLUME, "", 0, 0)),
+    Row("mrc.setahead",         "P P + P + + P P P", lambda s: protocol_ahead.SetAhead(s.who, VOLUME, True)),
+    Row("mrc.setcopies",        "P P + P + + P P P", lambda s: protocol_copies.SetCopies(s.who, VOLUME, 1)),
+    Row("mrc.setverify",        "P P + P + + P P P", lambda s: p.SetVerify(s.who, VOLUME, False)),
+    Row("mrc.setnights",        "P P + P + + P P P", lambda s: protocol_snapshots.SetNights(s.who, VOLUME, 0)),
+    Row("mrc.snapshot",         "P P + P + + P P P", lambda s: protocol_snapshots.MakeSnapshot(s.who, VOLUME, f"of-{s.caller}")),
+    Row("mrc.snapshots",        "P E + P + + P P P", lambda s: protocol_snapshots.ListSnapshots(s.who, VOLUME)),
+    Row("mrc.rmsnapshot",       "P P + P + + P P P", lambda s: protocol_snapshots.RemoveSnapshot(s.who, VOLUME, "none"), then="ENOENT"),
+    Row("mrc.rmvol",            "P P + P + + P P P", lambda s: p.RemoveVolume(s.who, VOLUME), then="ENOTEMPTY"),
+    Row("mrc.share",            "P P P P P + P P P", lambda s: p.ShareVolume(s.who, VOLUME, "phys", "")),
+    Row("mrc.status",           "P P P P P + P P P", lambda s: p.Status(s.who)),
+    Row("mrc.onlyat",           "P P P P P + P P P", lambda s: protocol_repair.OnlyAt(s.who, "n1")),
     Row("mrc.follow",           "P P P P P P P P +", _follow, then="try-later: different versions"),
     Row("mrc.alone",            "P P P P P P P P P", lambda s: protocol_standby.Alone()),
     Row("mrc.bye",              "P I + I I I I I I", lambda s: p.Bye(s.members_session)),
 )
-"""The metadata server. It serves nodes only, so users and jobs are the node that shows their ticket; `node` and `core` show none."""
+"""The metadata server. It serves nodes only, so users and jobs are the node that shows their ticket; `admin` has an administrator's for the member's volume, `node` and `core` show none."""
 
 MRC_DIRECTLY = (
     Row("mrc.names",            "P X P P P P P + +", lambda s: p.Names(())),
@@ -395,6 +400,8 @@ XOSD_SOCKET = (
     Row("trust",                "+ X X"),
     Row("move_away",            "+ X X", lambda s: {"vo": "phys"}),
     Row("audit.noted",          "+ X X", lambda s: {"vo": "demo"}),
+    Row("files.placed",         "+ X X", lambda s: {"vo": "demo", "question": {"claims": []}}),
+    Row("files.mounted",        "+ X X", lambda s: {"vo": "demo", "user": s.member}),
     Row("vo.backup",            "+ X X", lambda s: {"vo": "demo"}),
     *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change")),
     *(Row(method, "+ X X", lambda s: {"vo": "No name"}, then="bad-name") for method in ("vo.create", "vo.joined", "vo.recover", "vo.renew", "leave")),

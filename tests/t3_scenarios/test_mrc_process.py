@@ -206,12 +206,12 @@ class Tls:
         for node in ("n1", "n2", "n3"):
             self.grid.certify(node, folder / "credentials" / node, core=node == "n1")
 
-    def ticket(self, user, node, roles=("member",), *, life_s=600, job=""):
+    def ticket(self, user, node, roles=("member",), *, life_s=600, job="", **limits):
         now = int(time.time())
         session = Session(sid="ab" * 16, user=user, created_at=now, ends_at=now + 3600, expires_at=now + 3600, roles=roles)
         keys = SessionKeys.fresh()
         credentials = self.grid._issuer.issue_user(session, keys.public(), serial=1000, now=now)
-        return sign_ticket(Ticket("demo", user, node, now, now + life_s, job), credentials.x509, keys.x509)
+        return sign_ticket(Ticket("demo", user, node, now, now + life_s, job, **limits), credentials.x509, keys.x509)
 
     async def client(self, node, ticket=b"", folder="credentials"):
         identity = load_identity(self.folder / folder / node)
@@ -257,7 +257,9 @@ def test_over_tls_a_node_acts_for_those_who_gave_it_a_ticket_and_for_nobody_else
         with pytest.raises(RemoteError, match="does not own"):
             await bob.act(tls.ticket("bob", "n3"), root_of=volume.id)
         admin = await tls.client("n3", tls.ticket("carol", "n3", ("admin", "member")))
-        await admin.act(tls.ticket("carol", "n3", ("admin", "member")), root_of=volume.id)
+        with pytest.raises(RemoteError, match="carol does not own"):
+            await admin.act(tls.ticket("carol", "n3", ("admin", "member")), root_of=volume.id)
+        await admin.act(tls.ticket("carol", "n3", ("admin", "member"), volumes={"vol": "rw"}, admin=True), root_of=volume.id)
         with pytest.raises(RemoteError, match="another node"):
             await bob.call("mrc.session", protocol.OpenSession(good.id))
         refusals = mrc.audited()
@@ -269,7 +271,7 @@ def test_over_tls_a_node_acts_for_those_who_gave_it_a_ticket_and_for_nobody_else
     with_tls(tmp_path, use)
 
 
-def test_a_detached_job_works_on_its_files_on_any_node_until_its_ticket_is_over(tmp_path):
+def test_a_detached_job_works_on_its_files_until_its_ticket_is_over(tmp_path):
     async def begun(tls, life_s):
         """Have a job make a file; None if its ticket ended before, for the machine stood still."""
         ticket = tls.ticket("alice", "*", life_s=life_s, job="jaaaaaaaaaaaa")

@@ -48,7 +48,9 @@ class Place:
     vo: str
     run: Path
     agent: Path | None = None
-    """Socket of the caller's session, for a user who is logged in to the VO and has no account of the grid on this machine."""
+    """Socket of the caller's session, for a user who is logged in to the VO."""
+    is_mounted: bool = True
+    """Whether the caller can enter the VO's files on this machine: as root, or with an account of the grid."""
 
     @property
     def mountpoint(self) -> Path:
@@ -87,7 +89,7 @@ class Place:
 def choose(vo: str | None) -> Place:
     """Return the place of the VO that is meant: the option, the job's, the account's, the session's, or the only one here.
 
-    Accounts of the grid and root ask this machine's mount process, others their session.
+    A user who is logged in asks through the session, which adds an administrator's ticket. Root and others ask this machine's mount process.
 
     Raises:
         UsageError: there are several, or none. Unreachable: this machine has no files of that VO, and nobody is logged in to it.
@@ -102,11 +104,11 @@ def choose(vo: str | None) -> Place:
             raise UsageError(f"this machine is in several VOs: {', '.join(here)}", "say which with --vo")
         named = here[0]
     place = Place(check_vo(named), folder / named)
-    if named in here and (os.geteuid() == 0 or _of_account([named])):
+    if named in here and os.geteuid() == 0:
         return place
     agent = context.agent_socket(named)
     if agent.exists():
-        return replace(place, agent=agent)
+        return replace(place, agent=agent, is_mounted=named in here and bool(_of_account([named])))
     if named not in here:
         raise Unreachable(
             f"the files of VO {named} are not on this machine", f"log in (xos login USER@{named}), or use a node of that VO"
@@ -136,6 +138,12 @@ async def ask(vo: str | None, method: str, **params: Any) -> Any:
     if "name" in params:
         vo, params["name"] = volume(vo, params["name"])
     return await choose(vo).ask(method, params)
+
+
+async def tell_mounted(vo: str, user: str) -> None:
+    """Tell this machine's xosd of a new mount as root; returns when an administrator's ticket for it has arrived, if there is one."""
+    with contextlib.closing(await rpc.connect_unix(context.node_paths().admin_socket)) as peer:
+        await peer.call("files.mounted", {"vo": vo, "user": user}, timeout_s=CALL_S)
 
 
 def _of_account(here: list[str]) -> str | None:

@@ -64,6 +64,7 @@ async def _choose(vo: str | None, volume: str, *, root: bool, owner: str | None)
 def _check_root(record: mounts.Record) -> None:
     """End a mount as root again unless the metadata server says that its user may have it."""
     try:
+        context.run(fs_desk.tell_mounted(record.vo, record.owner))
         _ask_root(record)
     except BaseException:
         asyncio.run(mounts.end(context.node_paths(), record, lazy=True, tell=lambda _left: None))

@@ -36,7 +36,7 @@ def place_of(vo: str | None, words: str, *, follow: bool = False) -> Path:
         return path
     volume, _colon, inside = words.partition(":")
     place = fs_desk.choose(vo)
-    if place.agent is not None:
+    if not place.is_mounted:
         raise PermissionRefused(
             f"the files of VO {place.vo} cannot be entered from this account",
             "copy by scp or rsync to a node: see `xos ssh-config`",

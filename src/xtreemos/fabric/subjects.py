@@ -104,6 +104,11 @@ AILMENT = "ailment"
 AILMENT_FILTER = f"cda.*.*.{AILMENT}"
 
 
+MOVING = "moving"
+"""The method by which a node tells the manager of detached jobs where one of its jobs is about to move."""
+MOVING_FILTER = f"cda.node.*.{MOVING}"
+
+
 def beat(name: str) -> str:
     """Heartbeats of one node."""
     return f"beat.{token(name)}"

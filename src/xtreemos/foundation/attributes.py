@@ -21,6 +21,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "runtimes": "words", "tags": "words", "load": "count", "memory_free": "bytes", "disk_free": "bytes", "users": "words", "reachable": "switch",
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "reservations": "words", "part_addresses": "word",
+    "file_scopes": "switch",
 }  # fmt: skip
 BARE_BYTES_MIN: Final = 1 << 20
 """Nobody asks for fewer bytes than this: a number below it lacks its unit."""

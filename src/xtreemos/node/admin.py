@@ -30,6 +30,8 @@ from xtreemos.node.core import growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.files import servers
 from xtreemos.node.files.directory import DirService, names_of
+from xtreemos.node.files.placed import Placed
+from xtreemos.node.files.roots import RootMounts
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.scratch import Scratch
@@ -70,6 +72,8 @@ class Daemon(moving.Daemon, Protocol):
     policy: NodePolicy
     files: servers.Files
     dir: DirService
+    placed: Placed
+    root_mounts: RootMounts
     moving: Moving
     moves: MoveService
     calling: dict[str, Calling]
@@ -106,6 +110,7 @@ class Admin:
         }
         table = {name: after(self._wait_opened, handler) for name, handler in of_vos.items()}
         table |= {"status": self._status, **self.node.dir.local_methods()}
+        table |= {"files.placed": self.node.placed.ask, "files.mounted": self.node.root_mounts.begun}
         return {name: guarded(root, handler) for name, handler in table.items()}
 
     async def _wait_opened(self) -> None:

@@ -41,7 +41,7 @@ from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import ServerConfig
 from xtreemos.fabric.rpc import Handler, Peer, Server, ServerCall
 from xtreemos.fabric.sysaccount import SystemAccount
-from xtreemos.foundation import carrying, clocks
+from xtreemos.foundation import carrying, clocks, filescope
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups
@@ -62,6 +62,8 @@ from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.files.binds import place_of, unbind_all
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.home_rule import HomeRule, folder_homes
+from xtreemos.node.files.placed import Placed
+from xtreemos.node.files.roots import RootMounts
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.jobs import addressing, orphans, queries
@@ -157,6 +159,7 @@ class Xosd:
         self.ssh = SshDoors(self.paths, self.config.name, self._take_net, self._give_net)
         self.files = Files(self.paths, self.config.name, self.accounts.uid_for)
         self.dir = DirService(self.vos, self.config.name, self._relays, stores_by_relay=self.config.stores_by_relay)
+        self.placed, self.root_mounts = Placed(self.vos), RootMounts(self.paths)
         self.delegate = folder_homes(self.policy, self.accounts.uid_for)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
         if self.config.files == "grid":
@@ -239,6 +242,7 @@ class Xosd:
         own = {"users": users, "tags": read_tags(self.paths.private / "tags"), "reachable": not self._is_shut(vo), "clock_off": clock_off_s}
         network: dict[str, Any] = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
         network |= {"serves": self.nets is not None, PARTS_FACT: self.jobs.ranges.parts}
+        own[filescope.FACT] = self.config.files == "grid"
         own[holds.FACT] = list(self.reservations.labels(vo))
         return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(vo), "trees": True}
 
@@ -628,6 +632,7 @@ class Xosd:
             "dir.put": guarded(node, self.dir.put_remote),
             "files.delegate": guarded(user, self.reaching.keeping_tickets(self.delegate)),
             "files.ask": guarded(user, self.files.ask),
+            "files.roots": guarded(user, self.root_mounts.serve),
             "files.leave": guarded(user, self.home_rule.leave),
             "job.stat": guarded(user, self.samples.stat),
             "seat.take": guarded(user, self.seats.take),

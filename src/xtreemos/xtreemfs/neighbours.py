@@ -27,7 +27,7 @@ from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.housekeeping import Housekeeping
 from xtreemos.xtreemfs.model import Share, VolumeRecord
-from xtreemos.xtreemfs.ticket import ANY_NODE, Holder, chain_judge, peek_ticket, verify_ticket
+from xtreemos.xtreemfs.ticket import Holder, chain_judge, peek_ticket, verify_ticket
 from xtreemos.xtreemfs.withdrawals import Withdrawals
 
 log = logging.getLogger(__name__)
@@ -178,8 +178,10 @@ class Neighbours:
         found = self._known.get(ticket.vo)
         if not shared or found is None:
             raise TicketRefused(f"VO {self._directory.vo} shares no volume with VO {ticket.vo[:64]}", "see `xos fs shares`")
-        if ticket.node == ANY_NODE:
+        if ticket.job:
             raise TicketRefused("the ticket of a detached job is good in its own VO only", "log in on that node")
+        if ticket.volumes is not None:
+            raise TicketRefused("a ticket that names volumes is good in its own VO only")
         if ticket.user not in found.directory.state.members:
             raise TicketRefused(f"VO {ticket.vo} has no active member {ticket.user[:64]}")
         judge = chain_judge(found.store.trust, found.withdrawals.known)

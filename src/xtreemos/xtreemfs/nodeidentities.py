@@ -74,10 +74,10 @@ class NodeIdentities:
         return ticket.user
 
     def _add(self, ticket: Ticket, record: bytes) -> None:
-        """Keep the newest of each session and of each job, the longest-lived last; of too many those that are over go first."""
+        """Keep the newest of each session and purpose, and of each job, the longest-lived last; of too many those that are over go first."""
         now, whose = self._clock(), _origin(ticket, record)
         rows = [row for row in self._tickets.get(ticket.user, []) if _origin(*row) != whose]
-        rows = sorted([*rows, (ticket, record)], key=lambda row: (row[0].expires_at > now, not row[0].job, row[0].expires_at))
+        rows = sorted([*rows, (ticket, record)], key=lambda row: _rank(row[0], now))
         self._tickets[ticket.user] = rows[-USER_TICKETS_MAX:]
 
     def _load(self) -> None:
@@ -102,12 +102,12 @@ class NodeIdentities:
     def is_last(self, user: str, sid: str) -> bool:
         """Whether a session of a user is all that lets this node act for them; `sid` "" stands for all that does."""
         now = self._clock()
-        return not sid or all(row[0].expires_at <= now or _origin(*row) == ("", sid) for row in self._tickets.get(user, []))
+        return not sid or all(row[0].expires_at <= now or _origin(*row)[:2] == ("", sid) for row in self._tickets.get(user, []))
 
     def drop(self, user: str, sid: str) -> None:
         """Forget the ticket of a session that ends; `sid` "": all tickets of the user."""
         rows = self._tickets.get(user, [])
-        self._tickets[user] = [row for row in rows if sid and _origin(*row) != ("", sid)]
+        self._tickets[user] = [row for row in rows if sid and _origin(*row)[:2] != ("", sid)]
         self._outdated.setdefault(user, False)
         self._write_outdated()
 
@@ -127,7 +127,7 @@ class NodeIdentities:
         self._outdated.pop(user, None)
 
     async def tickets(self, uid: int) -> Sequence[bytes]:
-        """Return the tickets of whoever works here as `uid`: first those of log-ins, then of jobs, each the longest-lived first."""
+        """Return the tickets of whoever works here as `uid`: see `_rank`, the best first."""
         user = self.name_of("u", uid) or ""
         now = self._clock()
         held = self._tickets.get(user, []) if "@" not in user else self._of_guest(user)
@@ -158,7 +158,7 @@ class NodeIdentities:
             changed_ns = path.stat().st_mtime_ns
             seen, rows = self._guests.get(name, (0, []))
             if seen != changed_ns:
-                rows = [row for row in read_tickets(path) if not row[0].job]
+                rows = [row for row in read_tickets(path) if not row[0].job and row[0].volumes is None]
                 self._guests[name] = (changed_ns, rows)
         except FileNotFoundError:
             return []
@@ -269,9 +269,14 @@ def read_tickets(path: Path) -> list[tuple[Ticket, bytes]]:
     return rows
 
 
-def _origin(ticket: Ticket, record: bytes) -> tuple[str, str]:
-    """Return the job, or the session, that a ticket is for. Raises TicketRefused if that cannot be read."""
-    return (ticket.job, "") if ticket.job else ("", session_behind(record)[0])
+def _rank(ticket: Ticket, now: float) -> tuple[bool, bool, bool, bool, int]:
+    """Order tickets, the best last: those of jobs, of log-ins for some volumes, for all volumes, of administrators; each by its end."""
+    return ticket.expires_at > now, ticket.admin, not ticket.job, ticket.volumes is None, ticket.expires_at
+
+
+def _origin(ticket: Ticket, record: bytes) -> tuple[str, str, str]:
+    """Return the job, or the session and the purpose, that a ticket is for. Raises TicketRefused if that cannot be read."""
+    return (ticket.job, "", "") if ticket.job else ("", session_behind(record)[0], ticket.purpose)
 
 
 def _is_revoked(ticket: Ticket, record: bytes, revoked: RevocationSet) -> bool:

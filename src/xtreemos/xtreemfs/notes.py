@@ -17,6 +17,7 @@ from typing import Final
 import msgspec
 
 TAIL_BYTES: Final = 4096
+CHECKPOINT_SNAPSHOTS: Final = "checkpoint-"
 COPIED_BYTES: Final = 8 << 20
 """Old bytes of larger files are left to a snapshot, if one can be made."""
 
@@ -87,7 +88,7 @@ def bytes_name(segment: int, writer: str) -> str:
 
 def snapshot_prefix(line: str) -> str:
     """Return how the names of snapshots for a line begin; the segment's number and "-" come next."""
-    return f"checkpoint-{line}-"
+    return f"{CHECKPOINT_SNAPSHOTS}{line}-"
 
 
 class Then:

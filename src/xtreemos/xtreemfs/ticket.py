@@ -2,7 +2,8 @@
 
 A ticket is a signed statement (`vo.statement`) under the domain `xos-files-v1|`; its body is the encoded `Ticket`. An MRC checks
 the signature, the chain, revocation, and that the TLS peer is the node named. A ticket for one detached job names any node (`*`),
-since its manager chooses: it outlives the log-out, and ends when its user or the session that signed it is revoked.
+since its manager chooses: it outlives the log-out, and counts only where the manager has placed a job of its user (`mrc.placements`).
+Only an administrator's ticket carries a role.
 
 Pure: the clock's reading and the judge of chains come in.
 """
@@ -17,7 +18,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation.filescope import Scope, is_within
+from xtreemos.foundation import filescope
+from xtreemos.foundation.filescope import Scope
+from xtreemos.foundation.placed import Claim
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.limits import limits_of
@@ -32,6 +35,11 @@ ANY_NODE = "*"
 RECORD_BYTES_MAX = 16 * 1024
 JOB_LIFE_S = JOB_S_MAX
 """A detached job that lives longer loses its files; its user submits it again or logs in on its node."""
+
+NODE_LIFE_S = 600
+"""Of the ticket for a node that runs a foreground program or an ssh session; the agent renews it meanwhile."""
+ADMIN_LIFE_S = 300
+MEMBER = frozenset({"member"})
 
 FIRST_FIELDS = 6  # of a ticket: those that every version knows
 SESSIONS_KEPT = 256
@@ -56,6 +64,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     """What is signed. Times in seconds since 1970; `job` is empty for a session's ticket, which ends with its certificate.
 
     `volumes` limits the ticket to a file scope. It is encoded only if it is set, and older versions refuse a ticket that has it.
+    `admin` makes it an administrator's ticket, which has the signer's roles for the one volume in `volumes`, or for none.
     """
 
     vo: str
@@ -65,10 +74,16 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     expires_at: int
     job: str = ""
     volumes: Scope | None = None
+    admin: bool = False
+
+    @property
+    def purpose(self) -> str:
+        """What tells the tickets of one session for one node apart; "" for the one without a limit."""
+        return "" if self.volumes is None else f"{'admin' if self.admin else 'files'} {filescope.text_of(self.volumes)}"
 
 
 class Holder(msgspec.Struct, frozen=True):
-    """A ticket that was checked: on whose behalf, until when."""
+    """A ticket that was checked: on whose behalf, until when, and for which volumes. With `claim` it counts only if the manager confirms that."""
 
     user: str
     vo: str
@@ -76,6 +91,8 @@ class Holder(msgspec.Struct, frozen=True):
     expires_at: int
     sid: str
     job: str = ""
+    volumes: Scope | None = None
+    claim: Claim | None = None
 
 
 def sign_ticket(ticket: Ticket, chain_der: Sequence[bytes], key: ec.EllipticCurvePrivateKey) -> bytes:
@@ -125,17 +142,26 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
     check_signature(opened, DOMAIN, what="ticket", refuse=TicketRefused)
     if caller.kind != "user" or (caller.vo, caller.name) != (ticket.vo, ticket.user):
         raise TicketRefused(f"{caller} signed a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
-    if (limits := limits_of(caller)) and not is_within(ticket.volumes, limits.volumes):
+    if (limits := limits_of(caller)) and not filescope.is_within(ticket.volumes, limits.volumes):
         raise TicketRefused(f"job {caller.job} signed a ticket for volumes that it does not have")
     if ticket.vo != vo:
         raise TicketRefused(f"the ticket is not for VO {vo} but for {ticket.vo[:64]}")
     if ticket.node != node and not (ticket.node == ANY_NODE and ticket.job):
         raise TicketRefused(f"the ticket of {caller} is for node {ticket.node[:64]}, not {node}", "the user must log in there")
-    last = ticket.issued_at + JOB_LIFE_S if ticket.job else ends_at
+    if ticket.admin and (caller.job or ticket.job or ticket.volumes is None or len(ticket.volumes) > 1):
+        raise TicketRefused("an administrator's ticket is made by a log-in, for one node and one volume")
+    last = (
+        ticket.issued_at + JOB_LIFE_S if ticket.job else min(ends_at, ticket.issued_at + ADMIN_LIFE_S) if ticket.admin else ends_at
+    )
     expires_at = min(ticket.expires_at, last)
     if now_s >= expires_at:
         raise TicketRefused(f"the ticket of {caller} has expired", "run the program again, or log in again")
-    return Holder(caller.name, caller.vo, caller.roles, expires_at, caller.sid, ticket.job)
+    if ticket.admin:
+        return Holder(caller.name, caller.vo, caller.roles, expires_at, caller.sid, volumes=ticket.volumes)
+    claim = Claim(caller.name, node, is_child=ticket.job == caller.job) if ticket.job else None
+    return Holder(
+        caller.name, caller.vo, MEMBER, expires_at, caller.sid, ticket.job, filescope.for_node(caller.name, ticket.volumes), claim
+    )
 
 
 def _open(record: bytes) -> tuple[Statement, Ticket]:

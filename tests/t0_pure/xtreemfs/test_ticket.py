@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.placed import Claim
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.x509 import der, make_ca
 from xtreemos.xtreemfs.errors import TicketRefused
-from xtreemos.xtreemfs.ticket import JOB_LIFE_S, RECORD_BYTES_MAX, Ticket, peek_ticket, sign_ticket, verify_ticket
+from xtreemos.xtreemfs.ticket import ADMIN_LIFE_S, JOB_LIFE_S, RECORD_BYTES_MAX, Ticket, peek_ticket, sign_ticket, verify_ticket
 
 NOW = 1_700_000_000
 KEY = ec.generate_private_key(ec.SECP256R1())
@@ -60,9 +61,9 @@ def test_a_ticket_for_something_else_is_refused(ticket, change, says):
         verify(sign_ticket(ticket, CHAIN, KEY), **change)
 
 
-def test_a_detached_jobs_ticket_is_good_anywhere_after_the_session_but_not_for_a_suspended_user():
+def test_a_detached_jobs_ticket_is_a_claim_of_any_node_after_the_session_but_not_for_a_suspended_user():
     record = sign_ticket(JOB, CHAIN, KEY)
-    assert verify(record, node="n7", now=ENDS + 5).job == JOB.job
+    assert verify(record, node="n7", now=ENDS + 5).claim == Claim("alice", "n7")
     seen = []
 
     def suspended(_chain, at, session):
@@ -72,6 +73,45 @@ def test_a_detached_jobs_ticket_is_good_anywhere_after_the_session_but_not_for_a
     with pytest.raises(Revoked):
         verify(record, by=suspended)
     assert seen == [(NOW, False)]
+
+
+def signed_with(*roles):
+    return lambda _chain, _at, _session: (Caller("user", vo="demo", name="alice", sid=ALICE.sid, roles=frozenset(roles)), ENDS)
+
+
+ADMINS = msgspec.structs.replace(TICKET, volumes={"vol": "rw"}, admin=True)
+
+
+def test_only_an_administrators_ticket_has_the_role_and_only_for_minutes():
+    admin = signed_with("admin", "member")
+    for ticket in (TICKET, JOB, msgspec.structs.replace(ADMINS, admin=False)):
+        assert verify(sign_ticket(ticket, CHAIN, KEY), by=admin).roles == {"member"}
+    held = verify(sign_ticket(ADMINS, CHAIN, KEY), by=admin)
+    assert (held.roles, held.volumes, held.expires_at) == ({"admin", "member"}, {"vol": "rw"}, NOW + ADMIN_LIFE_S)
+    assert verify(sign_ticket(ADMINS, CHAIN, KEY)).roles == {"member"}
+
+
+@pytest.mark.parametrize("change", [{"node": "*", "job": JOB.job}, {"volumes": {"a": "rw", "b": "rw"}}])
+def test_an_administrators_ticket_for_a_job_or_for_two_volumes_is_refused(change):
+    with pytest.raises(TicketRefused, match="for one node and one volume"):
+        verify(sign_ticket(msgspec.structs.replace(ADMINS, **change), CHAIN, KEY), by=signed_with("admin", "member"))
+
+
+def test_released_versions_read_a_ticket_without_volumes_and_refuse_one_with():
+    class Released(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
+        vo: str
+        user: str
+        node: str
+        issued_at: int
+        expires_at: int
+        job: str = ""
+
+    def read(ticket):
+        return msgspec.msgpack.decode(msgspec.msgpack.decode(sign_ticket(ticket, CHAIN, KEY))[0], type=Released)
+
+    assert read(JOB).job == JOB.job
+    with pytest.raises(msgspec.ValidationError, match="at most length 6"):
+        read(msgspec.structs.replace(JOB, volumes={}))
 
 
 def test_a_changed_ticket_and_another_protocols_signature_are_refused():

@@ -72,12 +72,12 @@ class Agent:
         self._resumed = resumed
         self.directory = directory
         self.fabric: Fabric
-        self.tickets = Tickets(session)
-        self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, self.tickets.give)
+        self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather)
+        self.tickets = Tickets(session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json")
         self.local = local
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
-            carrier=native("session-carrier"),
+            carrier=native("session-carrier"), tickets=self.tickets,
         )  # fmt: skip
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
@@ -120,6 +120,8 @@ class Agent:
             self.pool.know(self.local.name, "127.0.0.1", RPC_PORT)
             self.home_problem = await self._mount_home(self.local.name)
             self._beside.start(self._keep_home(self.local.name), "home")
+            self._beside.start(self.tickets.serve_roots(), "mounts as root")
+        self._beside.start(self.tickets.renew_for_ever(self.core.needs), "tickets")
         self._beside.start(self._warm(), "warm")
         self._beside.start(self.shells.take_over(), "open shells")
         self._beside.start(whereabouts.follow(self.session, self.fabric, self.core.grid), "where core nodes are")
@@ -180,7 +182,7 @@ class Agent:
     async def _renewed(self) -> None:
         self.fabric.renew()
         self.ssh.write_known_hosts()
-        await self.pool.tell_all()
+        await self.tickets.renew(self.core.needs())
 
     async def _mount_home(self, node: str) -> str:
         """Mount the home on this machine; return what is wrong, if something is."""
@@ -208,12 +210,12 @@ class Agent:
             is_there = False
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # no secret
 
-    async def _before_ssh(self, node: str) -> None:
+    async def _before_ssh(self, node: str, pid: int) -> None:
         """A log-in by ssh begins: the node must have the ticket for the user's files before the shell starts."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TICKET_S):
                 try:
-                    await self.pool.peer(node)
+                    await self.tickets.before_ssh(node, pid)
                 except XosError as error:
                     log.info("ssh to %s: no ticket for files is there: %s", node, error)
 
@@ -270,17 +272,15 @@ class Agent:
         return await self.session.cda.call(method, call.params.get("params") or {})
 
     async def _files(self, call: ServerCall) -> Any:
-        """Ask {method, params} of the mount process of this machine's node, else of the first one that has files of the grid."""
-        params = {"method": call.params.get("method"), "params": call.params.get("params")}
-        nodes = [self.local.name] if self.local.name else []
-        nodes += [one.node for one in await self.pool.candidates(None, None) if one.node not in nodes]
-        for node in nodes:
-            try:
-                return await pass_on(call, await self.pool.peer(node), "files.ask", params)
-            except RemoteError as error:
-                if error.code != NoFilesHere.code:
-                    raise
-        raise NoFilesHere("no node that answers has files of the grid", "see `xos nodes`")
+        """Ask {method, params} of the mount process of this machine's node, else of a core node. An administrator's ticket for the volume `name` goes along."""
+        params = dict(call.params.get("params") or {})
+
+        async def ask(node: str) -> Any:
+            admin = self.tickets.for_admin(node, str(params.get("name") or ""))
+            asked = {"method": call.params.get("method"), "params": {**params, "admin": admin}}
+            return await pass_on(call, await self.pool.peer(node), "files.ask", asked)
+
+        return await self.tickets.ask_trusted(ask, lambda error: error.code == NoFilesHere.code)
 
     async def _ssh_door(self, call: ServerCall) -> Any:
         """Answer a descriptor of a connection to the sshd of `{node}`, which can only call out."""
@@ -321,6 +321,7 @@ class Agent:
 
     def _end(self) -> None:
         self.session.forget()
+        self.tickets.forget()
         self.shells.close()
         self._leave_sockets()  # at once: a command typed behind the log-out must not find a session that ends
         leave_default(self.directory, self.session.entry.vo)

@@ -72,19 +72,18 @@ class JobSession(Session):
 class Kin:
     """Makes children of one job, and knows its descendants."""
 
-    def __init__(self, parent: Parent, tickets: Tickets) -> None:
+    def __init__(self, parent: Parent) -> None:
         self.parent = parent
-        self._tickets = tickets
         self._own: deque[str] = deque(maxlen=OWN_MAX)
         """The latest children, an array by its name: nodes and managers of an earlier version tell of no ancestors, nor does any node of what has ended."""
 
     def child(self, wish: JobSpec) -> JobSpec:
-        """Return what is started for a wish. Its files it has by a ticket for jobs: those of sessions would crowd the log-in's out of a node."""
+        """Return what is started for a wish."""
         if wish.into:
             raise NotInJobs("a job cannot run a program beside another one", "use --into where you are logged in")
         spec = family.inherit(wish, self.parent, time.time())
         self._own.append(array_of(spec.job) if spec.count > 1 else spec.job)
-        return msgspec.structs.replace(spec, files=self._tickets.for_job(self.parent.spec.job))
+        return spec
 
     def among(self, rows: list[Row]) -> list[Row]:
         """Return the rows of descendants."""
@@ -94,10 +93,17 @@ class Kin:
 
 
 class _Core(AgentCore):
-    def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session) -> None:
+    def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session, tickets: Tickets) -> None:
         spec = kin.parent.spec
-        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool), carrier=native("session-carrier"))
+        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool), carrier=native("session-carrier"), tickets=tickets)
         self._kin = kin
+        self._tickets = tickets
+
+    async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
+        """An older node takes no ticket from a job. The child brings one for any node, which counts only while the VO has such nodes."""
+        if await self._tickets.give(node, spec.volumes):
+            return spec
+        return msgspec.structs.replace(spec, files=self._tickets.for_job(self._kin.parent.spec.job, spec.volumes))
 
     def own(self, wish: JobSpec) -> JobSpec:
         return self._kin.child(wish)
@@ -177,16 +183,17 @@ class JobAgent:
         self._parent = parent
         self._session = session
         self._fabric = fabric
-        tickets = Tickets(session)
-        kin = Kin(parent, tickets)
+        kin = Kin(parent)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, functools.partial(gather, fabric))
-        self._core = _Core(kin, grid, self.pool, session)
+        tickets = Tickets(session, self.pool)
+        self._core = _Core(kin, grid, self.pool, session, tickets)
         self._detached = _Detached(kin, fabric, session, tickets)
         self._commands = _Commands(kin, self._core, self._detached, self._whoami)
         self._core.offer(self._commands.start)
         session.tell(self._renewed)
         self._beside = Tasks()
         self._beside.start(session.renew_for_ever(), f"renew {parent.key}")
+        self._beside.start(tickets.renew_for_ever(self._core.needs), f"tickets {parent.key}")
         self._beside.start(whereabouts.follow(session, fabric, grid), "where core nodes are")
 
     @classmethod

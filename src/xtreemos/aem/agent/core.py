@@ -32,6 +32,7 @@ from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.reserving import Reserving
+from xtreemos.aem.agent.tickets import Need, Tickets
 from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
@@ -75,7 +76,7 @@ Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None) -> None:
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None, tickets: Tickets | None = None) -> None:
         """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.vo = vo
         self.grid = grid
@@ -84,6 +85,7 @@ class AgentCore:
         self.lines = Lines(pool, carrier)
         self.reserving = Reserving(pool, vo, user)
         self.local = local
+        self.tickets = tickets
         self._vouch = vouch
         self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
@@ -157,6 +159,8 @@ class AgentCore:
 
     def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, resumed: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
+        if joined and self.tickets is not None:
+            spec = msgspec.structs.replace(spec, volumes=self.tickets.scope_of(spec.job, spec.volumes))
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
@@ -164,6 +168,16 @@ class AgentCore:
         )  # fmt: skip
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
+
+    def needs(self) -> list[Need]:
+        """Return the nodes on which this session's foreground programs run, with their volumes."""
+        return [(run.node, run.spec.volumes) for run in self.runs.values() if run.node and not run.spec.detached and not run.exit]
+
+    async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
+        """Give a node the ticket for a foreground job that is about to run there; return the job to send. Raises NoConnection."""
+        if self.tickets is not None:
+            await self.tickets.give(node, spec.volumes)
+        return spec
 
     async def _stranded(self, node: str, lost: str) -> int:
         try:
@@ -175,13 +189,19 @@ class AgentCore:
     def _introduce(self, job: str, node: str, other: str) -> None:
         async def introduce() -> None:
             try:
-                await self.pool.peer(other)
+                if job in self.runs:
+                    await self._files_for_move(self.runs[job].spec, node, other)
                 await self._expect(job, node, other)
                 await self.pool.call(node, "job.follow", {"job": job, "node": other})
             except XosError as error:  # then the job stays where it is
                 log.info("job %s is not followed to node %s: %s", job, other, error)
 
         self._beside.start(introduce(), f"follow {job} to {other}")
+
+    async def _files_for_move(self, spec: JobSpec, node: str, other: str) -> None:
+        """Give the target of a move its ticket. One that the job itself must bring is there only if its present node needed it, too."""
+        if await self.with_files(spec, other) is not spec and await self.with_files(spec, node) is spec:
+            raise TryLater(f"node {other} is of an earlier version, and takes no ticket for a child that moves there")
 
     async def _expect(self, job: str, node: str, other: str) -> None:
         """Give `other` the user's consent to the move of a job from `node`."""
@@ -289,11 +309,16 @@ class AgentCore:
         return None, refusals
 
     async def _start_on(self, spec: JobSpec, attempt: int, node: str, say: Say, ticket: str = "") -> Placement:
-        params: dict[str, Any] = {"spec": to_wire(spec), "attempt": attempt}
+        with self.tickets.starting(spec.job, node, spec.volumes) if self.tickets is not None else contextlib.nullcontext():
+            return await self._send(spec, attempt, node, say, ticket)
+
+    async def _send(self, spec: JobSpec, attempt: int, node: str, say: Say, ticket: str) -> Placement:
+        params: dict[str, Any] = {"attempt": attempt}
         if ticket:
             params["fds"] = ticket
         while True:
             trial = next(self._trials)
+            params["spec"] = to_wire(await self.with_files(spec, node))
             call = await (self.pool if ticket else self.lines).open(node, "run.start", {**params, "trial": trial})
             self.pool.started(node)
             try:

@@ -37,7 +37,7 @@ class Detached:
         """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""
         if spec.course is not None:
             await self.check_manager()
-        spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job))
+        spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job, spec.volumes))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         return await self._client.submit(record)
 

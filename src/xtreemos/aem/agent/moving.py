@@ -181,16 +181,12 @@ class Moving:
         return await save_parts(self._core.pool, rows, checkpoint_id(os.urandom(8)), lambda name: self._ask("checkpoint.remove", {"id": name}))
 
     async def _ask(self, method: str, params: dict[str, Any]) -> Any:
-        """Ask about checkpoints, on any node that has the user's files."""
-        pool = self._core.pool
-        *others, last = pool.ordered(await pool.candidates("checkpoints", None), frozenset())
-        for one in others:
-            try:
-                return await pool.call(one.node, method, params, ASK_S)
-            except XosError as error:
-                if error.fault == "caller" and error.code != "EACCES":  # else its owner lets the user have no files there
-                    raise
-        return await pool.call(last.node, method, params, ASK_S)
+        """Ask about checkpoints, on this machine or a core node: whoever answers gets the user's files."""
+        assert self._core.tickets is not None, "only a log-in has these commands"
+        return await self._core.tickets.ask_trusted(
+            lambda node: self._core.pool.call(node, method, params, ASK_S),
+            lambda error: error.fault != "caller" or error.code in ("EACCES", UsageError.code),  # the user has no files there
+        )
 
     async def restart(self, words: list[str], hello: Hello) -> Run | Done:
         """Carry out `xos restart`."""

@@ -93,11 +93,7 @@ class Candidate:
 Tune = Callable[[socket.socket], None]
 Gather = Callable[[str, int, float], Awaitable[list[dict[str, Any]]]]
 Connected = Callable[[str, Peer], Awaitable[object]]
-"""Told of each new connection (node, its peer) before anything else goes over it; must not raise."""
-
-
-async def _nothing(_node: str, _peer: Peer) -> None:
-    return
+"""Does something with a connection (node, its peer); must not raise."""
 
 
 async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: tuple[str, ...] = ()) -> list[dict[str, Any]]:
@@ -146,14 +142,13 @@ class NodePool:
     """Candidates and connections of one session."""
 
     def __init__(
-        self, trust: Trust, identity: Callable[[], Identity], gather: Gather, on_connected: Connected = _nothing, *, tune: Tune | None = None
+        self, trust: Trust, identity: Callable[[], Identity], gather: Gather, *, tune: Tune | None = None
     ) -> None:
         """`tune` sets options of each connection before it is used."""
         self._tune = tune
         self._trust = trust
         self._identity = identity
         self._gather = gather
-        self._on_connected = on_connected
         self._known: dict[str, tuple[float, list[Candidate]]] = {}
         self._peers: dict[str, Peer] = {}
         self._connecting: dict[str, asyncio.Task[Peer]] = {}
@@ -317,7 +312,6 @@ class NodePool:
             self._beside.start(self._find_again(node), f"find {node} again")
             raise
         self._failed.pop(node, None)
-        await self._on_connected(node, peer)
         self._peers[node] = peer
         self._beside.start(self._watch(node, peer), f"watch {node}")
         return peer
@@ -401,9 +395,8 @@ class NodePool:
             found = await self.candidates(None, None)
             await asyncio.gather(*(self.peer(one.node) for one in found[:count]), return_exceptions=True)
 
-    async def tell_all(self, tell: Connected | None = None) -> None:
-        """Tell of every connection again: what was said at its beginning has changed. Or have `tell` do something with each."""
-        tell = tell or self._on_connected
+    async def tell_all(self, tell: Connected) -> None:
+        """Have `tell` do something with each connection."""
         await asyncio.gather(*(tell(node, peer) for node, peer in list(self._peers.items())))
 
     async def close(self) -> None:

@@ -47,7 +47,8 @@ class _Cda(Protocol):
 class SshAgent:
     """The socket and the files of one session."""
 
-    def __init__(self, session: Session, directory: Path, before_login: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(self, session: Session, directory: Path, before_login: Callable[[str, int], Awaitable[None]]) -> None:
+        """`before_login(node, pid)` is awaited before a log-in of that process to that node is signed."""
         vo = session.entry.vo
         self._before_login = before_login
         self._session = session
@@ -98,6 +99,7 @@ class SshAgent:
         self._clients.start(self._serve(sock), "ssh agent client")
 
     async def _serve(self, sock: socket.socket) -> None:
+        pid = peer_ids(sock)[0]
         reader, writer = await asyncio.open_unix_connection(sock=sock)
         try:
             while True:
@@ -106,7 +108,7 @@ class SshAgent:
                     return
                 message, identity = await reader.readexactly(length), self._identity()
                 if (node := self._destination(message, identity)) is not None:
-                    await self._before_login(node)
+                    await self._before_login(node, pid)
                 writer.write(sshwire.text(sshwire.answer(message, identity)))
                 await writer.drain()
         except (asyncio.IncompleteReadError, ConnectionError):

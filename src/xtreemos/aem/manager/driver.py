@@ -118,6 +118,7 @@ class _Leader:
             tasks.create_task(self._read_submissions(self.machine.seq + 1))
             tasks.create_task(self._hear(subjects.BEATS_FILTER, self._reported))
             tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, self._asked))
+            tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
             tasks.create_task(self._port.tell_new_manager())
             await self._turns(self.machine, tasks)
 
@@ -272,6 +273,14 @@ class _Leader:
             return None
         query = msgspec.structs.replace(query, method=method)  # the server checked the subject, not the message
         return Asked(user, bool(query.role) and self._owner.is_admin(user, query.role), query, incoming)
+
+    def _announced(self, incoming: Incoming) -> Event | None:
+        """Read a node's announcement of a move; the server has checked the node's name in the subject."""
+        try:
+            params = decode(incoming.data, Query).params | {"node": subjects.part(incoming.subject, 2)}
+        except model.BadMessage:
+            return None
+        return Asked(model.SYSTEM, False, Query(method=subjects.MOVING, params=params), incoming)
 
     async def _turns(self, machine: Machine, tasks: asyncio.TaskGroup) -> None:
         pace = Pace(GATHER_S)

@@ -30,6 +30,7 @@ import msgspec
 from xtreemos.aem import verdict
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.events import (
     Answered,
@@ -69,6 +70,7 @@ from xtreemos.aem.manager.steps import Steps
 from xtreemos.errors import TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
+from xtreemos.foundation.placed import Question
 from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, task_index
 
 HOLD_S: Final = 5.0
@@ -137,6 +139,7 @@ class Machine:
         self._spared: deque[str] = deque()  # due to be forgotten, and named by a job that lives
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._steps = Steps()
+        self._access = FileAccess(now_s)
         self._resting: dict[str, float] = {}  # jobs that are kept alive, and when they start again
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}
@@ -174,6 +177,9 @@ class Machine:
             node = self._node(row.node)
             node.store = node.store or row.store
             node.add(job)
+            self._access.placed(job, self._now_s)
+            if row.cancelled and not row.signalled:
+                self._access.killed(job, self._now_s)
 
     def _line_up(self, job: Job) -> None:
         """Let a job that is new to this manager wait: for other jobs, or else for a node if it has none."""
@@ -271,8 +277,9 @@ class Machine:
             if not (waiter.every and waiter.left):
                 self._woken.append(waiter)
 
-    def _leave_node(self, job: Job) -> None:
+    def _leave_node(self, job: Job, moved_to: str = "") -> None:
         if job.row.node:
+            self._access.left(job, self._now_s, moved_to=moved_to)
             self._node(job.row.node).remove(job)
             self._dirty = True
 
@@ -355,7 +362,7 @@ class Machine:
     def _follow(self, job: Job, to: model.MovedTo) -> None:
         """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
         row, node = job.row, self._node(to.node)
-        self._leave_node(job)
+        self._leave_node(job, to.node)
         self._write(job, node=to.node, store=to.store, attempt=row.attempt + 1, arrives=to.arrives, moves=row.moves + 1, signalled=False)
         self._write(job, among=None, before=_with(row, f"it moved to {to.node}"))
         job.confirmed, job.sent_s, job.gentle = False, float("-inf"), 0
@@ -409,6 +416,8 @@ class Machine:
             job = self._current(node, item.job, item.attempt)
             if job is not None:
                 job.confirmed, job.started_at = True, item.started_at
+                if item.started_at is not None:
+                    self._access.started(job, self._now_s)
                 continue
             known = self._jobs.get(item.job)
             if known is None or item.attempt <= known.row.attempt:  # a higher one: we are deposed and will learn it soon
@@ -498,6 +507,7 @@ class Machine:
         for job in self._queue.withdrawn(self._withdrawn_at):
             self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
         self._forget_old()
+        self._access.forget_old(self._now_s)
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
 
     def _end_those_without_folder(self) -> None:
@@ -546,6 +556,7 @@ class Machine:
             job.unsent = True
             job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
             node.add(job)
+            self._access.placed(job, self._now_s)
             self._due[node.name] = None
 
     def _send_orders(self, node: NodeView) -> None:
@@ -621,7 +632,28 @@ class Machine:
                 return None
             case "kill":
                 return self._kill(event, self._mine(event, params.get("job")), params.get("signal", model.SIGKILL), tree=params.get("tree") is True)
+            case "placed" if event.user == model.SYSTEM:
+                return self._placed(params)
+            case "moving" if event.user == model.SYSTEM:
+                return self._moving(params)
         raise UsageError(f"the job manager has no method {event.query.method[:40]!r}")
+
+    def _placed(self, params: dict[str, Any]) -> dict[str, Any]:
+        """For core nodes: on which nodes the tickets of detached jobs count."""
+        try:
+            question = msgspec.convert(params, Question)
+        except msgspec.ValidationError as error:
+            raise model.BadMessage(f"the question about placements cannot be read: {error}") from error
+        return dict(msgspec.to_builtins(self._access.answer(question, self._nodes.values(), self._now_s)))
+
+    def _moving(self, params: dict[str, Any]) -> dict[str, Any]:
+        """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""
+        job, target = self._jobs.get(str(params.get("job"))), self._nodes.get(str(params.get("target")))
+        if job is None or job.row.state is not State.PLACED or job.row.node != params.get("node"):
+            raise model.JobUnknown(f"job {str(params.get('job'))[:20]!r} is not placed on this node")
+        fits = target is not None and (job.need.where is None or self._matches(job.need.where, target.facts))
+        self._access.moves(job, target.name if target is not None and fits else "", self._now_s)
+        return {}
 
     def _serving(self, user: str, service: str) -> list[str]:
         """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off."""
@@ -744,6 +776,7 @@ class Machine:
     def _cancel(self, job: Job) -> None:
         """Never start it again, and kill it until it has ended."""
         job.gentle = 0
+        self._access.killed(job, self._now_s)
         self._call_off(job, model.SIGKILL)
 
     def _cancel_gently(self, job: Job, signal: int) -> None:

@@ -62,6 +62,9 @@ REPORT_ENDED_MAX = 500
 LIST_ROWS_MAX = 1000
 FLOW_ROWS_MAX = 500
 
+SYSTEM = "system"
+"""The name under which nodes ask the manager. No member can have it (`names.RESERVED_USERS`)."""
+
 SIGKILL = 9
 ENDING_SIGNALS = frozenset({1, 2, 3, 6, 9, 14, 15})
 """Signals by which a job that did not start yet is called off."""

@@ -20,6 +20,7 @@ from xtreemos.aem.course import Course
 from xtreemos.aem.family import lent_to
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import AWAY_S, Capacity, Row
+from xtreemos.foundation.filescope import Scope
 
 Choice = TypeVar("Choice")
 Matches = Callable[[str, dict[str, Any]], bool]
@@ -41,10 +42,14 @@ class Need:
     reservation: str = ""
     wall_s: float | None = field(default=None, compare=False)
     """Not compared: children have each their own, and would each get a line."""
+    has_files: bool = field(default=False, compare=False)
+    """It brings a ticket for its user's files."""
+    volumes: Scope | None = field(default=None, compare=False)
 
     @classmethod
     def of(cls, spec: JobSpec) -> Need:
-        return cls(spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors), spec.service, spec.reservation, spec.wall_s)
+        asked = spec.cpus, spec.memory_bytes, spec.where, spec.node, len(spec.ancestors), spec.service, spec.reservation, spec.wall_s
+        return cls(*asked, has_files=bool(spec.files), volumes=spec.volumes)
 
     def use(self, job: str, now_at: float) -> holds.Use:
         """Return it as a node's book would have it."""

@@ -17,7 +17,7 @@ from typing import Any
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.node.files.servers import Files
+from xtreemos.node.files.servers import Files, is_of, origin_of
 from xtreemos.node.jobs.host import ensure_home
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import OwnerRefuses
@@ -62,16 +62,19 @@ class HomeRule:
         await self._wait_left(whose)
         if self._may_use(whose) or (whose[0] in self._files.holders(whose[1]) and self._may_keep(whose)):
             return await self._files.delegate(call)
-        waiting = self._waiting.setdefault(whose, {})
-        waiting.pop(call.caller.sid, None)
-        waiting[call.caller.sid] = self._files.ticket_of(call)
+        record = self._files.ticket_of(call)
+        origin, waiting = origin_of(call.caller.sid, record), self._waiting.setdefault(whose, {})
+        waiting.pop(origin, None)
+        waiting[origin] = record
         if len(waiting) > USER_TICKETS_MAX:
             del waiting[next(iter(waiting))]
         return {}
 
     async def leave(self, call: ServerCall) -> Any:
         """As `Files.leave`."""
-        self._waiting.get((call.caller.name, call.caller.vo), {}).pop(call.caller.sid, None)
+        waiting = self._waiting.get((call.caller.name, call.caller.vo), {})
+        for origin in [origin for origin in waiting if is_of(call.caller.sid, origin)]:
+            del waiting[origin]
         return await self._files.leave(call)
 
     async def keep_of_job(self, user: str, vo: str, record: bytes) -> None:

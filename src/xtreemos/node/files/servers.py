@@ -125,6 +125,16 @@ def _reached(config: NodeConfig, host: str, port: int) -> list[str]:
     return [] if host == config.address else ["--address", f"{config.address}:{port}"]
 
 
+def origin_of(sid: str, record: bytes) -> str:
+    """Return the name under which a session's ticket is kept: it replaces that session's earlier one for the same volumes."""
+    return f"{sid} {peek_ticket(record).purpose}".rstrip()
+
+
+def is_of(sid: str, origin: str) -> bool:
+    """Tell whether a name of `origin_of` is one of that session."""
+    return origin.partition(" ")[0] == sid
+
+
 class Files:
     """Tickets and homes. One per xosd."""
 
@@ -149,7 +159,8 @@ class Files:
 
         The MRC judges the ticket; here only what is plainly wrong is refused.
         """
-        await self.keep(call.caller.sid, self.ticket_of(call))
+        record = self.ticket_of(call)
+        await self.keep(origin_of(call.caller.sid, record), record)
         if call.params.get("home"):
             user, vo = call.caller.name, call.caller.vo
             await self.ensure_home(user, vo, self._uid_for(user, vo))
@@ -159,13 +170,14 @@ class Files:
         """Return the ticket that a user's call brings. TicketRefused: it is not theirs, or not for this node."""
         record = bytes(call.params.get("ticket") or b"")
         ticket = peek_ticket(record)
-        if (ticket.user, ticket.vo, ticket.node) != (call.caller.name, call.caller.vo, self._node) or ticket.job:
+        if (ticket.user, ticket.vo, ticket.node) != (call.caller.name, call.caller.vo, self._node) or ticket.job or ticket.admin:
             raise TicketRefused(f"{call.caller} cannot give node {self._node} a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
         return record
 
     async def leave(self, call: ServerCall) -> Any:
         """`files.leave` of a user: the session is about to end. What it has changed here is told, then this node does not act for it any more."""
-        self._owed.pop((call.caller.vo, call.caller.name, call.caller.sid), None)
+        for whose in [whose for whose in self._owed if whose[:2] == (call.caller.vo, call.caller.name) and is_of(call.caller.sid, whose[2])]:
+            del self._owed[whose]
         await self._tell_all(call.caller.vo, {"user": call.caller.name, "sid": call.caller.sid})
         return {}
 
@@ -201,14 +213,14 @@ class Files:
         )
 
     def tickets_of_sessions(self, user: str, vo: str) -> dict[str, bytes]:
-        """Return the tickets of a user's log-ins that the mount process has, or is owed, by session."""
+        """Return the tickets of a user's log-ins that the mount process has, or is owed, by `origin_of`."""
         path = self._paths.run / "fs" / vo / "tickets" / user
         records = [record for _ticket, record in read_tickets(path)] if path.exists() else []
         records += [record for whose, record in self._owed.items() if whose[:2] == (vo, user)]
-        return {session_behind(record)[0]: record for record in records if not peek_ticket(record).job}
+        return {origin_of(session_behind(record)[0], record): record for record in records if not peek_ticket(record).job}
 
     async def ask(self, call: ServerCall) -> Any:
-        """`files.ask {method, params}` of a user: a question to the mount process, as an account of this machine asks it on `users.sock`."""
+        """`files.ask {method, params}` of a user: a question to the mount process, as an account of this machine asks it on `users.sock`. An administrator's ticket goes in `params.admin`."""
         if load_node(self._paths).files != "grid":
             raise NoFilesHere(f"node {self._node} has no files of the grid", "ask another one")
         user, vo = call.caller.name, call.caller.vo

@@ -23,6 +23,7 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.node.files.placed import files_at
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.moves import members, trust
 from xtreemos.node.moves.arriving import WAITS_S
@@ -78,7 +79,8 @@ class Leaving:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):
                 try:
-                    return await self._move_to(pool, one, running, self._saver.describe(running, spec))
+                    async with files_at(self._vos[running.vo], running, one):
+                        return await self._move_to(pool, one, running, self._saver.describe(running, spec))
                 except (RemoteError, Unreachable) as error:
                     refusals.append((one, error))
             raise NotMoved("; ".join(_naming(one, error) for one, error in refusals), refusals[-1][1].hint if node else "")
@@ -124,7 +126,7 @@ class Leaving:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 
     async def _introduce(self, running: Running, node: str) -> None:
-        """Have the agent of a foreground job connect to the other node, which gets its ticket for the user's files by that."""
+        """Have the agent of a foreground job give the other node a ticket for the job's files."""
         self._check_followed(running)
         if running.detached or running.follower is None:
             return

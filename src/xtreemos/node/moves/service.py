@@ -98,10 +98,10 @@ class MoveService:
         return running
 
     def _whose(self, call: ServerCall) -> Whose:
-        whose = self.saver.whose(call.caller.name, call.caller.vo)
-        if self.saver.trouble:
-            raise UsageError(f"node {self._jobs.node} has no checkpoints: {self.saver.trouble}", "ask another one")
-        return whose
+        """Listing and removing checkpoints needs no CRIU, so every core node can do it."""
+        if not (self._jobs.paths.run / "fs" / call.caller.vo / "users.sock").exists():
+            raise UsageError(f"node {self._jobs.node} has no checkpoints: it has no files of the grid", "ask another one")
+        return self.saver.whose(call.caller.name, call.caller.vo)
 
     async def move(self, call: ServerCall) -> Any:
         """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes}` when it has left."""

@@ -20,10 +20,12 @@ from msgspec import Struct
 from xtreemos.errors import RemoteError
 from xtreemos.fabric.rpc import Peer
 from xtreemos.xtreemfs import calls, protocol
-from xtreemos.xtreemfs.client.session.connection import Link
+from xtreemos.xtreemfs.client.session.connection import Link, is_busy
+from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, NOBODY, Principal, volume_of
+from xtreemos.xtreemfs.ticket import peek_ticket
 
 log = logging.getLogger(__name__)
 
@@ -156,6 +158,11 @@ class Actors:
         else:
             self._acting.pop(uid, None)
 
+    def renew(self, uid: int) -> None:
+        """Show a local user's tickets at once: files that others have from this user stay open only while the user has an actor."""
+        if self._peer is not None and not self._peer.is_lost:
+            self._begin(self._peer, uid, uid, 0)
+
     def _is_over(self, done: asyncio.Future[protocol.Acting]) -> bool:
         if done.cancelled() or done.exception() is not None:
             return True
@@ -170,19 +177,44 @@ class Actors:
         return acting
 
     async def _show_best(self, peer: Peer, uid: int, root_of: int) -> protocol.Acting:
-        """Show the user's best ticket. If it is refused the next: the MRC may know of a log-out before we do, and they work on in another session."""
-        *others, last = (await self._identities.tickets(uid))[:TICKETS_SHOWN] or [b""]
-        for ticket in others:
+        """Show the user's best ticket. If it is refused the next: the MRC may know of a log-out before we do, and they work on in another session.
+
+        Tickets for different volumes add up at the MRC, so one of each kind is shown until a log-in's ticket for all volumes is taken.
+        """
+        taken: dict[str, protocol.Acting] = {}
+        refusals: dict[str, list[RemoteError]] = {}
+        for ticket in await self._identities.tickets(uid) or [b""]:
+            kind = _kind_of(ticket)
+            if kind in taken or len(refusals.get(kind, ())) >= TICKETS_SHOWN:
+                continue
             try:
-                return await self._show(peer, ticket, root_of)
+                taken[kind] = await self.show(peer, ticket, root_of)
             except RemoteError as error:
-                log.info("a ticket of local user %d is refused, the next is shown: %s", uid, error)
-        return await self._show(peer, last, root_of)
+                if is_busy(error) and not taken:
+                    raise
+                log.info("a ticket of local user %d is refused: %s", uid, error)
+                refusals.setdefault(kind, []).append(error)
+                continue
+            if not kind or root_of:
+                break
+        if not taken:
+            raise next(iter(refusals.values()))[-1]
+        return min(taken.values(), key=lambda acting: acting.expires_at)
 
     @staticmethod
-    async def _show(peer: Peer, ticket: bytes, root_of: int) -> protocol.Acting:
+    async def show(peer: Peer, ticket: bytes, root_of: int = 0) -> protocol.Acting:
+        """Return a new actor for one ticket. RemoteError as `mrc.act` refuses."""
         message = protocol.Act(ticket, root_of)
         return calls.answer_of(await peer.call("mrc.act", calls.params(message), timeout_s=10), protocol.Acting)
+
+
+def _kind_of(record: bytes) -> str:
+    """Return what a ticket is for. Those of jobs are all alike, since the manager names their volumes; "": all volumes, or it is none of a grid."""
+    try:
+        ticket = peek_ticket(record)
+    except TicketRefused:
+        return ""
+    return "jobs" if ticket.job else ticket.purpose
 
 
 class Clock(Protocol):

@@ -14,6 +14,7 @@ import hashlib
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ from xtreemos.xtreemfs.protocol_ahead import SetAhead
 from xtreemos.xtreemfs.protocol_copies import SetCopies, Struck
 from xtreemos.xtreemfs.protocol_repair import Lacking, Only, OnlyAt, Repairs, together
 from xtreemos.xtreemfs.standing import line_of
+from xtreemos.xtreemfs.ticket import peek_ticket
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +49,9 @@ AGAIN_S = 0.5  # between tries to follow a volume whose metadata server has ende
 HOME_MODE = 0o700
 CALLS_EACH_MAX = 64
 """Calls of one uid that are open at a time: each may take a call on the mount's own connection to a metadata server, which has 4,096 for all files."""
+
+_ADMIN_TICKET: ContextVar[bytes] = ContextVar("admin_ticket", default=b"")
+"""The parameter `admin` of the call that this task serves: an administrator's ticket, which is used for that call alone and never kept."""
 
 
 class VolumeService:
@@ -99,6 +104,7 @@ class VolumeService:
             if self._open[uid] >= CALLS_EACH_MAX:
                 raise TryLater(f"uid {uid} has {CALLS_EACH_MAX} questions open here", "wait for some to end")
             self._open[uid] += 1
+            _ADMIN_TICKET.set(bytes(call.params.get("admin") or b""))
             try:
                 return await handler(call)
             finally:
@@ -115,10 +121,14 @@ class VolumeService:
 
     async def _delegate(self, call: ServerCall) -> Any:
         """Take a user's ticket; a user who acted under an older one, or under none, acts under it from now on."""
-        user = self._identities.delegate(bytes(call.params.get("ticket") or b""))
+        record = bytes(call.params.get("ticket") or b"")
+        user = self._identities.delegate(record)
         uid = None if self._identities.plain else self._identities.local_id("u", user)
         for session in self._client.sessions.values():
+            had_actor = uid is not None and session.actors.acting(uid) is not None
             session.actors.forget(uid)
+            if uid is not None and had_actor and not peek_ticket(record).job:
+                session.actors.renew(uid)
         await self._guard.welcome()
         return {}
 
@@ -209,6 +219,11 @@ class VolumeService:
             peer = await session.link.wait_peer()
         except FuseError as error:
             raise Unreachable(f"the metadata server on {mrc} does not answer", "try again later") from error
+        if ticket := _ADMIN_TICKET.get():
+            try:
+                return peer, protocol.Who((await session.actors.show(peer, ticket)).actor)
+            except RemoteError as error:  # an older MRC takes the role from the user's ordinary ticket
+                log.info("the MRC on %s refuses an administrator's ticket: %s", mrc, error)
         return peer, await session.actors.who(peer, uid, uid, 0, 0)
 
     def _record(self, name: str, *, may_be_lost: bool = False) -> VolumeRecord:

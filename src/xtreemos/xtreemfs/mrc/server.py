@@ -27,7 +27,7 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Level, MrcRecord, Share, Standby
-from xtreemos.xtreemfs.mrc.actors import Actors, Ticketed, VerifyTicket
+from xtreemos.xtreemfs.mrc.actors import Actors, VerifyTicket
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.group.post import Post, read_note, standbys_of
 from xtreemos.xtreemfs.mrc.group.shipping import Shipping
@@ -46,6 +46,7 @@ from xtreemos.xtreemfs.mrc.methods.sessions import Opening
 from xtreemos.xtreemfs.mrc.methods.snapshots import Snapshots
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.osds import Osds
+from xtreemos.xtreemfs.mrc.placements import Placements, through_node
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.lost import Lost
 from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store
@@ -55,7 +56,7 @@ from xtreemos.xtreemfs.neighbours import Neighbour, Neighbours, open_neighbour
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
 from xtreemos.xtreemfs.protocol import LockRow
 from xtreemos.xtreemfs.striping import OsdConnections
-from xtreemos.xtreemfs.ticket import chain_judge, peek_ticket, verify_ticket
+from xtreemos.xtreemfs.ticket import Holder, chain_judge, peek_ticket, verify_ticket
 
 log = logging.getLogger(__name__)
 
@@ -109,6 +110,7 @@ class Server:
         neighbour: Callable[[str], Neighbour | None] | None = None,
         record: MrcRecord | None = None,
         heard_s: float | None = None,
+        placements: Placements | None = None,
     ) -> None:
         """Open the store and recover.
 
@@ -119,6 +121,7 @@ class Server:
             neighbour: opens another VO by name; by default those that this node is a resource of.
             record: ours in the directory, if it is known that there is one.
             heard_s: when the server whose place we take was heard last.
+            placements: where jobs' tickets count; by default what the VO's manager says, if there is a grid.
 
         Raises:
             FolderInUse, LogDamaged, StoreBroken: it cannot start.
@@ -146,6 +149,9 @@ class Server:
         self.broken: asyncio.Future[XosError] = asyncio.get_running_loop().create_future()
         """Done when the disk failed: the process must end."""
         self.neighbours = Neighbours(directory, neighbour or self._neighbour, self._was_withdrawn)
+        if placements is None and isinstance(directory, NodeDirectory):
+            placements = Placements(through_node(directory.socket, directory.vo), time.monotonic)
+        self._placements = placements
         self._wire(verify or (self._verify if self._doors.has_identity else None))
 
     def _wire(self, verify: VerifyTicket | None) -> None:
@@ -167,16 +173,7 @@ class Server:
             self.journal, self.worker, self._note, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted, epoch=epoch,
             since_s=self._heard_s,
         )  # fmt: skip
-        self.actors = Actors(
-            verify=verify,
-            numbers=self._numbers,
-            owner_of=lambda volume: row.owner if (row := self.core.record_of(volume)) else None,
-            roles_of=lambda user: frozenset(directory.state.members.get(user, ("member",))),
-            groups_of=lambda user: directory.state.groups.get(user, ()),
-            share=self._share,
-            audit=self._refuse,
-            clock=time.time,
-        )
+        self.actors = self._actors(verify)
         self.events = Events(store.seq)
         self.core = Core(
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
@@ -201,6 +198,21 @@ class Server:
             has_begun=has_begun, home=self.core.group, reach=self._reach, replaced=self._was_replaced,
             is_anybody_late=lambda: self.leasing.table.is_anybody_late(self.leasing.now_s()),
         )  # fmt: skip
+
+    def _actors(self, verify: VerifyTicket | None) -> Actors:
+        directory = self._directory
+        return Actors(
+            verify=verify,
+            numbers=self._numbers,
+            owner_of=lambda volume: row.owner if (row := self.core.record_of(volume)) else None,
+            roles_of=lambda user: frozenset(directory.state.members.get(user, ("member",))),
+            groups_of=lambda user: directory.state.groups.get(user, ()),
+            share=self._share,
+            audit=self._refuse,
+            clock=time.time,
+            name_of=lambda volume: row.name if (row := self.core.record_of(volume)) else "",
+            placements=self._placements,
+        )
 
     def _numbers(self, names: tuple[tuple[str, str], ...]) -> list[int]:
         return self.admin.numbers(names)
@@ -271,7 +283,7 @@ class Server:
 
     # -- tickets, keys, connections --------------------------------------------------------------------------------------
 
-    def _verify(self, ticket: bytes, node: str) -> Ticketed:
+    def _verify(self, ticket: bytes, node: str) -> Holder:
         if peek_ticket(ticket).vo != self._directory.vo:
             return self.neighbours.verify(ticket, node)
         judge = chain_judge(lambda: self._doors.identity().trust, self._doors.revoked)
@@ -340,6 +352,8 @@ class Server:
             tasks.create_task(self.shipping.run(), name="shipping")
             tasks.create_task(self._telling(), name="telling")
             tasks.create_task(self._doors.follow_credential(), name="credential")
+            if self._placements is not None:
+                tasks.create_task(self._placements.run(), name="placements")
             tasks.create_task(self._breaking(), name="breaking")
 
     async def _breaking(self) -> None:

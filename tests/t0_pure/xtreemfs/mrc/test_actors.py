@@ -16,6 +16,7 @@ from xtreemos.xtreemfs.client.identity import Actors as Shown
 from xtreemos.xtreemfs.errors import ActorUnknown
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, make_ino
 from xtreemos.xtreemfs.mrc.actors import Actors
+from xtreemos.xtreemfs.ticket import Holder
 
 NOW = 1_700_000_000
 
@@ -91,7 +92,7 @@ class Table:
         user, sid = ticket.decode().split()
         if {user, sid, node} & self.withdrawn:
             raise Revoked("it was withdrawn")
-        return SimpleNamespace(user=user, roles=frozenset(), expires_at=NOW + 100, sid=sid)
+        return Holder(user, "demo", frozenset(), NOW + 100, sid)
 
     def acting(self, *rows):
         """Who still acts, after a connection from each node has shown its tickets."""

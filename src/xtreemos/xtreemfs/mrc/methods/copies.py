@@ -58,7 +58,7 @@ class Copies:
     def _granted(self, client: str, node: str, ino: int) -> Grant:
         core = self._core
         given, layout = core.leasing.table.held(client, ino), core.state.cold(ino).layout
-        return core.open_grant(client, node, core.state.inode(ino), given, layout, READ | WRITE)
+        return core.open_grant(client, node, core.state.inode(ino), given, layout, READ | WRITE, checked=False)
 
     async def struck(self, call: ServerCall) -> dict[str, int]:
         """How many copies each OSD has that were struck out, COUNTED at most: everybody may know that."""

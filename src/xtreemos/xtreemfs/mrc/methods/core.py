@@ -37,8 +37,10 @@ from xtreemos.xtreemfs.mrc.store.journal import Journal
 from xtreemos.xtreemfs.protocol import Grant, Once, Who
 
 M = TypeVar("M")
-CAPABILITY_S: Final = 12 * 3600
-"""Life of a capability; the session token is what ends soon."""
+CAPABILITY_S: Final = 600
+"""Life of a capability. An OSD asks nobody, so a node keeps the bytes of an open file for this long after its last actor has ended."""
+PROOF_S: Final = 12 * 3600
+"""Life of the proof that a file is open; it counts only while its opener acts on that node."""
 SHUN_S: Final = 10.0
 """So long new files avoid an OSD that has failed a writer: each would cost its writer the same wait."""
 WITHDRAW_FILES: Final = 256
@@ -102,6 +104,9 @@ class Core:
         """Volume -> its removed files that are still there -> since when somebody has waited for them to be freed."""
         self.rights: dict[str, dict[int, int]] = {}
         """client -> inode -> rights (READ, WRITE) that were checked when it was opened there."""
+        self._writable_at: dict[str, dict[int, int]] = {}
+        """client -> inode -> when the right to write it was checked last, in seconds since 1970."""
+        self._began_at = int(directory.now())
         self.takes_since: dict[str, bool] = {}
         """client -> whether it takes capabilities with `since`."""
         self.takes_copies: dict[str, bool] = {}
@@ -178,8 +183,9 @@ class Core:
 
     def maker(self, call: ServerCall, client: str, who: Who, volume: int) -> Cred:
         """As `cred`, for what was changed ahead in a volume: see `mrc.makers`."""
-        known = self.makers.find(client, volume, self.actors.get(call.peer, who))
-        if known is None:
+        actor = self.actors.get(call.peer, who)
+        known = self.makers.find(client, volume, actor)
+        if known is None or not self.actors.may_write(call.peer, actor, volume):
             return self.cred(call, who, make_ino(volume, 1))
         self.live(volume)
         return known
@@ -243,12 +249,14 @@ class Core:
             inode.attr(), int(given.level), given.epoch, b"", None, link, named, given.cache, int(given.shared), given.watched
         )
 
-    def open_grant(self, client: str, node: str, inode: Inode, given: Given, layout: Layout | None, rights: int) -> Grant:
-        """Return a grant with capability and layout, as far as `rights` go, which were checked."""
+    def open_grant(self, client: str, node: str, inode: Inode, given: Given, layout: Layout | None, rights: int, *, checked: bool = True) -> Grant:
+        """Return a grant with capability and layout, as far as `rights` go. Unless they were `checked` just now, the capability ends as the last one did."""
         level = max(given.level, given.shared)
         capability = b""
         if layout is not None and inode.is_file and rights and level:
             mode, now_s = "w" if rights & WRITE and level == Level.WRITE else "r", int(self.directory.now())
+            if checked and mode == "w":
+                self._writable_at.setdefault(client, {})[inode.ino] = now_s
             ino, snapshot = self._bytes_of(inode.ino, writes=mode == "w")
             capability = self.signer.capability(
                 Capability(
@@ -261,7 +269,7 @@ class Core:
                     epoch=given.epoch,
                     layout_version=layout.version,
                     quota_bytes=self._reach(inode) if mode == "w" else 0,
-                    expires_at=now_s + CAPABILITY_S,
+                    expires_at=(now_s if checked else self._writable_at.get(client, {}).get(inode.ino, self._began_at)) + CAPABILITY_S,
                     since=columns_since(layout, inode, now_s, self.directory.state.osds) if self.takes_since.get(client) else (),
                     snapshot=snapshot,
                 ),
@@ -465,6 +473,8 @@ class Core:
         """Remember rights that were checked at an open."""
         held = self.rights.setdefault(client, {})
         held[ino] = held.get(ino, 0) | rights
+        if rights & WRITE:
+            self._writable_at.setdefault(client, {})[ino] = int(self.directory.now())
 
     def allow_user(self, client: str, cred: Cred, inode: Inode, rights: int) -> None:
         """As `allow`, for a user who may not own the inode: it is open there as long as he acts there."""
@@ -483,7 +493,7 @@ class Core:
         users = {uid: opened[ino] for uid, opened in self._openers.get(client, {}).items() if ino in opened}
         if rights := self.rights.get(client, {}).get(ino, 0):
             users[inode.uid] = rights
-        ends_at = int(time.time()) + CAPABILITY_S
+        ends_at = int(time.time()) + PROOF_S
         text = _PROOF_END.pack(ends_at) + b"".join(_PROOF_USER.pack(*row) for row in users.items())
         return self.signer.seal(text, f"{client} {node} {ino}") if users else b""
 
@@ -493,7 +503,8 @@ class Core:
         if text is None or _PROOF_END.unpack_from(text)[0] <= time.time():
             return
         for uid, rights in _PROOF_USER.iter_unpack(text[_PROOF_END.size :]):
-            self.allow(client, ino, rights)
+            held = self.rights.setdefault(client, {})
+            held[ino] = held.get(ino, 0) | rights
             self._open_for(client, uid, ino, rights)
 
     def _open_for(self, client: str, uid: int, ino: int, rights: int) -> None:
@@ -524,21 +535,24 @@ class Core:
         A program can have an open file from another user's. A user who opened it and acts there no more has been withdrawn, and nobody has it from him.
         """
 
-        def counts(uid: int) -> bool:
-            return uid == cred.uid or self.actors.acts(peer, uid, inode.volume)
+        def left(uid: int) -> int:
+            return READ | WRITE if uid == cred.uid else self.actors.rights_of(peer, uid, inode.volume)
 
-        rights, ino = 0, inode.ino
-        if counts(inode.uid):
-            rights = self.rights.get(client, {}).get(ino, 0)
+        ino = inode.ino
+        rights = self.rights.get(client, {}).get(ino, 0)
+        if rights and (of_owner := left(inode.uid)):
+            rights &= of_owner
         else:
+            rights = 0
             for uid, opened in self._openers.get(client, {}).items():
-                if ino in opened and counts(uid):
-                    rights |= opened[ino]
+                if ino in opened:
+                    rights |= opened[ino] & left(uid)
         return rights & ~WRITE if cred.reader else rights
 
     def disallow(self, client: str, ino: int) -> None:
         """A client has nothing open of an inode any more."""
         self.rights.get(client, {}).pop(ino, None)
+        self._writable_at.get(client, {}).pop(ino, None)
         for opened in self._openers.get(client, {}).values():
             opened.pop(ino, None)
 
@@ -546,6 +560,7 @@ class Core:
         """A session is over."""
         self.makers.forget(client)
         self.rights.pop(client, None)
+        self._writable_at.pop(client, None)
         self.takes_since.pop(client, None)
         self.takes_copies.pop(client, None)
         self.executed.forget(client)

@@ -210,7 +210,8 @@ class Opening:
         """An actor for a ticket."""
         m = calls.message_of(call.params, p.Act)
         await self._wait_known(m.ticket)
-        acting = self._core.actors.act(call.peer, self._core.node_of(call), m)
+        actors, node = self._core.actors, self._core.node_of(call)
+        acting = actors.act(call.peer, node, m, await actors.prepare(call.peer, node, m))
         return await self._core.leasing.ordered(acting, call)
 
     # -- leases ----------------------------------------------------------------------------------------------------------

@@ -24,6 +24,7 @@ from xtreemos.xtreemfs.mrc.machine.model import ROOT_NUMBER, SEARCH, Snapshot
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import told_or
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
+from xtreemos.xtreemfs.notes import CHECKPOINT_SNAPSHOTS
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +61,7 @@ class Snapshots:
     async def snapshot(self, call: ServerCall) -> ps.SnapshotRow:
         """Make one."""
         m = calls.message_of(call.params, ps.MakeSnapshot)
-        record = self._admin.owned(call, m.who, m.volume).record
+        record = self._admin.owned(call, m.who, m.volume, for_jobs=m.name.startswith(CHECKPOINT_SNAPSHOTS)).record
         if m.name and not NAME.fullmatch(m.name):
             raise UsageError(f"{m.name[:64]!r} is no name for a snapshot", "1 to 64 of letters, digits, . _ : + -, not beginning with . or -")
         made, unheard = await self._make(record, m.name)
@@ -126,7 +127,7 @@ class Snapshots:
     async def remove(self, call: ServerCall) -> None:
         """Remove one."""
         m = calls.message_of(call.params, ps.RemoveSnapshot)
-        record = self._admin.owned(call, m.who, m.volume).record
+        record = self._admin.owned(call, m.who, m.volume, for_jobs=m.name.startswith(CHECKPOINT_SNAPSHOTS)).record
         self._drop(record, m.name)
         await self._core.leasing.ordered(None)
         async with told_or(Untold(f"snapshot {m.name} of volume {m.volume} is removed")):

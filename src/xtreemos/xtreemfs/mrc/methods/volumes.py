@@ -65,6 +65,7 @@ class Admin:
         m = calls.message_of(call.params, p.MakeVolume)
         actor = self._user(call, m.who)
         name = f"{HOME_PREFIX}{actor.user}" if m.kind == "home" else m.name
+        self._core.actors.require(call.peer, actor, name, "ro" if m.kind == "home" else "rw")
         known = self._core.directory.state.volumes.get(name)
         if m.kind == "home" and known is not None and not known.removed:
             return known
@@ -196,14 +197,21 @@ class Admin:
             raise VolumeUnknown(f"this metadata server has no volume {name[:64]!r}", "`xos fs volumes` lists them")
         return row
 
-    def owned(self, call: ServerCall, who: p.Who, name: str) -> Volume:
-        """Return a volume for its owner, or an administrator of the VO. PermissionRefused, VolumeUnknown, VolumeLost."""
+    def owned(self, call: ServerCall, who: p.Who, name: str, *, for_jobs: bool = False) -> Volume:
+        """Return a volume for its owner, or an administrator of the VO. PermissionRefused, VolumeUnknown, VolumeLost.
+
+        A ticket with `--files` opens the files of a volume and not its settings or snapshots, unless the request is one `for_jobs`.
+        """
         row = self._volume(name)
-        self._check_owner(call, who, row.record)
+        self._check_owner(call, who, row.record, for_jobs=for_jobs)
         return row
 
-    def _check_owner(self, call: ServerCall, who: p.Who, record: VolumeRecord) -> None:
+    def _check_owner(self, call: ServerCall, who: p.Who, record: VolumeRecord, *, for_jobs: bool = False) -> None:
         actor, name = self._core.actors.get(call.peer, who), record.name
+        self._core.actors.require(call.peer, actor, name, "rw")
+        if not (for_jobs or actor.is_admin or self._core.actors.scope(call.peer, actor) is None):
+            self._audit(str(call.caller), call.method, f"a job of {actor.user} with --files asks to manage volume {name}")
+            raise PermissionRefused("a job with --files cannot manage volumes", "do that where you are logged in")
         local_root = not actor.user and actor.root_of == record.id
         if actor.user != record.owner and not actor.is_admin and not local_root:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} does not own volume {name}")
@@ -220,6 +228,7 @@ class Admin:
         m = calls.message_of(call.params, p.VolumeStat)
         row = self._volume(m.name)
         actor = self._core.actors.get(call.peer, m.who)
+        self._core.actors.require(call.peer, actor, m.name)
         state, volume = self._core.state, row.record.id
         if actor.guest_of and self._core.actors.share(actor.guest_of, volume) is None:
             raise VolumeUnknown(f"volume {m.name[:64]!r} is not shared with VO {actor.guest_of}", "`xos fs shares` lists what is")
@@ -279,6 +288,7 @@ class Admin:
         if not actor.is_admin:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} is no administrator")
             raise PermissionRefused("volumes are shared between VOs by administrators", "ask one of the VO that owns it")
+        self._core.actors.require(call.peer, actor, m.name, "rw")
         share = Share(check_vo(m.vo), self._neighbours.root_of(m.vo), m.mode == "rw", m.until) if m.mode else None
         self._core.note_volume(self._core.execute(do.SetShare(row.record.id, m.vo, share)))
         await self._core.leasing.ordered(None)

@@ -49,6 +49,8 @@ class Lost:
         core, m = self._core, message_of(call.params, OnlyAt)
         actor = core.actors.get(call.peer, m.who)
         own = [record for record in core.volumes.values() if record.owner == actor.user and not actor.guest_of]
+        scope = core.actors.scope(call.peer, actor)
+        own = [record for record in own if scope is None or record.name in scope]
         sizes = [size for record in own for size in (await self._files(record, m.osd)).values()]
         return await core.leasing.ordered(Only(len(sizes), sum(sizes)), call)
 

@@ -1,0 +1,122 @@
+"""Which nodes may use a user's files for detached jobs, as the manager tells metadata servers. Pure.
+
+A node reports the end of a job, and a hostile one may keep silent. So access ends by what the manager knows itself: when the job is killed by
+SIGKILL, when its `--time` is over, and when it has ended, moved or counts as lost. All of this follows from the log and from reports, so a new
+manager builds it again; it then lacks only announced moves and the jobs that have just left their nodes.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.foundation import filescope
+from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Grant, Question
+
+TIME_FACTOR: Final = 1.1
+"""`--time` does not count the pauses of moves, and the manager's clock does."""
+START_S_MAX: Final = 24 * 3600.0
+"""A job may wait on its node for room. If the node has reported no start after this, `--time` counts from then."""
+MOVE_S_MAX: Final = 3600.0
+OLD_NODE_S: Final = 3600.0
+"""An older node counts as part of the VO for so long after its last report."""
+
+
+@dataclass(slots=True)
+class _Access:
+    """One node's access for one job. `ends_s` is by the manager's clock."""
+
+    node: str
+    volumes: filescope.Scope | None
+    ends_s: float = math.inf
+
+
+class FileAccess:
+    """Follows the jobs of one term of the manager."""
+
+    def __init__(self, now_s: float) -> None:
+        self._began_s = now_s
+        self._placed: dict[str, _Access] = {}
+        """By job."""
+        self._targets: dict[str, _Access] = {}
+        """By job: for the node to which it is about to move."""
+        self._held: dict[tuple[str, str], dict[str, _Access]] = {}
+        """(user, node) -> all access that may count, under a job's name or, for jobs that have left, under their volumes."""
+
+    def placed(self, job: Job, now_s: float) -> None:
+        """A job was given to the node of its row."""
+        if job.need.has_files:
+            access = _Access(
+                job.row.node, filescope.for_node(job.row.user, job.need.volumes), _time_over_s(job, now_s + START_S_MAX)
+            )
+            self._hold(job, self._placed, access)
+
+    def started(self, job: Job, now_s: float) -> None:
+        """The node says that the job runs. Only the first report counts."""
+        self._end(job, _time_over_s(job, now_s))
+
+    def killed(self, job: Job, now_s: float) -> None:
+        """The job's user has sent SIGKILL."""
+        self._end(job, now_s)
+
+    def moves(self, job: Job, target: str, now_s: float) -> None:
+        """The job is about to move to `target`, which needs its files to restore it; "": that move was given up."""
+        self._release(job, self._targets, now_s)
+        if target and target != job.row.node and (access := self._placed.get(job.row.job)) is not None:
+            self._hold(job, self._targets, replace(access, node=target, ends_s=min(access.ends_s, now_s + MOVE_S_MAX)))
+
+    def left(self, job: Job, now_s: float, *, moved_to: str = "") -> None:
+        """The job is no longer on its node. After a move it keeps the end that it had."""
+        access = self._placed.get(job.row.job)
+        self._release(job, self._placed, now_s)
+        self._release(job, self._targets, now_s)
+        if moved_to and access is not None:
+            self._hold(job, self._placed, replace(access, node=moved_to))
+
+    def _end(self, job: Job, at_s: float) -> None:
+        for table in (self._placed, self._targets):
+            if (access := table.get(job.row.job)) is not None:
+                access.ends_s = min(access.ends_s, at_s)
+
+    def _hold(self, job: Job, table: dict[str, _Access], access: _Access) -> None:
+        table[job.row.job] = self._held.setdefault((job.row.user, access.node), {})[job.row.job] = access
+
+    def _release(self, job: Job, table: dict[str, _Access], now_s: float) -> None:
+        access = table.pop(job.row.job, None)
+        if access is not None:
+            held = self._held[job.row.user, access.node]
+            del held[job.row.job]
+            ends_s = min(access.ends_s, now_s)
+            name = "left " + ("" if access.volumes is None else filescope.text_of(access.volumes))  # one entry for a whole array
+            held[name] = replace(access, ends_s=max(ends_s, held[name].ends_s) if name in held else ends_s)
+
+    def forget_old(self, now_s: float) -> None:
+        """Drop the jobs that left their nodes too long ago to count."""
+        for key, held in list(self._held.items()):
+            for name in [
+                name for name, access in held.items() if name.startswith("left ") and now_s > access.ends_s + LATE_GRACE_S
+            ]:
+                del held[name]
+            if not held:
+                del self._held[key]
+
+    def answer(self, question: Question, nodes: Iterable[NodeView], now_s: float) -> Answer:
+        """Judge the claims of a metadata server."""
+        old = [node for node in nodes if node.facts and filescope.FACT not in node.facts and now_s - node.last_s < OLD_NODE_S]
+        since_s = now_s - min(question.grace_s, LATE_GRACE_S)
+        return Answer([self._grant(claim, old, since_s) for claim in question.claims], now_s - self._began_s < GRACE_S)
+
+    def _grant(self, claim: Claim, old: list[NodeView], since_s: float) -> Grant | None:
+        if claim.is_child:
+            return Grant(by_ticket=True) if old else None
+        # An older node does not announce its moves, so any node may be the target of one.
+        nodes = [claim.node, *(node.name for node in old if node.facts.get("checkpoints"))]
+        found = [one.volumes for node in nodes for one in self._held.get((claim.user, node), {}).values() if one.ends_s > since_s]
+        return Grant(filescope.union(found)) if found else None
+
+
+def _time_over_s(job: Job, start_s: float) -> float:
+    return math.inf if job.need.wall_s is None else start_s + job.need.wall_s * TIME_FACTOR

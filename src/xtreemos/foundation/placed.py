@@ -1,0 +1,44 @@
+"""The question of a metadata server to the job manager: may this node act for this user's detached jobs, and on which volumes? Values only."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from xtreemos.foundation.filescope import Scope
+
+GRACE_S: Final = 30.0
+"""A node keeps a job's files for so long after the job has ended there: its mount may still have writes to send."""
+LATE_GRACE_S: Final = 600.0
+"""The longest grace that a metadata server can ask for."""
+ASKED_MAX: Final = 200  # claims in one question: the answer must fit into one message
+
+
+class Claim(msgspec.Struct, frozen=True, array_like=True):
+    """A node shows a job's ticket of a user. `is_child`: the ticket is one for any node, as older nodes make for foreground children."""
+
+    user: str
+    node: str
+    is_child: bool = False
+
+
+class Question(msgspec.Struct, frozen=True):
+    """The claims to judge. Jobs that left their node less than `grace_s` ago still count."""
+
+    claims: Annotated[list[Claim], msgspec.Meta(max_length=ASKED_MAX)]
+    grace_s: float = GRACE_S
+
+
+class Grant(msgspec.Struct, frozen=True, array_like=True):
+    """A confirmed claim, with the union of the jobs' volumes. `by_ticket`: the manager cannot check the claim, so the ticket's own volumes count."""
+
+    volumes: Scope | None = None
+    by_ticket: bool = False
+
+
+class Answer(msgspec.Struct, frozen=True):
+    """A grant or None for each claim. `is_new`: the manager has just taken over, and does not know all that its predecessor granted."""
+
+    grants: list[Grant | None]
+    is_new: bool = False
