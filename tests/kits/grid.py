@@ -71,6 +71,13 @@ def wait_foreground(grid: Grid, node: str, end: str) -> None:
     )
 
 
+def as_root_of(grid: Grid, node: str, user: str, script: str) -> subprocess.CompletedProcess[bytes]:
+    """Run a script as root of a node does who takes a user's uid, and so the tickets that the node has."""
+    return grid.sh(
+        f"uid=$(id -u {user}.demo); exec setpriv --reuid $uid --regid $uid --clear-groups sh -c '{script}'", user=None, node=node
+    )
+
+
 class Shell(pexpect.spawn):
     """Bash on a real pty in node n1 as a grid user."""
 

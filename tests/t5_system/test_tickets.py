@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from kits.grid import until
+from kits.grid import as_root_of, until
 from xtreemos.foundation.placed import GRACE_S
 from xtreemos.xtreemfs.nodeidentities import read_tickets
 from xtreemos.xtreemfs.ticket import NODE_LIFE_S, Ticket, session_behind
@@ -25,13 +25,6 @@ def of_session(grid, node: str, user: str) -> list[Ticket]:
     """Return the tickets that a node holds of the user's present log-in at n1."""
     (sid,) = {session_behind(record)[0] for ticket, record in tickets_at(grid, "n1", user) if not ticket.job}
     return [ticket for ticket, record in tickets_at(grid, node, user) if session_behind(record)[0] == sid]
-
-
-def as_root_of(grid, node: str, user: str, script: str):
-    """Run a script as root of a node does who takes a user's uid, and so the tickets that the node has."""
-    return grid.sh(
-        f"uid=$(id -u {user}.demo); exec setpriv --reuid $uid --regid $uid --clear-groups sh -c '{script}'", user=None, node=node
-    )
 
 
 def test_a_bystander_gets_no_ticket_by_login_forward_service_or_notice(grid):

@@ -291,6 +291,13 @@ def is_everywhere(path: str, user: str, vo: str) -> bool:
     return f"{path}/".startswith((f"/home/{unix_name(user, vo)}/", f"{GRID_FILES}/{vo}/"))
 
 
+def volume_at(path: str, user: str, vo: str) -> str:
+    """Return the name of the VO's volume that a path lies in; "" if it lies in none."""
+    if not is_everywhere(path, user, vo):
+        return ""
+    return filescope.home_of(user) if path.startswith("/home/") else path.removeprefix(f"{GRID_FILES}/{vo}").lstrip("/").partition("/")[0]
+
+
 def carried_env(env: dict[str, str]) -> dict[str, str]:
     """Return the part of a caller's environment that goes with the job by itself, exported shell functions included."""
     return {

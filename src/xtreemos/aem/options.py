@@ -124,6 +124,8 @@ class RunOptions:
     part: bool = False
     """It is one more part of the parallel job `into`."""
     reservation: str = ""
+    files: str | None = None
+    """The only volumes that it may use, see `filescope.parse`."""
 
 
 def _add_service(parser: argparse.ArgumentParser) -> None:
@@ -168,6 +170,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         "--on", type=_query_text, metavar="EXPR", help="only nodes that match, for example 'cpus>=8 and arch==x86_64'"
     )
     parser.add_argument("--node", metavar="NAME", help="this node and no other")
+    parser.add_argument("--files", metavar="VOLUME:ro|rw,...", help="the only volumes that it gets, for example results:rw,home:ro; or none")
     parser.add_argument("--reservation", metavar="ID", help="in what `xos reserve` holds for you; it ends with that")
     parser.add_argument("--vo", metavar="VO", help="the VO, if you are logged in to several")
     parser.add_argument(
@@ -353,6 +356,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
         adopt=found.adopt,
+        files=found.files,
         into=getattr(found, "into", None),
         part=getattr(found, "part", False),
         reservation="" if found.reservation is None else check_reservation(found.reservation),

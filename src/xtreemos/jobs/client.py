@@ -62,6 +62,7 @@ class Jobs:
             "--retry": wanted.retry and str(wanted.retry),
         }
         words = [text for name, value in options.items() if value for text in (name, value)]
+        words += [] if wanted.files is None else [f"--files={wanted.files}"]
         text = script(wanted)
         if len(text.encode(errors="surrogateescape")) > TEXT_BYTES_MAX:
             raise UsageError(f"the job's script and variables are longer than {TEXT_BYTES_MAX >> 10} KiB", "keep the script in a file, and submit a short one that runs it")

@@ -83,6 +83,8 @@ class Wanted:
     node: str | None = None
     reservation: str | None = None
     """The id of one that you hold."""
+    files: str | None = None
+    """The only volumes that it gets, as for `xos sub --files`: "results:rw,home:ro"."""
     retry: int = 0
     after: Sequence[str] = ()
     """What it waits for, each as for `xos sub --after`."""

@@ -64,6 +64,7 @@ from xtreemos.node.files.directory import DirService
 from xtreemos.node.files.home_rule import HomeRule, folder_homes
 from xtreemos.node.files.placed import Placed
 from xtreemos.node.files.roots import RootMounts
+from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.shared import SharedVolumes
 from xtreemos.node.jobs import addressing, orphans, queries
@@ -224,7 +225,8 @@ class Xosd:
         )
         if self.config.files != "grid":
             return host
-        return dataclasses.replace(host, home=self.home_rule.home, keep_ticket=self.home_rule.keep_of_job, shared=SharedVolumes(self.vos).binds)
+        shared, scoped = SharedVolumes(self.vos).binds, ScopedVolumes(self.home_rule).binds
+        return dataclasses.replace(host, home=self.home_rule.home, keep_ticket=self.home_rule.keep_of_job, shared=shared, scoped=scoped)
 
     def _ended(self, running: Running) -> None:
         self.moves.ended(running)

@@ -13,6 +13,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.attested import Attested
 
 NUMBER_BITS = 40
@@ -27,7 +28,7 @@ FILE_BYTES_MAX = (1 << 63) - 1
 OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OSD, 4 of them fill an object
 WIDTH_MAX = 64
 COPIES_MAX = 4
-CHECKPOINTS_PREFIX = "checkpoints-"  # and a user's name: the volume of their checkpoints
+CHECKPOINTS_PREFIX = filescope.CHECKPOINTS_PREFIX
 COPIES_OF_NEW = 2
 """Copies of files in new homes and volumes whose maker does not say how many. It is a wish: files get the second one when a second machine gives space."""
 SUM_BYTES = 16 * 1024  # bytes under one checksum

@@ -510,7 +510,7 @@ class Commands:
             if isinstance(given, Input):
                 spec = msgspec.structs.replace(spec, input=given)
             elif given is not None and not chosen.no_stdin and spec.input is None:
-                read = await input_for(given, hello.pid, spec.user, spec.vo, out.error)
+                read = await input_for(given, hello.pid, spec.user, spec.vo, out.error, spec.volumes)
                 spec = msgspec.structs.replace(spec, input=read)
             await self.core.check(spec)
             if chosen.name:

@@ -22,7 +22,7 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent import trees
-from xtreemos.aem.agent.description import describe
+from xtreemos.aem.agent.description import describe, within_volumes
 from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
@@ -125,7 +125,7 @@ class AgentCore:
             env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
             spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
         if chosen.into is not None and not chosen.part:
-            spec = await trees.beside(spec, chosen, self.pool)
+            spec = self._like_host(*await trees.beside(spec, chosen, self.pool))
         if chosen.where:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
@@ -134,7 +134,7 @@ class AgentCore:
         placement: Placement | None
         if chosen.part:
             host = await trees.host_of(str(chosen.into), self.user, self.pool, as_part=True)
-            spec, placement = await add_part(spec, self.pool, self.place, self.own, host)
+            spec, placement = await add_part(self._like_host(spec, host), self.pool, self.place, self.own, (host.job, host.node))
         else:
             placement = await self._place_here(spec, chosen, hello)
         has_descriptors = placement is not None and placement.has_descriptors
@@ -142,6 +142,11 @@ class AgentCore:
         if spec.display:
             run.on_done(self._beside.start(Display(self.pool, run, hello.environment).serve(), f"display of {spec.job}").cancel)
         return run
+
+    def _like_host(self, spec: JobSpec, host: trees.Host) -> JobSpec:
+        """Give a program that joins a running job the volumes of that job, unless it has `--files` of its own."""
+        volumes = host.volumes if self.tickets is None else self.tickets.scope_of(host.job, host.volumes)
+        return spec if volumes is None or spec.volumes is not None else within_volumes(spec, volumes)
 
     def follow_parts(self, specs: list[JobSpec], count: int, *, no_stdin: bool = False) -> Run:
         """Begin to place and start a parallel job, see `ParallelRun`."""

@@ -5,13 +5,16 @@ from __future__ import annotations
 import os
 import time
 
+import msgspec
+
 from xtreemos.aem import holds
 from xtreemos.aem.agent.ports import Hello
-from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize, both, carried_env, carried_limits
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize, both, carried_env, carried_limits, volume_at
 from xtreemos.aem.options import RunOptions
 from xtreemos.errors import UsageError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.words import text_of
-from xtreemos.names import array_id, job_id
+from xtreemos.names import array_id, job_id, unix_name
 
 
 def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: bool = False) -> JobSpec:
@@ -25,7 +28,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
     size = Winsize(hello.tty.rows, hello.tty.cols) if hello.tty else Winsize(24, 80)
     where = holds.within(both(chosen.where, chosen.needs) if chosen.needs else chosen.where, user, chosen.reservation)
     kept = chosen.keep_s is not None
-    return JobSpec(
+    spec = JobSpec(
         job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
         vo=vo,
         user=user,
@@ -57,6 +60,24 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         adopts=chosen.adopt,
         reservation=chosen.reservation,
     )
+    return spec if chosen.files is None else within_volumes(spec, filescope.parse(chosen.files, user))
+
+
+def within_volumes(spec: JobSpec, volumes: filescope.Scope) -> JobSpec:
+    """Return a job that gets only these volumes, and only from nodes that enforce that.
+
+    Raises:
+        UsageError: it would start in a folder that it cannot see, or make one in a home that it cannot write.
+    """
+    home = filescope.home_of(spec.user)
+    if spec.own_folder and volumes.get(home) != "rw":
+        raise UsageError("--cwd new makes a folder in your home", "add home:rw to --files, or name another folder")
+    volume = volume_at(spec.cwd or "", spec.user, spec.vo)
+    if volume and volume not in volumes and os.path.normpath(spec.cwd or "") != f"/home/{unix_name(spec.user, spec.vo)}":
+        raise UsageError(
+            f"the program would start in volume {volume}, which --files does not name", "name it, or choose a folder with --cwd"
+        )
+    return msgspec.structs.replace(spec, volumes=volumes, where=both(spec.where, filescope.FACT))
 
 
 def working_folder(wanted: str, here: str) -> str | None:

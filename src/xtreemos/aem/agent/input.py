@@ -18,8 +18,9 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from xtreemos.aem.agent.ports import Owned
-from xtreemos.aem.jobspec import Input, is_everywhere
+from xtreemos.aem.jobspec import Input, volume_at
 from xtreemos.errors import UsageError
+from xtreemos.foundation.filescope import Scope, mode_in
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.words import text_of
 
@@ -40,14 +41,14 @@ class Stream:
     by_caller: bool
 
 
-async def input_for(given: Owned, pid: int, user: str, vo: str, say: Callable[[str], Awaitable[None]]) -> Input | None:
-    """Return what a job of `user` shall read, None: nothing. `pid`: the ghost; `say` tells the user a line.
+async def input_for(given: Owned, pid: int, user: str, vo: str, say: Callable[[str], Awaitable[None]], volumes: Scope | None = None) -> Input | None:
+    """Return what a job of `user` with these volumes shall read, None: nothing. `pid`: the ghost; `say` tells the user a line.
 
     Raises:
         UsageError: it is too long to be carried, or cannot be read.
     """
     try:
-        found = await asyncio.to_thread(_look, given.fd, pid, user, vo)  # a file's server may be away
+        found = await asyncio.to_thread(_look, given.fd, pid, user, vo, volumes)  # a file's server may be away
         return await _read(given, found, say) if isinstance(found, Stream) else found
     except OSError as error:
         if error.errno == errno.EBADF:  # opened for writing only: who reads finds it empty
@@ -55,7 +56,7 @@ async def input_for(given: Owned, pid: int, user: str, vo: str, say: Callable[[s
         raise UsageError(f"standard input cannot be read: {error.strerror}") from error
 
 
-def _look(fd: int, pid: int, user: str, vo: str) -> Input | Stream | None:
+def _look(fd: int, pid: int, user: str, vo: str, volumes: Scope | None) -> Input | Stream | None:
     status = os.fstat(fd)
     if status.st_rdev == _NULL or _is_callers_own(fd, pid):
         return None
@@ -63,7 +64,7 @@ def _look(fd: int, pid: int, user: str, vo: str) -> Input | Stream | None:
         return Stream(stat.S_ISSOCK(status.st_mode) or _is_held_by(_parent(pid), fd))
     offset = os.lseek(fd, 0, os.SEEK_CUR)
     name = os.readlink(f"/proc/self/fd/{fd}".encode()).removesuffix(_GONE)  # XtreemFS has the kernel forget names: the mark may be wrong
-    if is_everywhere(text_of(name), user, vo) and _is_name_of(name, status):
+    if (volume := volume_at(text_of(name), user, vo)) and mode_in(volumes, volume) and _is_name_of(name, status):
         return Input(path=text_of(name), offset=offset)
     data = b""
     while len(data) <= INPUT_BYTES_MAX and (piece := os.pread(fd, INPUT_BYTES_MAX + 1, offset + len(data))):

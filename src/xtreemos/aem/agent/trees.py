@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -16,6 +16,7 @@ from xtreemos.aem.family import Row
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.options import RunOptions
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.foundation.filescope import Scope
 from xtreemos.names import split_name
 
 ROUNDS: Final = 8
@@ -109,16 +110,26 @@ def _depth(row: Row) -> int:
     return len(row.get("ancestors") or ())
 
 
-async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> JobSpec:
-    """Return the job that runs beside the one that `--into` names. Raises as `host_of`."""
+class Host(NamedTuple):
+    """A running job that `--into` names. `volumes`: its `--files`, as its node says."""
+
+    job: str
+    node: str
+    volumes: Scope | None
+
+
+async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> tuple[JobSpec, Host]:
+    """Return the job that runs beside the one that `--into` names, and that one. Raises as `host_of`."""
     if chosen.node or chosen.where or spec.retry or spec.reservation:
         raise UsageError("--into says where the program runs", "leave --node, --on, --reservation, --retry and --keep away")
-    job, node = await host_of(str(chosen.into), spec.user, pool)
-    return msgspec.structs.replace(spec, into=job, node=node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new")
+    host = await host_of(str(chosen.into), spec.user, pool)
+    return msgspec.structs.replace(
+        spec, into=host.job, node=host.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"
+    ), host
 
 
-async def host_of(name: str, user: str, pool: NodePool, *, as_part: bool = False) -> tuple[str, str]:
-    """Return the job that `--into` names, and its node. `as_part`: a detached parallel job stands for its part 0.
+async def host_of(name: str, user: str, pool: NodePool, *, as_part: bool = False) -> Host:
+    """Return the job that `--into` names. `as_part`: a detached parallel job stands for its part 0.
 
     Raises:
         UsageError, NotFound: that is no job of this user that runs now.
@@ -139,5 +150,5 @@ async def host_of(name: str, user: str, pool: NodePool, *, as_part: bool = False
             if is_meant and not has_ended(row):
                 if not one.facts.get("trees"):  # it would start an ordinary job
                     raise UsageError(f"node {one.node} is of a version without --into", "have its owner update it")
-                return row["job"], one.node
+                return Host(row["job"], one.node, row.get("volumes"))
     raise NotFound(f"no {'parallel ' if as_part else ''}job {name} of yours runs now", "see `xos ps`")

@@ -89,9 +89,13 @@ class HomeRule:
         return self._files.ensure_home(user, vo, uid)
 
     async def _home_and_tickets(self, user: str, vo: str, uid: int) -> Path:
+        await self.hand_over(user, vo)
+        return await self._files.ensure_home(user, vo, uid)
+
+    async def hand_over(self, user: str, vo: str) -> None:
+        """Give the mount process the tickets that have waited for a program of this user."""
         await self._wait_left((user, vo))
         await self._hand_over((user, vo))
-        return await self._files.ensure_home(user, vo, uid)
 
     async def _wait_left(self, whose: Whose) -> None:
         while (left := self._leaving.get(whose)) is not None:

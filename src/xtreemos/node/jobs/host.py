@@ -59,6 +59,10 @@ async def _no_binds(*_whose: object) -> tuple[Bind, ...]:
     return ()
 
 
+async def _no_volumes(_spec: JobSpec, _uid: int, _folder: Path) -> tuple[Bind, ...]:
+    raise OwnerRefuses("this node has no files of the grid, so it takes no job with --files")
+
+
 def _alone(spec: JobSpec, _own: SandboxSpec) -> SandboxSpec:
     raise OwnerRefuses(f"this node runs nothing beside job {spec.into}")
 
@@ -70,6 +74,8 @@ class Host:
     home: Callable[[str, str, int], Awaitable[Path]] = _folder_home
     keep_ticket: Callable[[str, str, bytes], Awaitable[None]] = _no_ticket
     shared: Callable[[str], Awaitable[tuple[Bind, ...]]] = _no_binds
+    scoped: Callable[[JobSpec, int, Path], Awaitable[tuple[Bind, ...]]] = _no_volumes
+    """In place of `home` and `shared` for a job with `--files`; it gets the job's folder."""
     scratch: Callable[[str, str, int], Awaitable[tuple[Bind, ...]]] = _no_binds
     """Without any, a job's /tmp is its own, in memory."""
     hosts: Callable[[str], tuple[Bind, ...]] = lambda _vo: ()

@@ -418,7 +418,7 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            has_display=spec.display, part=spec.part, service=spec.service,
+            has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
         )  # fmt: skip
         self.live[running.key] = running
@@ -445,13 +445,13 @@ class LocalJobs:
         running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
         running.notes.extend(_said_of_limits(self.node, asked, spec))
         uid = self.accounts.uid_for(spec.user, spec.vo)
-        home: asyncio.Future[Path] | None = None
+        home: asyncio.Future[Any] | None = None
         try:
             await self.host.wait_guarded()
             if spec.files:
                 await self.host.keep_ticket(spec.user, spec.vo, spec.files)
-            home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid))
-            work = (*await self.host.shared(spec.vo), *await self.host.scratch(spec.user, spec.vo, uid), *self.host.hosts(spec.vo))
+            home = asyncio.ensure_future(self.host.home(spec.user, spec.vo, uid) if spec.volumes is None else asyncio.sleep(0))
+            work = (*await self._volumes(spec, running, uid), *await self.host.scratch(spec.user, spec.vo, uid), *self.host.hosts(spec.vo))
             if origin is None:  # else the folder may come with the job
                 await self.sandboxes.check_folder(spec, work)
             await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
@@ -484,6 +484,13 @@ class LocalJobs:
                 home.cancel()
         running.begins_as("running")
         return running
+
+    async def _volumes(self, spec: JobSpec, running: Running, uid: int) -> tuple[sandbox.Bind, ...]:
+        if spec.volumes is None:
+            return await self.host.shared(spec.vo)
+        folder = self.paths.jobs / running.key
+        folder.mkdir(exist_ok=True, mode=0o700)
+        return await self.host.scoped(spec, uid, folder)
 
     async def _restore(self, running: Running, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives, or is a part, which waits for the others."""
@@ -588,7 +595,7 @@ class LocalJobs:
 
     def _take_spare(self, spec: JobSpec, running: Running, described: sandbox.SandboxSpec) -> bytes:
         """Give a job a sandbox that waits, if one fits; return what its init is to be sent, else nothing."""
-        is_special = spec.detached or spec.part or spec.into or spec.display or spec.input or spec.cpus or spec.memory_bytes
+        is_special = spec.detached or spec.part or spec.into or spec.display or spec.input or spec.cpus or spec.memory_bytes or spec.volumes is not None
         if is_special or not self._jobd_has_spares or len(order := sandbox.order_of(described)) > ORDER_BYTES_MAX:
             return b""
         if (spare := self.spares.take(kind_of(spec.vo, spec.user, described), running.sid)) is None:
@@ -741,6 +748,8 @@ class LocalJobs:
             "command": running.name, "started_at": running.started_at, "tty": running.tty, "detached": running.detached, "exit": running.exit,
             "cpu_s": 0.0, "memory_bytes": 0, "pids": 0, "ancestors": running.ancestors,
         }  # fmt: skip
+        if running.volumes is not None:
+            row["volumes"] = running.volumes
         if running.part is not None:
             row |= {"part": running.part.index, "part_of": running.part.of}
         if running.exit is not None:

@@ -14,6 +14,7 @@ from xtreemos.aem.family import ancestors_in
 from xtreemos.aem.holds import Use
 from xtreemos.aem.jobspec import Ancestor, Part
 from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
@@ -62,6 +63,7 @@ class Running:
     has_display: bool = False
     part: Part | None = None
     service: str = ""
+    volumes: Scope | None = None
     follower: ServerCall | None = None
     """The call of who has its streams."""
     keep_s: float | None = None
@@ -214,7 +216,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
-        "use": msgspec.to_builtins(running.use),
+        "use": msgspec.to_builtins(running.use), "volumes": running.volumes,
     }  # fmt: skip
 
 
@@ -241,6 +243,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         has_display=bool(meta.get("display")),
         part=msgspec.convert(meta.get("part"), Part | None),
         service=str(meta.get("service", "")),
+        volumes=meta.get("volumes"),
         keep_s=meta.get("keep_s"),
         drop_connections=bool(meta.get("drop_connections")),
         arrives=str(meta.get("arrives", "")) if row.get("state") == "held" else "",

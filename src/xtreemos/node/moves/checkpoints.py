@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import Restore
@@ -105,7 +106,7 @@ class Checkpoints:
             raise CannotMove("is part of a parallel job, and not saved alone")
         spec = self._jobs.spec_of(running)
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
-        whose = self._saver.whose(running.user, running.vo)
+        whose = self._saver.whose(running.user, running.vo, running.volumes)
         async with self._saver.saving_turn(running, drop=spec.drop_connections):
             place = await self.shelf(whose)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
@@ -115,7 +116,7 @@ class Checkpoints:
 
     async def store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
         """Store an image, whose moment was just taken. Of it and the one that had this name only one is left."""
-        issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo)
+        issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo, running.volumes)
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, command=running.name, node=self._jobs.node,
             made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=tuple(image.roster.living) if image.roster else (),
@@ -143,7 +144,7 @@ class Checkpoints:
 
     @contextlib.asynccontextmanager
     async def _prepared(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
-        whose = self._saver.whose(spec.user, spec.vo)
+        whose = self._saver.whose(spec.user, spec.vo, spec.volumes)
         found = await self._find(whose, spec.job) if spec.keep_s is not None and running.attempt > 1 else None
         index = spec.part.index if spec.part else 0
         found = found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume else None)
@@ -183,13 +184,27 @@ class Checkpoints:
 
     async def rows(self, whose: Whose) -> list[dict[str, Any]]:
         """Return a user's checkpoints, the oldest first."""
-        folder = await volume.folder_of(self._jobs.paths, whose, make=False)
-        return rows_of(await _blocking(Shelf(folder, whose).labels)) if folder else []
+        labels: list[Label] = []
+        for one in await volume.shelves_of(self._jobs.paths, whose):
+            folder = await volume.folder_of(self._jobs.paths, one, make=False)
+            labels += await _blocking(Shelf(folder, one).labels) if folder else []
+        return rows_of(sorted(labels, key=lambda label: label.made_at))
+
+    async def locate(self, whose: Whose, name: str) -> Whose:
+        """Return `whose` with the volume that holds a checkpoint; as it is if none does."""
+        for one in await volume.shelves_of(self._jobs.paths, whose):
+            folder = await volume.folder_of(self._jobs.paths, one, make=False)
+            if folder and name in map(shelf.checkpoint_of, await _blocking(Shelf(folder, one).names)):
+                return one
+        return whose
 
     async def describe(self, whose: Whose, name: str) -> Image:
         """Return what a checkpoint, or a part of one, says of its job."""
         place, _record = await self._need(whose, name)
-        return await _blocking(place.describe, name)
+        image = await _blocking(place.describe, name)
+        if whose.shelf != filescope.checkpoints_of(whose.user, image.spec.volumes):  # its node has written it, and the user will sign it
+            raise BadImage(f"checkpoint {name} names other --files than its job had")
+        return image
 
     async def remove(self, whose: Whose, name: str, *, up_to: int | None = None) -> None:
         """Remove a checkpoint; with `up_to` only if no later attempt has made it. Raises NoCheckpoint."""

@@ -114,6 +114,6 @@ class Keeping:
 
     async def _remove(self, running: Running) -> None:
         try:
-            await self._checkpoints.remove(self._saver.whose(running.user, running.vo), running.job, up_to=running.attempt)
+            await self._checkpoints.remove(self._saver.whose(running.user, running.vo, running.volumes), running.job, up_to=running.attempt)
         except XosError as error:
             log.info("the checkpoint of %s is not removed: %s", running.key, error)

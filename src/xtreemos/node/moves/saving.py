@@ -20,7 +20,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.fabric import rpc
-from xtreemos.foundation import jobranges, netsockets, portable
+from xtreemos.foundation import filescope, jobranges, netsockets, portable
 from xtreemos.foundation.criu import bundle, fitness, obstacles
 from xtreemos.foundation.jobd.model import NotSaved, Restore, StartFailed
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
@@ -90,9 +90,9 @@ class Saver:
         old = "its jobd is of an earlier version, until its owner types `xos up --restart` while it has no jobs"
         return self.trouble or ("" if self.jobs.jobd_restores else old)
 
-    def whose(self, user: str, vo: str) -> Whose:
-        """Return a member with the numbers that they have here."""
-        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.host.gids(user, vo))
+    def whose(self, user: str, vo: str, volumes: filescope.Scope | None = None) -> Whose:
+        """Return a member with the numbers that they have here, for a job with these volumes."""
+        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.host.gids(user, vo), filescope.checkpoints_of(user, volumes))
 
     def folder(self, running: Running) -> Path:
         """Return where the files of a job's image are while somebody has its turn."""
@@ -222,7 +222,7 @@ class Saver:
                 raise NotSaved(error.message) from error
             await self.check(running, drop=about.spec.drop_connections)
             pids = self.pids(running)
-            locks = await self._locks.lend(self.whose(running.user, running.vo), pids, folder)
+            locks = await self._locks.lend(self.whose(running.user, running.vo, running.volumes), pids, folder)
             members = await asyncio.to_thread(self._add_files, running, about.uid, pids)
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
@@ -261,7 +261,7 @@ class Saver:
     @contextlib.asynccontextmanager
     async def restoring(self, running: Running, image: Image) -> AsyncIterator[Restore]:
         """Make all ready for jobd to restore an image whose files are in `folder`. Raises CannotRestore, also for jobd's refusal in the block."""
-        whose = self.whose(running.user, running.vo)
+        whose = self.whose(running.user, running.vo, running.volumes)
         others = [pid for one in self.jobs.live.values() if (one.user, one.vo) == (running.user, running.vo) for pid in self.pids(one)]
         await asyncio.to_thread(self._lay_out, running, image, whose, others)
         if image.moment:

@@ -140,10 +140,11 @@ class MoveService:
         name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
         if not isinstance(index, int):
             raise UsageError("a part has a number")
-        image = await self.checkpoints.describe(self._whose(call), part_name(name, index))
+        image = await self.checkpoints.describe(await self.checkpoints.locate(self._whose(call), name), part_name(name, index))
         return to_wire(image.spec) | ({"roster": image.roster.to_wire()} if image.roster else {})
 
     async def remove(self, call: ServerCall) -> Any:
         """`checkpoint.remove {id}` of a user: removes a checkpoint of theirs."""
-        await self.checkpoints.remove(self._whose(call), check_checkpoint(str(call.params.get("id"))))
+        name = check_checkpoint(str(call.params.get("id")))
+        await self.checkpoints.remove(await self.checkpoints.locate(self._whose(call), name), name)
         return {}

@@ -9,14 +9,14 @@ import contextlib
 import ctypes
 import errno
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater
 from xtreemos.fabric import rpc
+from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX
 
 ASK_S: Final = 30.0
 MODE: Final = 0o700
@@ -27,12 +27,16 @@ _libc = ctypes.CDLL(None)
 
 @dataclass(frozen=True)
 class Whose:
-    """A member of a VO, with the numbers that this node has for them and their groups. Their own group has the number `uid`."""
+    """A member of a VO, with the numbers that this node has for them and their groups. Their own group has the number `uid`.
+
+    `shelf`: the volume of checkpoints that is meant, if it is that of jobs with `--files` (`filescope.checkpoints_of`).
+    """
 
     user: str
     vo: str
     uid: int
     groups: tuple[int, ...]
+    shelf: str = ""
 
 
 async def ask(paths: NodePaths, whose: Whose, method: str, **params: Any) -> Any:
@@ -64,7 +68,7 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
     Raises:
         PermissionRefused: a volume of that name is somebody else's. RemoteError: the VO lets the user make none. Unreachable, TryLater.
     """
-    name = f"{CHECKPOINTS_PREFIX}{whose.user}"
+    name = whose.shelf or filescope.checkpoints_of(whose.user, None)
     found = await _find(paths, whose, name)
     if found is not None or not make:
         return found
@@ -77,6 +81,15 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
     if found is None:
         raise TryLater(f"volume {name} is being made", "try again")
     return found
+
+
+async def shelves_of(paths: NodePaths, whose: Whose) -> list[Whose]:
+    """Return `whose` with each of the user's volumes of checkpoints, first that of jobs without `--files`."""
+    rows = await ask(paths, whose, "volumes")
+    names = sorted(
+        row["name"] for row in rows if row["owner"] == whose.user and filescope.is_checkpoints_of(whose.user, row["name"])
+    )
+    return [replace(whose, shelf=name) for name in dict.fromkeys([filescope.checkpoints_of(whose.user, None), *names])]
 
 
 async def _find(paths: NodePaths, whose: Whose, name: str) -> Path | None:

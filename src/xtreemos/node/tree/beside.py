@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from xtreemos.aem.jobspec import JobSpec, from_wire
+from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.node.jobs.local import LocalJobs
@@ -42,6 +43,8 @@ class Beside:
             spec = from_wire(wire)
             other = self._jobs.find(spec.into, call.caller.vo, call.caller.name)
             its, name = self._jobs.spec_of(other), (other.vo, other.user, spec.job)
+            if spec.volumes != its.volumes:  # each of the two can enter the other's folders through /proc
+                raise UsageError(f"a program beside job {other.job} needs the same --files as that job", "leave --files away")
             with self._spaces(other) as spaces:
                 self._ready[name] = (spaces, None if its.own_folder else its.cwd)
                 try:

@@ -22,6 +22,7 @@ import msgspec
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.filescope import is_checkpoints_of
 from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
@@ -117,8 +118,8 @@ class Following:
             return True
         node = q.nodeid_out if isinstance(q, m.CopyFileRange) else q.nodeid
         record = self._client.directory.state.volume_by_id(volume_of(node))
-        own = f"{CHECKPOINTS_PREFIX}{self._client.identities.name_of('u', q.uid)}"
-        return record is None or record.name == own or self._client.is_past(node)
+        user = self._client.identities.name_of("u", q.uid) or ""
+        return record is None or is_checkpoints_of(user, record.name) or self._client.is_past(node)
 
     async def _noted(
         self, job: str, segment: Segment, q: Any, deepest: Depth, handler: Callable[[Any], Any], *, makes: bool
