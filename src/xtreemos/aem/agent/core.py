@@ -171,6 +171,8 @@ class AgentCore:
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
             stranded=self._stranded, arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
         )  # fmt: skip
+        if joined and self.tickets is not None:
+            self._beside.start(self.tickets.renew(self.needs()), f"ticket for {spec.job}")
         run.on_done(lambda: self.runs.pop(spec.job) if self.runs.get(spec.job) is run else None)
         return run
 
@@ -402,7 +404,9 @@ class AgentCore:
         raise NodeDied(f"node {node} took the program and is away since", "it may have started; see `xos ps`")
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
-        """Open the streams of a running job on `node` again."""
+        """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""
+        if (run := self.runs.get(params["job"])) is not None and run.node == node and not run.spec.detached:
+            await self.with_files(run.spec, node)
         return await self.lines.open(node, "job.attach", params)
 
 

@@ -17,7 +17,7 @@ from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.daemon import run_server
 from xtreemos.foundation.reaping import is_ending
 from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
-from xtreemos.xtreemfs.client import takeover
+from xtreemos.xtreemfs.client import gridtime, takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
 from xtreemos.xtreemfs.client.control import Control
@@ -101,7 +101,7 @@ def make_identities(found: argparse.Namespace) -> Identities:
         if found.root:
             return PlainIdentities()
         raise UsageError("without xosd only a mount as root of the volumes is possible", "give --root")
-    people = NodeIdentities(found.snapshot, found.tickets, vo=found.vo)
+    people = NodeIdentities(found.snapshot, found.tickets, vo=found.vo, clock=gridtime.now)
     return OwnerRoot(people, found.owner) if found.root else people
 
 
@@ -130,6 +130,7 @@ async def _main(found: argparse.Namespace) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     directory = open_directory(found.directory, vo=found.vo, node=found.node)
+    gridtime.follow(directory.now)
     housekeeping = Housekeeping()
     housekeeping.keep("following the directory", directory.run)
     try:

@@ -8,12 +8,12 @@ from __future__ import annotations
 import errno
 import math
 import stat
-import time
 from typing import Final, NamedTuple, Protocol
 
 import msgspec
 
 from xtreemos.xtreemfs.capability import SIGNATURE_BYTES
+from xtreemos.xtreemfs.client import gridtime
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Attr, Capability, Layout
@@ -151,7 +151,7 @@ class Attributes:
 
     def capability(self, mode: str, epoch: int = 0, *, margin_s: int = CAPABILITY_MARGIN_S) -> bytes | None:
         """Return a capability that is good for `margin_s` more: for "w" of this epoch; for "r" one to write serves as well."""
-        now = time.time() + margin_s
+        now = gridtime.now() + margin_s
         held = self.capabilities.get("w")
         if held is not None and held[1].expires_at > now and (mode == "r" or not epoch or held[1].epoch == epoch):
             return held[0]

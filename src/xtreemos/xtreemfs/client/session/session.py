@@ -23,7 +23,7 @@ from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s as now_s
 from xtreemos.xtreemfs import calls, protocol
-from xtreemos.xtreemfs.client import identity
+from xtreemos.xtreemfs.client import gridtime, identity
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.identity import Actors, Identities, Principals
 from xtreemos.xtreemfs.client.ledger import Ledger
@@ -218,7 +218,7 @@ class Session:
         self.mrc = mrc
         self.client = client
         self.principals = Principals(identities)
-        self.actors = Actors(identities, time.time, self.principals)
+        self.actors = Actors(identities, gridtime.now, self.principals)
         self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget)
         self.clock = MrcClock(time.time_ns, now_s)
         self.holder = Holder(now_s())
