@@ -35,6 +35,7 @@ class Bench:
         self.records = {}
         self.withdrawn = {}
         self.removed = set()
+        self.excluded = set()
         self.lost_after_s = model.GONE_S
         self.machine = self.make(1)
         self.clocks = {}
@@ -44,6 +45,7 @@ class Bench:
         return Machine(
             epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
             now_s=self.now_s, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
+            allows=lambda node, where: (node, where) not in self.excluded,
         )  # fmt: skip
 
     def on(self, *events):

@@ -214,14 +214,16 @@ XOSD = (
 """The node daemon's TLS port. The guest connects as a member of their own VO."""
 
 CDA = (
-    Row("cda.trust",            "+ X + + F + F + +"),
+    Row("cda.trust",            "+ X + + + + + + +"),
     Row("cda.challenge",        "+ X + + F + F + +", lambda s: {"purpose": "login", "subject": s.member}),
     Row("cda.login",            "+ X + + F + F + +", then=BAD),
     Row("cda.accept",           "+ X + + F + F + +", then=BAD),
     Row("cda.join_node",        "+ X + + F + F + +", then=BAD),
     Row("cda.readmit_node",     "+ X + + F + F + +", then=BAD),
     Row("cda.members",          "A X + + F + F + +"),
-    Row("cda.node_list",        "A X + + F + F + +"),
+    Row("cda.node_list",        "A X + + + + + + +"),
+    Row("cda.standing_on",      "A X + + + + + A A"),
+    Row("cda.set_standing_on",  "A X + + F + F A A", then=BAD),
     Row("cda.rules",            "A X + + F + F + +"),
     Row("cda.settings",         "A X + + F + F + +"),
     Row("cda.topics",           "A X + + F + F + +", lambda s: {"key": s.nats_key, "user": s.member}),

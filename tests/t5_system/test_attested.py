@@ -38,3 +38,57 @@ def test_a_change_reaches_the_certificate_and_ends_no_job(grid, request):
     request.getfixturevalue("n2_at_s2")
     assert "site=s2  owner=uni-b  labels=audited" in grid.out("xos vo resource list")
     grid.out(f"touch attested-go; xos wait {job} && rm attested-*")
+
+
+def test_on_and_nodes_go_by_attested_values(grid, n2_at_s2):
+    assert (
+        grid.out("xos run -n --on 'site==s2 and label==audited' -- hostname; xos run -n --on 'owner!=uni-b' -- hostname")
+        == "n2\nn1\n"
+    )
+    assert grid.out("job=$(xos sub -n --on 'owner==uni-b' -- hostname); xos wait $job; xos logs $job") == "n2\n"
+    head, first, second = grid.out("xos nodes").splitlines()
+    at = head.index("ATTESTED")
+    assert (first[at:], second[at:]) == ("site=s1 owner=org1", "site=s2 owner=uni-b labels=audited")
+    [row] = json.loads(grid.out("xos nodes --json --where site==s2"))
+    assert row["attested"] == {"site": "s2", "owner": "uni-b", "labels": ["audited"]}
+    done = grid.sh("xos run -n --on site==s3 -- true; xos run -n --nodes 2 --on site==s1 -- true")
+    assert done.stderr.decode().splitlines() == [
+        "xos: no node matches 'site==s3'; they have site s1 or s2",
+        "xos: the job wants 2 nodes, and 1 can take it; see `xos nodes`",
+    ]
+    job = grid.out("xos sub -n --on site==s2 -- sleep 1000").strip()
+    try:
+        until(lambda: grid.row(job)["state"] == "running", "the job runs")
+        refused = grid.sh(f"xos migrate {job} n1")
+        assert b"node n1 does not match 'site==s2'; the VO attests site s1, owner org1" in refused.stderr
+    finally:
+        grid.out(f"xos kill {job}")
+
+
+STANDING = """
+xos vo standing-on site==s2
+for _ in 1 2 3; do xos run -n -- hostname; done
+xos run -n -- xos run -n -- hostname
+job=$(xos sub -n -- hostname); xos wait $job; xos logs $job
+python3 -c 'import socket, xtreemos.futures as f; print(f.Grid().submit(socket.gethostname).result())'
+xos nodes | grep outside | cut -c1-2
+xos run -n --node n1 -- true 2>&1
+xos run -n -- xos run -n --node n1 -- true 2>&1
+xos reserve --nodes 2 --time 1m 2>&1
+"""
+
+
+def test_a_standing_on_holds_for_jobs_children_and_other_log_ins_until_it_is_cleared(grid, n2_at_s2):
+    try:
+        lines = grid.sh(STANDING).stdout.decode().splitlines()
+        assert lines[:8] == ["your jobs run only on nodes with: site==s2", *["n2"] * 6, "n1"], lines
+        assert lines[8:] == [
+            *["xos: node n1 does not match 'site==s2'; it has site s1"] * 2,
+            "xos: the reservation wants 2 nodes, and 1 answer that match and know reservations; see `xos nodes`",
+        ]
+        assert b"does not match 'site==s2'" in grid.sh("xos run -n --node n1 -- true", node="n2").stderr
+        assert grid.out("xos run -n --node n1 -- hostname", user="bob") == "n1\n"
+    finally:
+        assert grid.out("xos vo standing-on --clear") == "you have no standing --on\n"
+    for node in ("n1", "n2"):
+        until(lambda node=node: grid.sh("xos run -n --node n1 -- true", node=node).returncode == 0, "every log-in knows")

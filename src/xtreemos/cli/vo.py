@@ -384,6 +384,20 @@ def keep(
     context.guarded(work)
 
 
+@app.command("standing-on")
+def standing_on(
+    where: Annotated[str | None, typer.Argument(metavar="[EXPR]", help="Such as 'site==s1 or label==audited'; without it the present one is shown.")] = None,
+    clear: Annotated[bool, typer.Option("--clear", help="Let your jobs go to any node again.")] = False,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set an `--on` that holds for all jobs that you start from now on, in every log-in, and for their children, moves and notices."""
+    if where is not None and (clear or not where.strip()):
+        context.fail(UsageError("give either a query or --clear", "for example: xos vo standing-on 'site==s1'"))
+    answer = _cda("set_standing_on", {"where": where or ""}, vo) if clear or where else _cda("standing_on", {}, vo)
+    _print(answer, as_json, f"your jobs run only on nodes with: {answer['where']}" if answer["where"] else "you have no standing --on")
+
+
 @app.command()
 def catalogue(
     file: Annotated[

@@ -8,6 +8,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
+from xtreemos.foundation.attested import Attested
+
 CallerKind = Literal["anonymous", "user", "node", "local"]
 JOB_ROLE = "job:"
 """Before a job's id, the role of credentials that are that job's (see `vo.children`)."""
@@ -30,6 +32,8 @@ class Caller:
     roles: frozenset[str] = frozenset()
     address: str = ""
     """Where the connection comes from, for rate limits and the audit; never for a decision about rights."""
+    attested: Attested = Attested()  # noqa: RUF009  # frozen
+    """Of a node that we have connected to: the site, owner and labels in its certificate. The registry may have changed them since."""
 
     def has_role(self, role: str) -> bool:
         """Tell whether a verified credential gives `role`."""

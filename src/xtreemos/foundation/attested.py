@@ -14,7 +14,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.attributes import tests
-from xtreemos.foundation.query import Query
+from xtreemos.foundation.query import Not, Query, Test
 
 NAMES: Final = ("site", "owner", "labels")
 LABELS_MAX: Final = 16
@@ -71,5 +71,27 @@ def over(hints: Mapping[str, Any], node: str, values: Attested) -> dict[str, Any
 
 def matches(asked: Query, node: str, values: Attested, hints: Mapping[str, Any] | None = None) -> bool:
     """Judge a whole query about a node. A node that lacks an attested attribute matches no query that names it, even negated."""
-    facts = over(hints or {}, node, values)
+    return judge(asked, over(hints or {}, node, values))
+
+
+def judge(asked: Query, facts: Mapping[str, Any]) -> bool:
+    """Judge a whole query like `matches`, by facts that are taken as they are: a node's own, or its answer before that is verified."""
     return named(asked) <= facts.keys() and asked.matches(facts)
+
+
+def allows(asked: Query, node: str, values: Attested) -> bool:
+    """Tell whether a node's name and attested values leave a match possible, whatever its hints are or become."""
+    facts = over({}, node, values)
+    return named(asked) <= facts.keys() and _verdict(asked, facts) is not False
+
+
+def _verdict(part: Query, facts: Mapping[str, Any]) -> bool | None:
+    """Judge in three-valued logic: a comparison of a hint is None, unknown."""
+    if isinstance(part, Test):
+        return part.matches(facts) if part.name in (*NAMES, "node") else None
+    if isinstance(part, Not):
+        inner = _verdict(part.part, facts)
+        return None if inner is None else not inner
+    verdicts = [_verdict(one, facts) for one in part.parts]
+    deciding = not part.every
+    return deciding if deciding in verdicts else None if None in verdicts else part.every

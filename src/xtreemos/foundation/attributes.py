@@ -1,4 +1,4 @@
-"""The attributes that nodes of this version say of themselves, and what a query about them cannot mean. Pure.
+"""The attributes that nodes of this version have, and what a query about them cannot mean. Pure.
 
 Nodes judge queries about themselves and take every one that can be read: a newer node may have attributes that this version does not know. So
 what is said here is for people who type a query, before it is sent.
@@ -6,7 +6,6 @@ what is said here is for people who type a query, before it is sent.
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final, Literal
 
@@ -22,6 +21,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "reservations": "words", "part_addresses": "word",
     "file_scopes": "switch",
+    "site": "word", "owner": "word", "labels": "words",
 }  # fmt: skip
 BARE_BYTES_MIN: Final = 1 << 20
 """Nobody asks for fewer bytes than this: a number below it lacks its unit."""
@@ -52,6 +52,8 @@ def unknown(asked: Query, others: Collection[str] = ()) -> list[str]:
 
 def refuse_unknown(name: str, others: Collection[str]) -> None:
     """Say that there is no attribute `name`, and which there are beside `others` that newer nodes have."""
+    import difflib  # every process imports this module, and few need a suggestion
+
     known = sorted({*ATTRIBUTES, *others})
     near = [one for one in known if name in one] or difflib.get_close_matches(name, known, 1)
     meant = f"did you mean {' or '.join(near)}? there are " if near else "there are "

@@ -1,6 +1,6 @@
 """Range queries over a node's attributes: `cpus>=2 and memory>=1G and (arch==x86_64 or tag==gpu)`.
 
-The node evaluates the query about itself, so nothing is registered anywhere and nothing goes stale. A list attribute (tags,
+The node evaluates the query about itself; the asker checks the answer again, see `attested`. A list attribute (tags,
 runtimes) matches if one of its elements does. An attribute that a node does not have matches nothing but `!=`.
 
     query   = or ; or = and {"or" and} ; and = not {"and" not} ; not = "not" not | "(" or ")" | test
@@ -134,6 +134,20 @@ def parse(text: str | None) -> Query:
     if len(text) > QUERY_CHARS_MAX:
         raise BadQuery(f"a query of {len(text)} characters is longer than {QUERY_CHARS_MAX}")
     return _Parser(text).whole()
+
+
+def narrowed(where: str | None, limit: str) -> str | None:
+    """Return a query for the nodes that match `where` and `limit`; `where` itself if it demands that already. Raises BadQuery."""
+    if not limit or conditions(parse(limit)) <= conditions(parse(where)):
+        return where
+    return f"({limit}) and ({where})" if where and where.strip() else limit
+
+
+def conditions(asked: Query) -> set[Query]:
+    """Return the parts that a query joins by `and`. A query that has all those of another one matches no more nodes."""
+    if isinstance(asked, Group) and asked.every:
+        return {condition for part in asked.parts for condition in conditions(part)}
+    return {asked}
 
 
 def _meant(name: str, value: str) -> str:

@@ -245,6 +245,7 @@ class Xosd:
         network: dict[str, Any] = {"relayed": bool(self._relays(vo)), "parallel": self.parts.is_possible and self.nets is not None}
         network |= {"serves": self.nets is not None, PARTS_FACT: self.jobs.ranges.parts}
         own[filescope.FACT] = self.config.files == "grid"
+        own |= self.vos[vo].issued.attested.facts() if vo in self.vos else {}
         own[holds.FACT] = list(self.reservations.labels(vo))
         return {**self._facts, **self._live_facts[1], **own, **network, "services": self.serving.names(vo), **self.moves.facts(vo), "trees": True}
 
@@ -618,7 +619,7 @@ class Xosd:
             "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
             "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
             "services", "claim_service", "release_service",
-            "attest_node",
+            "attest_node", "standing_on", "set_standing_on",
         )  # fmt: skip
         table = {f"cda.{name}": self._cda(name) for name in names}
         anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})

@@ -17,7 +17,7 @@ import msgspec
 from xtreemos.errors import InternalError, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.foundation import attested
-from xtreemos.vo import accepting, heads, machines, members, ruling, services, sessions, topics, topicshares
+from xtreemos.vo import accepting, heads, machines, members, ruling, services, sessions, standing, topics, topicshares
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
 from xtreemos.vo.errors import NotAllowed, Revoked
@@ -87,6 +87,7 @@ class Cda:
             **accepting.table(self.desk),
             **ruling.table(self.desk),
             **services.table(self.desk),
+            **standing.table(self.desk),
             **topics.table(self.desk),
             **topicshares.table(self.desk),
         }

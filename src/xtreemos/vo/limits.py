@@ -45,7 +45,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Name the option by which `child` has more than this job; "" if there is none. Raises BadQuery."""
         spent_s = max(0.0, child.started_at - self.started_at - SKEW_S)
         within = {
-            "--on": self.where is None or _conditions(query.parse(self.where)) <= _conditions(query.parse(child.where)),
+            "--on": self.where is None or query.conditions(query.parse(self.where)) <= query.conditions(query.parse(child.where)),
             "--files": filescope.is_within(child.volumes, self.volumes),
             "--cpus": _is_within(child.cpus, self.cpus),
             "--memory": _is_within(child.memory_bytes, self.memory_bytes),
@@ -74,10 +74,3 @@ def limits_of(caller: Caller) -> Limits | None:
 
 def _is_within(wish: float | None, limit: float | None) -> bool:
     return limit is None or (wish is not None and wish <= limit)
-
-
-def _conditions(asked: query.Query) -> set[query.Query]:
-    """Return the parts that a query joins by `and`. A query that has all those of another one matches no more nodes."""
-    if isinstance(asked, query.Group) and asked.every:
-        return {condition for part in asked.parts for condition in _conditions(part)}
-    return {asked}

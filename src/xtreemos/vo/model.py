@@ -170,6 +170,12 @@ class JobSettings(Record, frozen=True, kw_only=True):
     catalogue: str = ""
 
 
+class StandingOn(Record, frozen=True, kw_only=True):
+    """A member's standing `--on`, key `standing.USER` in bucket `vo`. It is no field of `User`, which earlier core nodes would drop."""
+
+    where: str
+
+
 class Service(Record, frozen=True, kw_only=True):
     """A name by which jobs of one user are reached, key `service.NAME` in bucket `pub`. It is his until he gives it up.
 

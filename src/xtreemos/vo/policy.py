@@ -13,6 +13,7 @@ It knows no clock and no registry; `load_site` is the only I/O.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import json
 import re
@@ -85,6 +86,8 @@ class Request:
     hour: int = 0
     weekday: int = 1
     topic: str = ""
+    attested_site: str = ""
+    """If there is one, the VO's rules see it in place of `site`, which is the owner's own word."""
 
     def __post_init__(self) -> None:
         """Refuse what the schema would: then a side without policies need not be asked."""
@@ -202,7 +205,9 @@ def _check_topics(words: frozenset[str]) -> None:
 def decide(request: Request, user_set: Policies, vo_set: Policies, site_set: Policies) -> Decision:
     """Ask all three sides."""
     asked, entities = _cedar(request)
-    opinions = tuple(policies.opinion(asked, entities) for policies in (user_set, vo_set, site_set))
+    is_same = request.attested_site in ("", request.site)
+    for_vo = (asked, entities) if is_same else _cedar(dataclasses.replace(request, site=request.attested_site))
+    opinions = (user_set.opinion(asked, entities), vo_set.opinion(*for_vo), site_set.opinion(asked, entities))
     assert [opinion.side for opinion in opinions] == ["user", "vo", "site"]
     refused = next((opinion for opinion in opinions if not opinion.allowed), None)
     if refused is None:

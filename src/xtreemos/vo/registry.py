@@ -29,6 +29,7 @@ from xtreemos.vo.model import (
     Service,
     Session,
     SignedDocument,
+    StandingOn,
     TokenRecord,
     TopicLinks,
     TopicsVoid,
@@ -177,6 +178,7 @@ class Registry:
         self.users = Shelf(vo, "user", User)
         self.nodes = Shelf(vo, "node", Node)
         self.tokens = Shelf(vo, "token", TokenRecord)
+        self.standing_on = Shelf(vo, "standing", StandingOn)
         self.audit_heads = Shelf(vo, "audit", AuditHead)
         self.account = Shelf(vo, "account", AccountState)
         self._topics = Shelf(vo, "topics", TopicsVoid)

@@ -21,7 +21,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import portable
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.document import Trust
-from xtreemos.vo.x509 import cda_dns, verify_node_x509, vo_dns
+from xtreemos.vo.x509 import attested_in, cda_dns, verify_node_x509, vo_dns
 
 log = logging.getLogger(__name__)
 
@@ -162,6 +162,6 @@ def identify_node(
         caller, _issued_at = verify_node_x509([der or b""], trust, int(now()))
         if expected is not None and caller.name != expected:
             raise NotServed(f"{address} is node {caller.name}, not {expected}")
-        return replace(caller, address=address)
+        return replace(caller, address=address, attested=attested_in(der or b""))
 
     return identify

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.attested import LABELS_MAX, Attested, checked, matches
+from xtreemos.foundation.attested import LABELS_MAX, Attested, allows, checked, matches
 from xtreemos.foundation.query import parse
 
 AT_S2 = Attested(site="s2", owner="uni-b", labels=("cheap",))
@@ -56,3 +56,20 @@ def test_a_node_with_only_a_site_has_no_labels_and_an_unknown_owner():
 def test_values_that_no_query_could_name_are_refused(values):
     with pytest.raises(UsageError, match="label"):
         checked(values)
+
+
+@pytest.mark.parametrize(
+    ("where", "expected"),
+    [
+        ("", True),
+        ("site==s2 and load<1", True),
+        ("site==s1 or gpus", True),
+        ("not (site==s2 and gpus)", True),
+        ("site==s1 and gpus", False),
+        ("not (site==s2 or gpus)", False),
+        ("(node==n1 or node==n2) and cpus>=2", False),
+    ],
+)
+def test_only_the_name_and_the_attested_values_can_rule_a_node_out_for_good(where, expected):
+    assert allows(parse(where), "n9", AT_S2) is expected
+    assert not allows(parse("site!=s1 or gpus"), "n9", Attested())

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from kits.vo import NOBODY, ROOT, World, proven
 from xtreemos.errors import UsageError
+from xtreemos.fabric.caller import JOB_ROLE
 from xtreemos.foundation.attested import Attested
+from xtreemos.foundation.attributes import UnknownAttribute
+from xtreemos.foundation.query import BadQuery
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.x509 import attested_in
@@ -105,3 +109,18 @@ def test_a_slow_renewal_does_not_bring_back_the_values_from_before_a_change(worl
         assert (await published(world)).attested.site == "s2"
 
     asyncio.run(main())
+
+
+def test_a_standing_on_is_its_users_own_in_every_log_in_and_no_job_changes_it(world):
+    async def main():
+        await world.member("alice")
+        await world.member("bob")
+        first, second, bob = [world.caller(await world.login(user)) for user in ("alice", "alice", "bob")]
+        job = dataclasses.replace(first, roles=frozenset({"member", f"{JOB_ROLE}jaaaaaaaaaaaa"}))
+        await world.cda.call("set_standing_on", first, {"where": " site==s1 "})
+        for caller, where, error in ((job, "", NotAllowed), (first, "sight==s1", UnknownAttribute), (first, "a) or (b", BadQuery)):
+            with pytest.raises(error):
+                await world.cda.call("set_standing_on", caller, {"where": where})
+        return [(await world.cda.call("standing_on", caller, {}))["where"] for caller in (second, job, bob)]
+
+    assert asyncio.run(main()) == ["site==s1", "site==s1", ""]

@@ -26,6 +26,7 @@ from xtreemos.aem.agent.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.local import LocalNode
 from xtreemos.aem.agent.nodes import GATHER_S, Candidate, NodePool, candidate, gather
 from xtreemos.aem.agent.ports import GoTo, Hello, NotMine, Run
+from xtreemos.aem.agent.registry import RegistryView
 from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.sshagent import SshAgent
@@ -72,12 +73,13 @@ class Agent:
         self._resumed = resumed
         self.directory = directory
         self.fabric: Fabric
-        self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather)
+        self.registry = RegistryView(session.cda.connect, keeps_connection=True)
+        self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested)
         self.tickets = Tickets(session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json")
         self.local = local
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
-            carrier=native("session-carrier"), tickets=self.tickets,
+            carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry,
         )  # fmt: skip
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
@@ -98,7 +100,7 @@ class Agent:
 
     async def _serve(self) -> None:
         vo = self.session.entry.vo
-        detached = Detached(self.fabric, self.session, self.tickets)
+        detached = Detached(self.fabric, self.session, self.tickets, self.registry)
         services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
         self.commands = Commands(self.core, whoami=self.whoami, detached=detached, ssh_config=self.ssh_config, services=services)
         self.core.offer(self.commands.start)
@@ -127,6 +129,8 @@ class Agent:
         self._beside.start(whereabouts.follow(self.session, self.fabric, self.core.grid), "where core nodes are")
 
     async def _warm(self) -> None:
+        with contextlib.suppress(XosError):  # the first program asks again, and reports the error
+            await self.registry.standing_on()
         await self.pool.warm()
         await self.pool.tell_all(self.core.lines.warm)
 
@@ -169,6 +173,7 @@ class Agent:
         await self.server.close()
         await self.ssh.close()
         await self.pool.close()
+        self.registry.close()
         self.local.close()
         await self.fabric.close()
         self._leave_sockets()
@@ -269,7 +274,11 @@ class Agent:
         method = str(call.params.get("method", ""))
         if method in ("login", "renew", "join_node", "challenge", "logout"):
             raise UsageError(f"{method} is not made through the agent")
-        return await self.session.cda.call(method, call.params.get("params") or {})
+        try:
+            return await self.session.cda.call(method, call.params.get("params") or {})
+        finally:
+            if method in ("attest_node", "set_standing_on"):
+                self.registry.forget()
 
     async def _files(self, call: ServerCall) -> Any:
         """Ask {method, params} of the mount process of this machine's node, else of a core node. An administrator's ticket for the volume `name` goes along."""

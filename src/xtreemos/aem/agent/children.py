@@ -25,6 +25,7 @@ from xtreemos.aem.agent.core import AgentCore, split_command, wanted_grid
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool, gather
 from xtreemos.aem.agent.ports import Done, Hello, Owned, Run
+from xtreemos.aem.agent.registry import RegistryView
 from xtreemos.aem.agent.remote import Placement, RemoteRun
 from xtreemos.aem.agent.session import Session
 from xtreemos.aem.agent.tables import has_ended
@@ -93,9 +94,9 @@ class Kin:
 
 
 class _Core(AgentCore):
-    def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session, tickets: Tickets) -> None:
+    def __init__(self, kin: Kin, grid: Path, pool: NodePool, session: Session, tickets: Tickets, registry: RegistryView) -> None:
         spec = kin.parent.spec
-        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool), carrier=native("session-carrier"), tickets=tickets)
+        super().__init__(vo=spec.vo, user=spec.user, grid=grid, pool=pool, vouch=functools.partial(vouch, session, pool), carrier=native("session-carrier"), tickets=tickets, registry=registry)
         self._kin = kin
         self._tickets = tickets
 
@@ -123,8 +124,8 @@ class _Core(AgentCore):
 
 
 class _Detached(Detached):
-    def __init__(self, kin: Kin, fabric: Fabric, session: Session, tickets: Tickets) -> None:
-        super().__init__(fabric, session, tickets)
+    def __init__(self, kin: Kin, fabric: Fabric, session: Session, tickets: Tickets, registry: RegistryView) -> None:
+        super().__init__(fabric, session, tickets, registry)
         self._kin = kin
 
     async def submit(self, spec: JobSpec) -> str:
@@ -184,10 +185,11 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         kin = Kin(parent)
-        self.pool = NodePool(session.issued.trust, lambda: session.identity, functools.partial(gather, fabric))
+        self._registry = RegistryView(session.cda.connect, keeps_connection=False)
+        self.pool = NodePool(session.issued.trust, lambda: session.identity, functools.partial(gather, fabric), registry=self._registry.attested)
         tickets = Tickets(session, self.pool)
-        self._core = _Core(kin, grid, self.pool, session, tickets)
-        self._detached = _Detached(kin, fabric, session, tickets)
+        self._core = _Core(kin, grid, self.pool, session, tickets, self._registry)
+        self._detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._commands = _Commands(kin, self._core, self._detached, self._whoami)
         self._core.offer(self._commands.start)
         session.tell(self._renewed)
@@ -256,6 +258,7 @@ class JobAgent:
         """End its connections. The credentials end by their time."""
         await self._beside.close()
         await self.pool.close()
+        self._registry.close()
         await self._fabric.close()
 
 

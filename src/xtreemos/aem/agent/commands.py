@@ -25,13 +25,14 @@ from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.input import input_for
 from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
 from xtreemos.aem.agent.named import Named, ids_of, mark_arrays, resolve
-from xtreemos.aem.agent.nodes import Candidate
+from xtreemos.aem.agent.nodes import Candidate, with_attested
 from xtreemos.aem.agent.ports import Done, Ended, Hello, Output, Owned, Run, RunEvent
 from xtreemos.aem.agent.remote import LOST_S, Placement
 from xtreemos.aem.agent.services import Services
 from xtreemos.aem.agent.since import since_at
 from xtreemos.aem.agent.tables import (
     add_rows,
+    attested_of,
     elapsed_s,
     exit_code_of,
     failures_line,
@@ -47,6 +48,7 @@ from xtreemos.aem.agent.tables import (
 from xtreemos.aem.jobspec import Input, JobSpec, Winsize, from_wire
 from xtreemos.aem.manager.model import NoManager
 from xtreemos.errors import EXIT_FAILURE, NotFound, TryLater, Unreachable, UsageError, XosError
+from xtreemos.foundation import attested, query
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.words import bytes_of
@@ -155,7 +157,7 @@ def _parser(name: str, text: str, *, as_json: bool = True) -> options.Parser:
 
 
 def _node_row(one: Candidate) -> dict[str, Any]:
-    return {**one.facts, "node": one.node, "address": one.address, "running": one.running, "free": one.free}
+    return {**one.facts, "node": one.node, "address": one.address, "running": one.running, "free": one.free, "attested": attested_of(one)}
 
 
 class Commands:
@@ -284,7 +286,7 @@ class Commands:
         while True:
             rows = await (self._rows_named(chosen.jobs) if chosen.jobs else self.rows())
             live = [row for row in rows if not has_ended(row)]
-            nodes = await self._ask_nodes("")
+            nodes = await self._attested(await self._ask_nodes(""))
             relayed = await self._relayed(nodes)
             if chosen.json:
                 told = {"jobs": [trees.for_programs(row) for row in live], "nodes": [_node_row(one) for one in nodes], "relayed": relayed}
@@ -557,16 +559,22 @@ class Commands:
     # -- the VO ----------------------------------------------------------------------------------------------------------
 
     async def _nodes(self, words: list[str], _hello: Hello, out: Out) -> int:
-        parser = _parser("nodes", "List nodes of the VO; each answers about itself.")
+        parser = _parser("nodes", "List nodes of the VO; each answers about itself. Site, owner and labels are attested by the VO; the rest are hints.")
         parser.add_argument("--where", metavar="EXPR", help="only those that match, for example 'cpus>=2 and memory>=1G'")
         chosen = parser.parse_args(words)
         await self.core.pool.check_query(chosen.where)
-        nodes = sorted(await self.core.pool.ask(chosen.where, ALL_NODES, ASK_S), key=lambda one: one.node)
+        nodes = await self._attested(sorted(await self.core.pool.ask(chosen.where, ALL_NODES, ASK_S), key=lambda one: one.node))
+        standing = query.parse(await self.core.registry.standing_on_to_show() if self.core.registry else "")
+        excluded = {one.node for one in nodes if not attested.judge(standing, one.facts)}
         if chosen.json:
-            await out.write(json.dumps([_node_row(one) for one in nodes], indent=1) + "\n")
+            await out.write(json.dumps([_node_row(one) | {"excluded": one.node in excluded} for one in nodes], indent=1) + "\n")
         else:
-            await out.write(nodes_table(nodes))
+            await out.write(nodes_table(nodes, excluded))
         return 0
+
+    async def _attested(self, nodes: list[Candidate]) -> list[Candidate]:
+        """Return nodes for a listing, which never shows a node's own claim as attested."""
+        return with_attested(nodes, await self.core.registry.attested_to_show() if self.core.registry else {})
 
     async def _reserve(self, words: list[str], _hello: Hello, out: Out) -> int:
         return await self.core.reserving.command(words, out.write)

@@ -30,6 +30,7 @@ from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.agent.parallel import ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
 from xtreemos.aem.agent.ports import Done, GoTo, Hello, NotMine, Run
+from xtreemos.aem.agent.registry import RegistryView, within_standing
 from xtreemos.aem.agent.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.reserving import Reserving
 from xtreemos.aem.agent.tickets import Need, Tickets
@@ -49,6 +50,7 @@ ELSEWHERE = frozenset(
     {
         "node-full",
         "not-matching",
+        "not-attested",
         "folder-missing",
         "node-leaves",
         "owner-refuses",
@@ -76,14 +78,15 @@ Command = Callable[[str, list[str], Hello], Awaitable[Run | Done]]
 class AgentCore:
     """Everything that one session does, apart from terminals and sockets."""
 
-    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None, tickets: Tickets | None = None) -> None:
+    def __init__(self, *, vo: str, user: str, grid: Path, pool: NodePool, local: LocalNode | None = None, vouch: Vouch | None = None, carrier: Path | None = None, tickets: Tickets | None = None, registry: RegistryView | None = None) -> None:
         """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
         self.lines = Lines(pool, carrier)
-        self.reserving = Reserving(pool, vo, user)
+        self.registry = registry
+        self.reserving = Reserving(pool, vo, user, registry)
         self.local = local
         self.tickets = tickets
         self._vouch = vouch
@@ -129,6 +132,7 @@ class AgentCore:
         if chosen.where:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
+        spec = await within_standing(self.registry, spec)
         if chosen.nodes:
             return self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin)
         placement: Placement | None
@@ -197,6 +201,7 @@ class AgentCore:
         async def introduce() -> None:
             try:
                 if job in self.runs:
+                    await self.pool.verify(other, self.runs[job].spec.where)
                     await self._files_for_move(self.runs[job].spec, node, other)
                 await self._expect(job, node, other)
                 await self.pool.call(node, "job.follow", {"job": job, "node": other})
@@ -325,6 +330,8 @@ class AgentCore:
             params["fds"] = ticket
         while True:
             trial = next(self._trials)
+            if spec.where:
+                await self.pool.verify(node, spec.where)
             params["spec"] = to_wire(await self.with_files(spec, node))
             call = await (self.pool if ticket else self.lines).open(node, "run.start", {**params, "trial": trial})
             self.pool.started(node)

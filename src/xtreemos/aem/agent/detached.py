@@ -8,6 +8,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.agent.registry import RegistryView, within_standing
 from xtreemos.aem.agent.session import Session
 from xtreemos.aem.agent.silence import Silence
 from xtreemos.aem.agent.tickets import Tickets
@@ -23,7 +24,8 @@ from xtreemos.names import task_index
 class Detached:
     """One session's line to the manager of detached jobs."""
 
-    def __init__(self, fabric: Fabric, session: Session, tickets: Tickets) -> None:
+    def __init__(self, fabric: Fabric, session: Session, tickets: Tickets, registry: RegistryView) -> None:
+        self._registry = registry
         self._session = session
         self._tickets = tickets
         self._client = JobsClient(
@@ -37,6 +39,7 @@ class Detached:
         """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""
         if spec.course is not None:
             await self.check_manager()
+        spec = await within_standing(self._registry, spec)
         spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job, spec.volumes))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         return await self._client.submit(record)

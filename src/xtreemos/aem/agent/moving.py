@@ -19,6 +19,7 @@ from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.aem.agent.parallel import is_driver, named, parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
+from xtreemos.aem.agent.registry import within_standing
 from xtreemos.aem.agent.remote import LOST_S
 from xtreemos.aem.agent.tables import checkpoints_table, has_ended, size_text
 from xtreemos.aem.agent.together import save_parts
@@ -198,13 +199,14 @@ class Moving:
         read = await self._ask("checkpoint.read", {"id": check_checkpoint(chosen.id)})
         saved = from_wire(read)
         await self._check_over(saved)
-        spec = _restarted(saved, chosen.id, chosen.node, hello)
+        spec = await within_standing(self._core.registry, _restarted(saved, chosen.id, chosen.node, hello))
         if saved.part is not None:
             if chosen.node:
                 raise UsageError(f"checkpoint {chosen.id} is of a parallel job, which takes no --node")
             roster = roster_in(read["roster"])
             others = [from_wire(await self._ask("checkpoint.read", {"id": chosen.id, "part": index})) for index in roster.living[1:]]
-            return self._core.follow_parts(named([spec, *(_restarted(one, chosen.id, None, hello) for one in others)], spec.job), len(roster.nodes))
+            parts = [await within_standing(self._core.registry, _restarted(one, chosen.id, None, hello)) for one in others]
+            return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
         if spec.detached:
             await self._detached.submit(spec)
             return Done(0, f"{spec.job}\n".encode(), b"")

@@ -1,7 +1,8 @@
 """The agent's view of the VO's nodes: a few candidates per query, and warm connections to the ones in use.
 
 No list of all nodes is kept: a query is put to the nodes, each answers about itself, and the best few answers are remembered for
-CANDIDATES_S so that the next program starts without asking. The node itself has the last word when a program is sent to it.
+CANDIDATES_S so that the next program starts without asking. An answer is only a hint: it is judged again with the name that TLS will
+prove and the attested values of the registry, and `verify` checks the node's certificate before anything is sent.
 """
 
 from __future__ import annotations
@@ -10,11 +11,12 @@ import asyncio
 import contextlib
 import functools
 import logging
+import re
 import secrets
 import socket
 import time
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import msgspec
@@ -24,10 +26,11 @@ from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.fabric.rpcsockets import keep_alive, reached
-from xtreemos.foundation import attributes
+from xtreemos.foundation import attested, attributes
+from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
-from xtreemos.foundation.query import parse
+from xtreemos.foundation.query import Query, parse
 from xtreemos.names import check_node
 from xtreemos.vo import relayed
 from xtreemos.vo.document import Trust
@@ -44,6 +47,7 @@ GATHER_S = 0.6
 PING_EVERY_S = 1.0
 PING_LOST_S = 3.0
 CONNECT_S = 3.0
+_ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 FAILED_S = 60.0
 """A node to which no connection came about is tried last for so long: each try may cost CONNECT_S."""
 
@@ -64,6 +68,12 @@ class ClockOff(TryLater):
     """The node's clock is wrong, so that permissions fail there; its owner must set it. Nothing was started."""
 
     code = "clock-off"
+
+
+class NotAttested(TryLater):
+    """The node's name, or the site, owner or labels that the VO attests, do not match the job's `--on`. Nothing was sent to the node."""
+
+    code = "not-attested"
 
 
 class NodesSilent(Unreachable):
@@ -94,10 +104,20 @@ Tune = Callable[[socket.socket], None]
 Gather = Callable[[str, int, float], Awaitable[list[dict[str, Any]]]]
 Connected = Callable[[str, Peer], Awaitable[object]]
 """Does something with a connection (node, its peer); must not raise."""
+Registry = Callable[[], Awaitable[Mapping[str, Attested]]]
+"""Returns the current attested values of the VO's nodes; raises Unreachable."""
+
+
+async def _none_attested() -> Mapping[str, Attested]:
+    return {}
 
 
 async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: tuple[str, ...] = ()) -> list[dict[str, Any]]:
-    """Ask the nodes, also for `more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`."""
+    """Ask the nodes, also for `more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`.
+
+    An answer that is malformed, or does not match by its own words, is dropped and does not end the wait for others.
+    """
+    asked = parse(where)
     end = time.monotonic() + wait_s
     inbox = f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
     heard = await fabric.listen(inbox)
@@ -107,9 +127,9 @@ async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: t
         missing = wanted
         while missing > 0:
             message = await heard.next(max(0.0, end - time.monotonic()))
-            if message is not None and message.data:
-                found.append(msgspec.msgpack.decode(message.data))
-                missing = min(wanted - sum("candidate" in one for one in found), found[-1]["members"] - len(found))
+            if message is not None and message.data and (answer := plausible(message.data, asked)) is not None:
+                found.append(answer)
+                missing = min(wanted - sum("candidate" in one for one in found), max(one["members"] for one in found) - len(found))
     except TimeoutError:
         log.debug("not all nodes answered in time")
     finally:
@@ -117,6 +137,35 @@ async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: t
     if not found:
         raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
     return [one["candidate"] for one in found if "candidate" in one]
+
+
+def plausible(data: bytes, asked: Query) -> dict[str, Any] | None:
+    """Return a node's answer to a query; None if it is malformed, or offers a candidate that contradicts the query."""
+    try:
+        answer: dict[str, Any] = msgspec.msgpack.decode(data, type=dict)
+        msgspec.convert(answer.get("members"), int)
+        if "candidate" not in answer:
+            return answer
+        one = candidate(answer["candidate"])
+        check_node(one.node)
+        if not _ADDRESS.fullmatch(one.address):  # it is written into the user's ssh configuration
+            raise ValueError(f"{one.address[:64]!r} is no address")
+        if attested.judge(asked, {**_with_programs(asked, one.facts), "node": one.node}):
+            return answer
+        log.info("node %s has answered a query that it does not match", one.node)
+    except (ValueError, TypeError, XosError) as error:
+        log.info("a node's answer cannot be read: %s", error)
+    return None
+
+
+def _with_programs(asked: Query, facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Nodes judge `programs` without listing them, so an answer stands for those that the query names."""
+    return {"programs": [test.value for test in attributes.tests(asked) if test.name == "programs"], **facts}
+
+
+def with_attested(found: list[Candidate], registry: Mapping[str, Attested]) -> list[Candidate]:
+    """Return candidates whose facts have the registry's site, owner and labels in place of their own claims."""
+    return [replace(one, facts=attested.over(one.facts, one.node, registry.get(one.node, Attested()))) for one in found]
 
 
 def candidate(answer: dict[str, Any]) -> Candidate:
@@ -142,9 +191,16 @@ class NodePool:
     """Candidates and connections of one session."""
 
     def __init__(
-        self, trust: Trust, identity: Callable[[], Identity], gather: Gather, *, tune: Tune | None = None
+        self,
+        trust: Trust,
+        identity: Callable[[], Identity],
+        gather: Gather,
+        *,
+        tune: Tune | None = None,
+        registry: Registry = _none_attested,
     ) -> None:
-        """`tune` sets options of each connection before it is used."""
+        """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values."""
+        self._registry = registry
         self._tune = tune
         self._trust = trust
         self._identity = identity
@@ -181,7 +237,7 @@ class NodePool:
             attributes.refuse_unknown(name, self._attributes)
 
     async def none_matches(self, where: str | None, node: str | None) -> NoNode | None:
-        """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for."""
+        """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for. Raises as `check_fits`."""
         if not where and node is None:
             return None
         there = await self.ask(None, ALL_NODES, GATHER_S)
@@ -189,16 +245,19 @@ class NodePool:
             return NoNode(f"no node {node} answers", f"there are {', '.join(sorted(one.node for one in there))}")
         if not where:
             return NoNode(f"node {node} did not answer a moment ago", "try again")
+        if node is not None:
+            await self.check_fits(node, where)
+        there = await self._attest(there, parse(where))
         return NoNode(f"no node matches {where!r}", f"they have {attributes.what_there_is(parse(where), [one.facts for one in there])}")
 
     async def check_fits(self, node: str, where: str) -> None:
         """Raise NoNode if a node answers and does not match: it is not away, so there is nothing to wait for."""
+        asked = parse(where)
         try:
-            there = await self.ask(f"node=='{node}'", 1, GATHER_S)
+            there = await self._attest(await self.ask(f"node=='{node}'", 1, GATHER_S), asked)
         except Unreachable:
             return
-        asked = parse(where)
-        if there and not asked.matches(there[0].facts):
+        if there and not attested.judge(asked, there[0].facts):
             raise NoNode(f"node {node} does not match {where!r}", f"it has {attributes.what_there_is(asked, [there[0].facts])}")
 
     async def candidates(self, where: str | None, node: str | None) -> list[Candidate]:
@@ -211,9 +270,10 @@ class NodePool:
         if node is not None:
             query = f"({query}) and node=='{node}'" if query else f"node=='{node}'"
         known = self._known.get(query)
-        if known is not None:
-            if time.monotonic() - known[0] > CANDIDATES_S:
-                asyncio.get_running_loop().call_later(REFRESH_AFTER_S, self._refresh_old, query)
+        if known is not None and time.monotonic() - known[0] <= CANDIDATES_S:
+            return known[1]
+        if known is not None and not attested.named(parse(query)):  # else other nodes may have the values by now
+            asyncio.get_running_loop().call_later(REFRESH_AFTER_S, self._refresh_old, query)
             return known[1]
         return await asyncio.shield(self._refresh(query))
 
@@ -227,13 +287,41 @@ class NodePool:
         self._addresses.setdefault(node, Candidate(node, address, port))
 
     async def ask(self, where: str | None, wanted: int, wait_s: float) -> list[Candidate]:
-        """Ask afresh for up to `wanted` nodes that match."""
+        """Ask afresh for up to `wanted` nodes that match. If the query names attested values, they are the registry's."""
         answers = await self._gather(where or "", wanted, wait_s)
         found = [candidate(answer) for answer in answers]
+        if attested.named(asked := parse(where)):
+            found = [one for one in await self._attest(found, asked) if attested.judge(asked, _with_programs(asked, one.facts))]
         for one in found:
             self._addresses[one.node] = one
             self._attributes.update(one.facts)
         return found
+
+    async def _attest(self, found: list[Candidate], asked: Query) -> list[Candidate]:
+        return with_attested(found, await self._registry()) if found and attested.named(asked) else found
+
+    async def verify(self, node: str, where: str | None) -> None:
+        """Make sure that a node may have a job with this `--on`. Call it directly before sending a program, input or a ticket.
+
+        The registry must agree, since it voids the values of older certificates, and so must the certificate of the connection that `peer` returns.
+
+        Raises:
+            NotAttested, NoConnection. Definite: nothing was sent.
+        """
+        asked = parse(where)
+        needs_values = bool(attested.named(asked))
+        values = (await self._registry()).get(node, Attested()) if needs_values else Attested()
+        if not attested.allows(asked, node, values):
+            raise NotAttested(f"node {node} does not match {where!r}", f"the VO attests {values}" if needs_values else "see `xos nodes`")
+        if not needs_values or attested.allows(asked, node, (await self.peer(node)).caller.attested):
+            return
+        peer = await self._dial(self._addresses[node])  # the node may have renewed its certificate since we connected
+        if not attested.allows(asked, node, peer.caller.attested):
+            peer.close()
+            raise NotAttested(
+                f"the certificate of node {node} does not match {where!r}", f"it has {peer.caller.attested}; after a change, try again"
+            )
+        self._use(node, peer)  # calls on the older connection go on
 
     def _refresh(self, query: str) -> asyncio.Task[list[Candidate]]:
         task = self._refreshing.get(query)
@@ -312,9 +400,12 @@ class NodePool:
             self._beside.start(self._find_again(node), f"find {node} again")
             raise
         self._failed.pop(node, None)
+        self._use(node, peer)
+        return peer
+
+    def _use(self, node: str, peer: Peer) -> None:
         self._peers[node] = peer
         self._beside.start(self._watch(node, peer), f"watch {node}")
-        return peer
 
     async def _dial(self, one: Candidate) -> Peer:
         """Connect at a node's address; soon also by its relays, since that address may be private, or another machine's here."""

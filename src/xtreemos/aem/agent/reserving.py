@@ -16,6 +16,7 @@ import msgspec
 
 from xtreemos.aem import holds, options
 from xtreemos.aem.agent.nodes import ALL_NODES, NodePool, NoNode
+from xtreemos.aem.agent.registry import RegistryView, narrowed
 from xtreemos.aem.agent.since import ahead_at
 from xtreemos.aem.agent.tables import size_text
 from xtreemos.aem.holds import Hold
@@ -62,7 +63,8 @@ def table(found: Sequence[dict[str, Any]]) -> str:
 class Reserving:
     """The reservations of one user."""
 
-    def __init__(self, pool: NodePool, vo: str, user: str) -> None:
+    def __init__(self, pool: NodePool, vo: str, user: str, registry: RegistryView | None = None) -> None:
+        self._registry = registry
         self._pool = pool
         self._vo = vo
         self._user = user
@@ -97,12 +99,13 @@ class Reserving:
         )  # fmt: skip
         wanted.check_time(now_at)
         await self._pool.check_query(chosen.on)
-        found = [one for one in await self._pool.ask(chosen.on, ALL_NODES, ASK_S) if holds.FACT in one.facts and (not named or one.node in named)]
+        where = await narrowed(self._registry, chosen.on)
+        found = [one for one in await self._pool.ask(where, ALL_NODES, ASK_S) if holds.FACT in one.facts and (not named or one.node in named)]
         if len(found) < count:
             raise NoNode(f"the reservation wants {count} nodes, and {len(found)} answer that match and know reservations", "see `xos nodes`")
-        return await self.make(wanted, [one.node for one in self._pool.ordered(found, frozenset())], count)
+        return await self.make(wanted, [one.node for one in self._pool.ordered(found, frozenset())], count, where)
 
-    async def make(self, wanted: Hold, candidates: Sequence[str], count: int) -> Hold:
+    async def make(self, wanted: Hold, candidates: Sequence[str], count: int, where: str | None = None) -> Hold:
         """Reserve on the first `count` candidates that agree, or on none, also if this is cancelled. Raises why they do not."""
         asked: list[str] = []
         refusals: dict[str, XosError] = {}
@@ -112,7 +115,7 @@ class Reserving:
                     raise _too_few(count, refusals)
                 batch = candidates[len(asked) : len(asked) + count - len(agreed)]
                 asked += batch
-                refusals |= await self._tell(batch, "reserve.hold", msgspec.to_builtins(wanted))
+                refusals |= await self._tell(batch, "reserve.hold", msgspec.to_builtins(wanted), where)
             made = msgspec.structs.replace(wanted, nodes=tuple(sorted(agreed)))
             if failures := await self._tell(agreed, "reserve.keep", {"id": made.id, "nodes": made.nodes}):
                 raise _too_few(count, failures)
@@ -123,14 +126,16 @@ class Reserving:
             raise
         return made
 
-    async def _tell(self, nodes: Sequence[str], method: str, params: dict[str, Any]) -> dict[str, XosError]:
-        """Call nodes at once; return the errors."""
-        answers = await self._call(nodes, method, params)
+    async def _tell(self, nodes: Sequence[str], method: str, params: dict[str, Any], where: str | None = None) -> dict[str, XosError]:
+        """Call nodes at once, each only if it is verified to match `where`; return the errors."""
+        answers = await self._call(nodes, method, params, where)
         return {node: answer for node, answer in answers.items() if isinstance(answer, XosError)}
 
-    async def _call(self, nodes: Sequence[str], method: str, params: dict[str, Any]) -> dict[str, Any]:
+    async def _call(self, nodes: Sequence[str], method: str, params: dict[str, Any], where: str | None = None) -> dict[str, Any]:
         async def call(node: str) -> Any:
             try:
+                if where:
+                    await self._pool.verify(node, where)
                 return await self._pool.call(node, method, params)
             except XosError as error:
                 return error

@@ -13,7 +13,7 @@ import logging
 import os
 import socket
 import sys
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -139,14 +139,19 @@ class SshAgent:
     async def configuration(self, pool: _Pool, cda: _Cda) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
         found = await pool.ask("", ALL_NODES, ASK_S)
-        nodes = {one.node: (one.address, one.ssh or SSHD_PORT) for one in found}
         try:
-            for row in (await cda.call("node_list", {}))["nodes"]:
-                if row["addresses"]:
-                    nodes.setdefault(row["node"], (row["addresses"][0], SSHD_PORT))
+            addresses = {row["node"]: row["addresses"] for row in (await cda.call("node_list", {}))["nodes"]}
         except XosError as error:
             log.info("ssh-config: only the nodes that answer: %s", error)
-        return snippet(self.user, self._session.entry.vo, nodes, self.socket, self.known_hosts, {one.node for one in found if one.relays})
+            addresses = {one.node: [one.address] for one in found}
+        relayed = {one.node for one in found if one.relays}
+        return snippet(self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed)
+
+
+def hosts(found: Iterable[Candidate], addresses: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, int]]:
+    """Return the address and ssh port of each node that has `addresses` in the registry. An answer counts only with one of those. Pure."""
+    nodes = {node: (known[0], SSHD_PORT) for node, known in addresses.items() if known}
+    return nodes | {one.node: (one.address, one.ssh or SSHD_PORT) for one in found if one.address in addresses.get(one.node, ())}
 
 
 def snippet(user: str, vo: str, nodes: dict[str, tuple[str, int]], agent: Path, known_hosts: Path, relayed: Collection[str] = ()) -> str:

@@ -8,10 +8,11 @@ from __future__ import annotations
 import signal
 import time
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 from xtreemos.aem.agent.nodes import Candidate
+from xtreemos.foundation import attested
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.dayclock import off_line
 
@@ -210,14 +211,29 @@ def checkpoints_table(rows: list[dict[str, Any]]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def nodes_table(nodes: list[Candidate]) -> str:
-    """Return the listing of `xos nodes`."""
+def attested_of(one: Candidate) -> dict[str, Any]:
+    """Return the attested attributes among a node's facts."""
+    return {name: one.facts[name] for name in attested.NAMES if name in one.facts}
+
+
+def _attested_text(one: Candidate) -> str:
+    return " ".join(f"{name}={','.join(value) if isinstance(value, list) else value}" for name, value in attested_of(one).items() if value)
+
+
+def nodes_table(nodes: list[Candidate], excluded: Collection[str] = ()) -> str:
+    """Return the listing of `xos nodes`: hints, then attested values if any node has some. `excluded`: nodes outside the user's standing `--on`."""
+    tags = {one.node: ",".join(one.facts.get("tags", [])) for one in nodes}
+    width = max([len("TAGS"), *map(len, tags.values())])
     lines = [f"{'NODE':<12} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} TAGS"]
+    if any(map(attested_of, nodes)):
+        lines[0] += " " * (width - len("TAGS")) + " ATTESTED"
     for one in nodes:
         facts = one.facts
         lines.append(
             f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
-            f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {','.join(facts.get('tags', []))}"
+            f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} "
+            + (f"{tags[one.node]:<{width}} {_attested_text(one)}" if attested_of(one) else tags[one.node])
+            + ("  outside your standing --on" if one.node in excluded else "")
             + ("" if facts.get("reachable", True) else "  by relay" if one.relays else f"  cannot be reached at {one.address}:{one.port}")
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
         )

@@ -106,6 +106,7 @@ class _Leader:
             matches=self._owner.matches,
             withdrawn_at=self._owner.withdrawn_at,
             is_removed=self._owner.is_removed,
+            allows=self._owner.allows,
             lost_after_s=self._owner.lost_after_s,
             now_s=self._owner.clock_s(),
         )
@@ -387,6 +388,7 @@ class ManagerDriver:
         withdrawn_at: Callable[[str], float] = lambda _user: 0,
         is_removed: Callable[[str], bool] = lambda _node: False,
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
+        allows: Callable[[str, str], bool] = lambda _node, _where: True,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,
     ) -> None:
@@ -401,6 +403,7 @@ class ManagerDriver:
             withdrawn_at: up to when what a user submitted is void, seconds since 1970; 0 if nothing is, inf if all is.
             is_removed: whether a node was taken out of the VO and has not joined again.
             lost_after_s: how long a node may be silent before its jobs are lost, if their users do not say.
+            allows: whether a node's name and attested values permit a query.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
         """
@@ -411,6 +414,7 @@ class ManagerDriver:
         self.is_admin = is_admin
         self.withdrawn_at = withdrawn_at
         self.is_removed = is_removed
+        self.allows = allows
         self.lost_after_s = lost_after_s
         self.clock_s = clock_s
         self.wall_at = wall_at

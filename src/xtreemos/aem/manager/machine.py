@@ -20,6 +20,7 @@ A job that waits for others (`after`), or rests before it is started again, is `
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -120,12 +121,15 @@ class Machine:
         now_s: float,
         is_removed: Callable[[str], bool] = lambda _node: False,
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
+        allows: Callable[[str, str], bool] = lambda _node, _where: True,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
         `is_removed` tells whether a node was taken out of the VO for good, `lost_after_s` how long a node of the VO
-        may be silent before its jobs are lost, where their users say nothing of it.
+        may be silent before its jobs are lost, where their users say nothing of it. `allows` tells whether a node's name and
+        attested values permit a query.
         """
+        self._allows = allows
         self.epoch = epoch
         self.seq = seq
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
@@ -287,7 +291,7 @@ class Machine:
 
     def _node(self, name: str) -> NodeView:
         if name not in self._nodes:
-            self._nodes[name] = NodeView(name, last_s=self._now_s)
+            self._nodes[name] = NodeView(name, last_s=self._now_s, allows=functools.partial(self._allows, name))
         return self._nodes[name]
 
     def _on_reported(self, report: Report, reply: Any) -> None:
@@ -361,6 +365,9 @@ class Machine:
 
     def _follow(self, job: Job, to: model.MovedTo) -> None:
         """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
+        if job.need.where is not None and not self._allows(to.node, job.need.where):
+            self._lose(job, f"node {job.row.node} moved it to node {to.node}, which its --on excludes")
+            return
         row, node = job.row, self._node(to.node)
         self._leave_node(job, to.node)
         self._write(job, node=to.node, store=to.store, attempt=row.attempt + 1, arrives=to.arrives, moves=row.moves + 1, signalled=False)

@@ -129,6 +129,8 @@ class NodeView:
     asked: tuple[tuple[str, int], ...] = ()
     """Attempts that the orders in flight signal."""
     matched: dict[str, bool] = field(default_factory=dict)
+    allows: Callable[[str], bool] = lambda _where: True
+    """Whether its name and its attested values in the registry permit a query; `facts` are only its own word."""
 
     def is_fresh(self, now_s: float) -> bool:
         return self.reported and now_s - self.last_s < AWAY_S
@@ -153,7 +155,7 @@ class NodeView:
             return True
         if need.where not in self.matched:
             self.matched[need.where] = matches(need.where, self.facts)
-        return self.matched[need.where]
+        return self.matched[need.where] and self.allows(need.where)
 
     def has_room(self, need: Need) -> bool:
         return (

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem import holds
-from xtreemos.foundation import attributes, programs, query
+from xtreemos.foundation import attested, attributes, programs, query
 
 MORE: dict[str, Callable[[], object]] = {"programs": programs.installed, "loads": os.getloadavg}
 """Facts that are told only if they are asked for."""
@@ -19,7 +19,7 @@ def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bo
     """Tell whether a node with these facts, and the programs that it `has`, matches a query. Raises BadQuery."""
     asked = query.parse(where)
     wanted = [test.value for test in attributes.tests(asked) if test.name == "programs"]
-    return asked.matches({**facts, "programs": list(filter(has, wanted))} if wanted else facts)
+    return attested.judge(asked, {**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
 def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False) -> bytes | None:

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, gather
+from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested, gather
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.manager.model import MovedTo
 from xtreemos.aem.roster import Roster, Unsettled
@@ -55,7 +55,7 @@ class Leaving:
     async def pool(self, vo: str) -> AsyncIterator[NodePool]:
         """Yield the way to the VO's other nodes."""
         runtime = self._vos[vo]
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric))
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), registry=runtime.all_attested)
         try:
             yield pool
         finally:
@@ -79,9 +79,10 @@ class Leaving:
             refusals: list[tuple[str, XosError]] = []
             for one in [node] if node else await self._choose(pool, running, spec):
                 try:
+                    await pool.verify(one, spec.where)
                     async with files_at(self._vos[running.vo], running, one):
                         return await self._move_to(pool, one, running, self._saver.describe(running, spec))
-                except (RemoteError, Unreachable) as error:
+                except (RemoteError, Unreachable, NotAttested) as error:
                     refusals.append((one, error))
             raise NotMoved("; ".join(_naming(one, error) for one, error in refusals), refusals[-1][1].hint if node else "")
 

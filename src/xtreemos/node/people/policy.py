@@ -195,6 +195,7 @@ class NodePolicy:
             roles=member.roles if member else (),
             groups=member.groups if member else (),
             site=config.site,
+            attested_site=self._facts(vo).get("site", ""),
             core=config.core,
             tags=tuple(self._facts(vo).get("tags", ())),
             network=config.network == "outgoing",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import logging
 import random
@@ -36,7 +37,7 @@ from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.stream import Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
-from xtreemos.foundation import query
+from xtreemos.foundation import attested, query
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
@@ -80,6 +81,12 @@ RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
 _FORMER_FILE = "former-certificates"
+
+
+@functools.lru_cache(16384)
+def _allows(where: str, node: str, values: Attested) -> bool:
+    """The manager asks this of every node, for every queue and twice a second."""
+    return attested.allows(query.parse(where), node, values)
 
 
 def save_credential(folder: Path, issued: Issued) -> None:
@@ -220,7 +227,8 @@ class VoRuntime:
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
             verify=self.verify_submission,
-            matches=lambda where, facts: query.parse(where).matches(facts),
+            matches=lambda where, facts: attested.judge(query.parse(where), facts),
+            allows=lambda node, where: _allows(where, node, self.attested(node)),
             is_admin=self.is_admin,
             withdrawn_at=self.revoked.withdrawn_at,
             is_removed=self.is_removed,
@@ -260,7 +268,11 @@ class VoRuntime:
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             logs = serve_applications(self.fabric, self.cda.desk, self.issued.trust.document.fabric_ca, folder)
-            self._managing = [spawn(self.manager.run(), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
+            self._managing = [spawn(self._manage(self.manager), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
+
+    async def _manage(self, manager: ManagerDriver) -> None:
+        await self.synced.wait()  # it judges nodes by the registry
+        await manager.run()
 
     def stop_managing(self) -> None:
         """End what `manage` began, until the next start."""
@@ -366,6 +378,10 @@ class VoRuntime:
             log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
         if event.key == f"node.{self.node}":
             self._attested_changed.set()
+
+    async def all_attested(self) -> dict[str, Attested]:
+        """Return the attested values of all nodes, for a `NodePool`."""
+        return {name: node.attested for name, node in self.nodes.items()}
 
     def attested(self, node: str) -> Attested:
         """Return a node's site, owner and labels as the registry has them now."""

@@ -803,3 +803,25 @@ def test_a_service_is_where_its_users_jobs_are_placed_until_they_are_called_off(
     assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": ["n1"]}
     bench.ask("kill", job=job_name(1))
     assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": []}
+
+
+def test_the_manager_places_by_the_registry_whatever_a_node_reports():
+    bench = Bench()
+    bench.excluded.add(("n1", "safe"))
+    bench.beat(facts={"tag": "safe"})
+    assert not orders_of(bench.submit(1, where="safe"))
+    assert bench.row(1).state is State.QUEUED
+    bench.excluded.clear()
+    bench.wait(1)
+    assert (bench.row(1).state, bench.row(1).node) == (State.PLACED, "n1")
+
+
+@pytest.mark.parametrize("is_excluded", [True, False])
+def test_the_manager_follows_no_move_to_a_node_that_the_jobs_on_excludes(is_excluded):
+    bench = Bench()
+    left = moved_to_n2(bench, where="n1")
+    if is_excluded:
+        bench.excluded.add(("n2", "n1"))
+    starts = [start for orders in orders_of(bench.beat(ended=[left])) for start in orders.starts]
+    assert (len(starts), bench.row(1).state) == ((0, State.ENDED) if is_excluded else (1, State.PLACED))
+    assert ("which its --on excludes" in bench.row(1).reason) is is_excluded

@@ -300,7 +300,7 @@ def test_a_core_node_serves_the_vo_when_the_grid_has_grown_and_manages_if_it_is_
         done.append("asked")
 
     async def work():
-        demo = MagicMock(is_out=is_out, vo="demo", serve_core=called, manager=SimpleNamespace(run=lambda: "manager"))
+        demo = MagicMock(is_out=is_out, vo="demo", serve_core=called, _manage=lambda _manager: "manager")
         demo.fabric.wait_connected = called
         demo.manage = lambda spawn: VoRuntime.manage(demo, spawn)
         node = MagicMock(opened=asyncio.Event(), system=SimpleNamespace(check_safe=called))

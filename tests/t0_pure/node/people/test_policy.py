@@ -146,3 +146,15 @@ def test_hours_are_those_of_the_time_zone_that_the_machine_has_now(node, monkeyp
             morning.add(bool(node.refuses("principal", "context.hour < 12")))
     time.tzset()
     assert morning == {True, False}
+
+
+@pytest.mark.parametrize(("attested", "seen_by_vo"), [({"site": "s1"}, "s1"), ({}, "hall-2")])
+def test_the_vos_rules_see_the_attested_site_and_the_owners_rules_the_own_setting(node, attested, seen_by_vo):
+    node.policy = NodePolicy(node.folder, lambda: node.config, lambda _vo: attested, {"demo": node.vo})
+    assert node.refuses("principal", 'resource.site == "hall-2"')
+    (node.folder / FILE).unlink()
+    node.vo.rules = f'forbid (principal, action, resource) when {{ resource.site != "{seen_by_vo}" }};'
+    node.policy.check_run(SPEC)
+    node.vo.rules = node.vo.rules.replace("!=", "==")
+    with pytest.raises(OwnerRefuses, match="the VO refuses run on n1"):
+        node.policy.check_run(SPEC)

@@ -1,0 +1,119 @@
+"""How an agent knows attested values and its user's standing `--on`, also while core nodes are down or of an earlier version."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from xtreemos.aem.agent import registry
+from xtreemos.aem.agent.registry import FRESH_S, RegistryView
+from xtreemos.errors import RemoteError
+from xtreemos.fabric.rpc import ConnectionLost, NoConnection, NoSuchMethod
+from xtreemos.foundation.attested import Attested
+from xtreemos.foundation.query import narrowed
+
+
+class Core:
+    """A core node's answers. `failure` is raised by every call; `gate` holds calls up."""
+
+    def __init__(self):
+        self.now_s, self.where, self.site = 0.0, "site==s1", "s1"
+        self.failure, self.calls, self.open = None, 0, 0
+        self.gate = asyncio.Event()
+        self.gate.set()
+
+    def view(self, *, keeps_connection=True):
+        return RegistryView(self.connect, keeps_connection=keeps_connection, clock_s=lambda: self.now_s)
+
+    async def connect(self):
+        self.open += 1
+        return self
+
+    def close(self):
+        self.open -= 1
+
+    async def call(self, _method, _params, *, timeout_s):
+        self.calls += 1
+        answer = {"where": self.where, "nodes": [{"node": "n1", "core": True, "site": self.site}]}
+        await self.gate.wait()
+        if self.failure:
+            raise self.failure
+        return answer
+
+
+def test_a_change_is_seen_after_two_seconds_and_in_the_own_log_in_at_once():
+    async def main():
+        core = Core()
+        view = core.view()
+        assert await asyncio.gather(view.standing_on(), view.standing_on()) == ["site==s1"] * 2
+        core.where = "site==s2"
+        assert (await view.standing_on(), core.calls) == ("site==s1", 1)
+        core.now_s += FRESH_S + 0.1
+        assert await view.standing_on() == "site==s2"
+        core.where = ""
+        view.forget()
+        assert (await view.standing_on(), core.open) == ("", 1)
+
+    asyncio.run(main())
+
+
+def test_without_a_core_node_the_last_standing_on_holds_and_no_attested_value_does():
+    async def main():
+        core = Core()
+        view = core.view()
+        assert (await view.standing_on(), await view.attested()) == ("site==s1", {"n1": Attested(site="s1")})
+        core.failure, core.now_s = ConnectionLost("it went away"), 60
+        assert await view.standing_on() == "site==s1"
+        for unknown in (view.attested, core.view().standing_on):
+            with pytest.raises(NoConnection, match="no core node says which nodes may be used"):
+                await unknown()
+        core.failure = None
+        assert await view.attested() == {"n1": Attested(site="s1")}
+
+    asyncio.run(main())
+
+
+def test_a_core_node_that_hangs_holds_up_no_start(monkeypatch):
+    async def main():
+        core = Core()
+        view = core.view()
+        await view.standing_on()
+        core.gate.clear()
+        core.where, core.now_s = "site==s2", 60
+        assert await view.standing_on() == "site==s1"
+        core.gate.set()
+
+    monkeypatch.setattr(registry, "WAIT_S", 0.01)
+    asyncio.run(main())
+
+
+def test_a_core_node_of_an_earlier_version_neither_sets_nor_clears_a_standing_on():
+    async def main():
+        core = Core()
+        view = core.view()
+        await view.standing_on()
+        core.failure, core.now_s = RemoteError(NoSuchMethod("no such method").to_wire()), 60
+        assert (await view.standing_on(), await core.view().standing_on()) == ("site==s1", "")
+
+    asyncio.run(main())
+
+
+def test_the_agent_of_a_job_keeps_no_connection():
+    core = Core()
+    assert (asyncio.run(core.view(keeps_connection=False).standing_on()), core.open) == ("site==s1", 0)
+
+
+@pytest.mark.parametrize(
+    ("where", "expected"),
+    [
+        (None, "site==s1"),
+        ("cpus>=2 or gpus", "(site==s1) and (cpus>=2 or gpus)"),
+        ("(site==s1) or cpus", "(site==s1) and ((site==s1) or cpus)"),
+        ("not (site==s1)", "(site==s1) and (not (site==s1))"),
+        ("((site == s1) and cpus) and parallel", "((site == s1) and cpus) and parallel"),
+    ],
+)
+def test_a_standing_on_is_added_unless_the_query_demands_it_already(where, expected):
+    assert narrowed(where, "site==s1") == expected
+    assert narrowed(where, "") == where

@@ -1,0 +1,204 @@
+"""An agent among nodes that say anything about themselves. Certificates, TLS and the agent are real; the answers are scripted."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from kits.nats import free_ports
+from xtreemos.aem.agent import nodes
+from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.nodes import NodePool, NoNode, NotAttested
+from xtreemos.aem.agent.sshagent import hosts
+from xtreemos.aem.holds import Hold
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.fabric import rpc
+from xtreemos.foundation.attested import Attested
+from xtreemos.vo import founding
+from xtreemos.vo.admission import Admission
+from xtreemos.vo.audit import Audit
+from xtreemos.vo.client import Issued
+from xtreemos.vo.credentials import Issuer, SessionKeys
+from xtreemos.vo.model import Node, Session
+from xtreemos.vo.revocation import RevocationSet
+from xtreemos.vo.tls import Gate
+
+SID = "0123456789abcdef" * 2
+S1, S2 = Attested(site="s1"), Attested(site="s2")
+
+
+class Machine:
+    """A node that answers every query with `claims`, and takes every program."""
+
+    def __init__(self, grid, name, certified, claims):
+        self.grid, self.name, self.claims = grid, name, claims
+        self.gate, self.connections, self.received = Gate(), 0, []
+        self.certify(certified)
+
+    def certify(self, values):
+        keys, now = SessionKeys.fresh(), int(time.time())
+        node = Node(
+            name=self.name, sid=SID, addresses=(), core=False, owner="", consent=b"", joined_at=now, expires_at=now, attested=values
+        )
+        issued = Issued(keys, self.grid.issuer.issue_node(node, keys.public(), serial=7, now=now), self.grid.trust)
+        self.gate.set_identity(issued.identity, self.grid.admission)
+
+    async def listen(self):
+        def identify(*connection):
+            self.connections += 1
+            return self.gate.identify(*connection)
+
+        async def take(call):
+            self.received.append(call.method)
+            if call.method == "run.start":
+                call.send_event({"type": "started"})
+            return {}
+
+        methods = dict.fromkeys(("run.start", "reserve.hold", "reserve.keep"), take)
+        [self.port] = free_ports(1)
+        self.server = await rpc.serve_tls("127.0.0.1", self.port, self.gate.context, methods, identify, self.gate.failed)
+
+    def answer(self):
+        candidate = {"node": self.name, "address": "127.0.0.1", "port": self.port, "free": 8, "facts": self.claims}
+        return msgspec.msgpack.encode({"members": len(self.grid.machines), "candidate": candidate})
+
+
+class Grid:
+    """Machines that answer in the order in which they were added, a registry, and alice's agent."""
+
+    def __init__(self, folder):
+        keys = founding.IssuingKeys(founding.found_vo("demo", now := int(time.time())).secrets)
+        self.trust, self.issuer, self.audit = keys.trust, Issuer(keys), Audit(folder / "audit.jsonl")
+        self.admission = Admission(self.trust, RevocationSet(), self.audit, time.time)
+        self.machines, self.registry = [], {}
+        own = SessionKeys.fresh()
+        session = Session(sid=SID, user="alice", created_at=now, ends_at=now + 3600, expires_at=now + 3600, roles=("member",))
+        alice = Issued(own, self.issuer.issue_user(session, own.public(), serial=8, now=now), self.trust)
+        fabric = SimpleNamespace(settings=SimpleNamespace(inbox="_INBOX"), listen=self._listen, publish=self._nothing)
+        self.pool = NodePool(self.trust, lambda: alice.identity, functools.partial(nodes.gather, fabric), registry=self._registry)
+        self.agent = AgentCore(vo="demo", user="alice", grid=Path(), pool=self.pool)
+
+    async def _nothing(self, *_words, **_named):
+        return None
+
+    async def _registry(self):
+        return self.registry
+
+    async def _listen(self, _inbox):
+        answers = [machine.answer() for machine in self.machines]
+
+        async def next_answer(_wait_s):
+            if not answers:
+                raise TimeoutError
+            return SimpleNamespace(data=answers.pop(0))
+
+        return SimpleNamespace(next=next_answer, close=self._nothing)
+
+    async def add(self, name, values, **claims):
+        machine = Machine(self, name, values, claims)
+        await machine.listen()
+        self.machines.append(machine)
+        self.registry[name] = values
+        return machine
+
+    async def run(self, **wish):
+        spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], **wish)
+        return (await self.agent.place(spec, 1, frozenset(), print)).node
+
+    async def close(self):
+        await self.pool.close()
+        for machine in self.machines:
+            await machine.server.close()
+        self.audit.close()
+
+
+def in_a_grid(scene):
+    def test(tmp_path):
+        async def main():
+            grid = Grid(tmp_path)
+            try:
+                await asyncio.wait_for(scene(grid), 60)
+            finally:
+                await grid.close()
+
+        asyncio.run(main())
+
+    return test
+
+
+@in_a_grid
+async def test_a_node_that_answers_every_query_gets_no_job_and_no_connection(grid):
+    liar = await grid.add("a9", S2, node="n1", site="s1", owner="uni-a", labels=["audited"], gpus=0)
+    await grid.add("n1", S1, site="s1", labels=[], gpus=1)
+    for wish in ({"node": "n1"}, {"where": "node==n1"}, {"where": "site==s1"}, {"where": "site!=s2"}, {"where": "gpus>=1"}):
+        assert await grid.run(**wish) == "n1"
+    with pytest.raises(NoNode, match="no node matches 'label==audited'"):
+        await grid.run(where="label==audited")
+    assert liar.connections == 0
+    assert await grid.run(node="a9") == "a9"
+
+
+@in_a_grid
+async def test_a_change_in_the_registry_voids_the_values_of_a_certificate_and_of_an_open_connection(grid):
+    machine = await grid.add("n1", S1, site="s1")
+    assert await grid.run(where="site==s1") == "n1"
+    grid.registry["n1"] = S2
+    with pytest.raises(NotAttested) as refused:
+        await grid.run(where="site==s1")
+    assert refused.value.line() == "node n1 does not match 'site==s1'; the VO attests site s2"
+    assert machine.received == ["run.start"]
+
+
+@in_a_grid
+async def test_a_node_gets_a_job_only_when_its_certificate_has_the_values_too(grid):
+    machine = await grid.add("n1", Attested(), site="s1")
+    assert await grid.run() == "n1"
+    grid.registry["n1"] = S1
+    with pytest.raises(NotAttested, match="the certificate of node n1 does not match"):
+        await grid.run(where="site==s1")
+    assert machine.received == ["run.start"]
+    older = await grid.pool.peer("n1")
+    machine.certify(S1)
+    assert await grid.run(where="site==s1") == "n1"
+    assert (await grid.pool.peer("n1")).caller.attested == S1
+    assert not older.is_lost, "the jobs on the older connection go on"
+
+
+@in_a_grid
+async def test_a_reservation_is_made_only_on_nodes_that_are_attested_to_match(grid):
+    liar, honest = await grid.add("a9", S2, site="s1"), await grid.add("n1", S1, site="s1")
+    await grid.pool.ask(None, 2, 1.0)
+    wanted = Hold(id="raaaaaaaaaaaa", vo="demo", user="alice", cpus=1, memory_bytes=0, begins_at=0, ends_at=1)
+    assert (await grid.agent.reserving.make(wanted, ["a9", "n1"], 1, "site==s1")).nodes == ("n1",)
+    assert (liar.received, honest.received) == ([], ["reserve.hold", "reserve.keep"])
+
+
+GOOD = {"node": "n1", "address": "192.0.2.1", "port": 7601, "facts": {"cpus": 2}}
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [
+        [],
+        {"candidate": GOOD},
+        {"members": 1, "candidate": {**GOOD, "node": "n1\n    ProxyCommand true"}},
+        {"members": 1, "candidate": {**GOOD, "address": "192.0.2.1\n    ProxyCommand true"}},
+        {"members": 1, "candidate": {**GOOD, "facts": {"cpus": {}}}},
+    ],
+)
+def test_a_malformed_answer_is_dropped(answer):
+    asked = nodes.parse("cpus>=1")
+    assert nodes.plausible(msgspec.msgpack.encode(answer), asked) is None
+    assert nodes.plausible(msgspec.msgpack.encode({"members": 1, "candidate": GOOD}), asked) is not None
+
+
+def test_the_ssh_configuration_has_only_the_registrys_nodes_at_their_own_addresses():
+    answers = [("n1", "192.0.2.1", 7623), ("n1", "192.0.2.9", 22), ("n2", "192.0.2.9", 22), ("github", "192.0.2.9", 22)]
+    found = [nodes.Candidate(node, address, 7601, ssh=port) for node, address, port in answers]
+    assert hosts(found, {"n1": ["192.0.2.1"], "n2": ["192.0.2.2"]}) == {"n1": ("192.0.2.1", 7623), "n2": ("192.0.2.2", 7622)}
