@@ -97,6 +97,18 @@ def _check(grid: Grid, here: str, there: str) -> None:
     assert not said, f"from {here} to {there}: {said}"
 
 
+def _check_tickets(new: Grid) -> None:
+    """n2 alone is old, and nobody has a ticket of bob's there or on n3: children and moves must bring their own."""
+    new.out("cd; echo private > t5-tickets", user="bob")
+    child = "job=$(xos sub --node {} -- xos run -n --node {} -- cat t5-tickets); xos wait $job; xos logs $job"
+    moved = "job=$(xos sub -n --node n2 -- sh -c 'touch begun; until [ -e moved ]; do sleep 0.1; done; cat t5-tickets')"
+    moved += "; until [ -e begun ]; do sleep 0.1; done; xos migrate $job n3 >&2 && touch moved && xos wait $job && xos logs $job"
+    for script in (child.format("n1", "n2"), child.format("n2", "n3"), moved):
+        assert new.out(f"cd; {script}", user="bob") == "private\n", script
+    refused = new.sh("cd; xos run --node n2 --files home:ro -- true", user="bob")
+    assert (refused.returncode, b"node n2 does not match 'file_scopes'" in refused.stderr) == (75, True), refused
+
+
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     new = Grid(old.name)
@@ -133,6 +145,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"
     if release == released.NEWEST:
+        _check_tickets(new)
         _upgrade(old, "n3")
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 

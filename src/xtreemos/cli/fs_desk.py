@@ -57,11 +57,19 @@ class Place:
         """The folder of the VO's volumes."""
         return GRID_FILES / self.vo
 
+    async def _session(self) -> Peer | None:
+        """Connect to the caller's agent; None if there is none, or a dead one has left its socket and the caller can do without."""
+        try:
+            return None if self.agent is None else await context.connect_agent(self.agent)
+        except Unreachable:
+            if not self.is_mounted:
+                raise
+        return None
+
     @contextlib.asynccontextmanager
     async def peer(self, name: str) -> AsyncIterator[Peer | SessionPeer]:
         """Connect to one of `SOCKETS`. Unreachable says which process is missing."""
-        if name == "users" and self.agent is not None:
-            agent = await context.connect_agent(self.agent)
+        if name == "users" and (agent := await self._session()) is not None:
             try:
                 yield SessionPeer(agent)
             finally:
