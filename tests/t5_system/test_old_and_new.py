@@ -86,7 +86,9 @@ def _upgrade(new: Grid, node: str) -> None:
 def _check_status(new: Grid, node: str, outdated: dict[str, bool]) -> None:
     """`outdated`: the old nodes, each with whether it is a core node."""
     rows = [{"node": name, "core": core} for name, core in outdated.items()]
-    until(lambda: json.loads(new.out("xos status --json", user=None, node=node))["vos"][0]["outdated"] == rows, f"{rows} are outdated")
+    until(
+        lambda: json.loads(new.out("xos status --json", user=None, node=node))["vos"][0]["outdated"] == rows, f"{rows} are outdated"
+    )
     line = f"VO demo: machines with an earlier version: {', '.join(outdated)}. Log-ins there hand out tickets"
     said = until(lambda: line in (text := new.out("xos status", node=node)) and text, "the old machines are named")
     assert ("core nodes with an earlier version: n1. They do not check" in said) == any(outdated.values())

@@ -171,7 +171,7 @@ def test_a_link_is_followed_if_it_is_what_to_import_and_never_on_the_way_out_of_
 
 
 def test_no_link_in_a_volume_leads_a_copy_out_of_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(fs_desk, "choose", lambda _vo: SimpleNamespace(vo="demo", agent=None, mountpoint=tmp_path))
+    monkeypatch.setattr(fs_desk, "choose", lambda _vo: SimpleNamespace(vo="demo", is_mounted=True, mountpoint=tmp_path))
     monkeypatch.setattr(fs_transfer, "_root_mount", lambda _vo, volume: tmp_path / volume)
     (tmp_path / "v" / "2024").mkdir(parents=True)
     (tmp_path / "v" / "latest").symlink_to("2024")
@@ -216,6 +216,7 @@ def mounted(monkeypatch):
 
     monkeypatch.setattr(mounts, "records", lambda _paths: [record])
     monkeypatch.setattr(mounts, "end", end)
+    monkeypatch.setattr(fs_desk, "tell_mounted", lambda _vo, _user: asyncio.sleep(0))
     return record, ended
 
 

@@ -14,6 +14,7 @@ import logging
 import os
 import signal
 import time
+import weakref
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -92,6 +93,8 @@ class AgentCore:
         self._vouch = vouch
         self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
+        self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
+        """The nodes that this agent has accepted as targets of a job's moves."""
         self._trials = itertools.count(1)
         self._beside = Tasks()
 
@@ -182,7 +185,16 @@ class AgentCore:
 
     def needs(self) -> list[Need]:
         """Return the nodes on which this session's foreground programs run, with their volumes."""
-        return [(run.node, run.spec.volumes) for run in self.runs.values() if run.node and not run.spec.detached and not run.exit]
+        return [(run.node, run.spec.volumes) for run in self.runs.values() if self._needs_files(run)]
+
+    def _needs_files(self, run: RemoteRun) -> bool:
+        """Tell whether a run's node gets tickets. The node that a job has left names the next one, so that must be a target which was checked.
+
+        Of a job that was joined an earlier agent may have checked it.
+        """
+        if not run.node or run.spec.detached or run.exit:
+            return False
+        return not run.placement.arrives or run.was_joined or run.node in self._targets.get(run, ())
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
         """Give a node the ticket for a foreground job that is about to run there; return the job to send. Raises NoConnection."""
@@ -200,9 +212,10 @@ class AgentCore:
     def _introduce(self, job: str, node: str, other: str) -> None:
         async def introduce() -> None:
             try:
-                if job in self.runs:
-                    await self.pool.verify(other, self.runs[job].spec.where)
-                    await self._files_for_move(self.runs[job].spec, node, other)
+                if (run := self.runs.get(job)) is not None:
+                    await self.pool.verify(other, run.spec.where)
+                    await self._files_for_move(run.spec, node, other)
+                    self._targets.setdefault(run, set()).add(other)
                 await self._expect(job, node, other)
                 await self.pool.call(node, "job.follow", {"job": job, "node": other})
             except XosError as error:  # then the job stays where it is
@@ -412,7 +425,7 @@ class AgentCore:
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:
         """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""
-        if (run := self.runs.get(params["job"])) is not None and run.node == node and not run.spec.detached:
+        if (run := self.runs.get(params["job"])) is not None and run.node == node and self._needs_files(run):
             await self.with_files(run.spec, node)
         return await self.lines.open(node, "job.attach", params)
 

@@ -126,6 +126,7 @@ class RemoteRun:
         """`arrived`: it runs on the node that it has moved to. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
         self.spec = spec
         self.token = spec.job
+        self.was_joined = joined
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
         self.reads_input = not no_stdin
         self.exit: dict[str, Any] = {}

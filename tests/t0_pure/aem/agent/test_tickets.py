@@ -10,8 +10,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from xtreemos.aem.agent import sshclients, tickets
+from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.remote import Placement
 from xtreemos.aem.agent.tickets import FRESH_S, Tickets
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError
+from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.node.jobs.service import NotForYou
 from xtreemos.vo.x509 import der, make_ca
 from xtreemos.xtreemfs.ticket import NODE_LIFE_S, peek_ticket
@@ -114,3 +118,37 @@ def test_an_ssh_client_that_has_forked_counts_while_its_connection_is_open():
         assert os.fstat(connection.fileno()).st_ino in client.sockets
         assert client.is_connected(sshclients.tcp_sockets())
     assert not client.is_connected(sshclients.tcp_sockets())
+
+
+@pytest.mark.parametrize("is_announced", [True, False])
+def test_a_node_that_says_that_a_job_has_moved_gets_no_ticket_for_a_target_that_the_agent_has_not_checked(grid, is_announced):
+    job, followed = "jaaaaaaaaaaaa", asyncio.Event()
+    frames = [Frame(Kind.EVENT, 1, {"type": "moving", "node": "n4"})] if is_announced else []
+    moved = Frame(Kind.RESULT, 1, {"exit": {"moved": {"node": "n4", "store": "s", "arrives": "word"}}})
+
+    async def receive():
+        if frames:
+            return frames.pop()
+        if is_announced:
+            await followed.wait()
+        return moved
+
+    async def call(_node, method, _params):
+        if method == "job.follow":
+            followed.set()
+
+    async def work():
+        attaching = asyncio.Event()
+
+        async def attach(*_call):
+            attaching.set()
+            await asyncio.Event().wait()
+
+        pool = SimpleNamespace(call=call, open=attach, verify=lambda *_asked: asyncio.sleep(0))
+        core = AgentCore(vo="demo", user="alice", grid=grid.folder, pool=pool, tickets=grid.tickets)
+        spec = JobSpec(job=job, vo="demo", user="alice", argv=["true"])
+        core.follow(spec, Placement("n3", SimpleNamespace(receive=receive), 1))
+        await attaching.wait()
+        return core.needs()
+
+    assert (grid.given(work()), grid.result) == ((["n4"], [("n4", None)]) if is_announced else ([], []))
