@@ -154,11 +154,14 @@ def test_the_machines_own_people_come_in_whatever_the_node_does(node):
 
 def test_a_suspended_member_gets_up_and_cannot_sit_down(node):
     argv = node.inside("n2", "su", "-", "dora", "-c", "echo sits; exec sleep 1000")
-    with subprocess.Popen(argv, env=node.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as seat:
-        assert seat.stdout.readline() == "sits\n"
+    apart = node.inside("n2", "unshare", "--pid", "--fork", "setpriv", "--reuid", "dora", "sh", "-c", "echo apart; exec sleep 1000")
+    how = {"env": node.env, "stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(argv, **how) as seat, subprocess.Popen(apart, **how) as in_own_namespace:
+        assert (seat.stdout.readline(), in_own_namespace.stdout.readline()) == ("sits\n", "apart\n")
         node.out("xos vo suspend dora")
         try:
             assert seat.wait(WAIT_S) == 128 + signal.SIGHUP
+            assert in_own_namespace.wait(WAIT_S) != 0
             done = node.sh("su - dora -c id", user=None, node="n2")
             assert done.returncode == 1
             assert b"dora is suspended in VO demo" in done.stdout

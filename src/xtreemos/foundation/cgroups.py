@@ -80,6 +80,11 @@ def cgroup_path(tag: str, job: str) -> str:
     return f"/xtreemos-{tag}/{job}"
 
 
+def is_in_job(pid: int) -> bool:
+    """Tell whether a process is in the group of a job, of any node. Raises FileNotFoundError or ProcessLookupError if it has ended."""
+    return any(line.startswith(b"0::/xtreemos-") for line in Path(f"/proc/{pid}/cgroup").read_bytes().split(b"\n"))
+
+
 def _mounts(mountinfo: str) -> Iterator[tuple[str, Path, frozenset[str]]]:
     """Rows of (type, mount point, super options) for cgroup mounts. Pure."""
     for row in mount_rows(mountinfo):

@@ -27,6 +27,7 @@ from xtreemos.aem.agent import launcher
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.accounts import Account, Accounts
+from xtreemos.foundation.cgroups import is_in_job
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.paths import SEATS, NodePaths
 from xtreemos.foundation.reaping import stat_fields
@@ -276,13 +277,16 @@ def _make_seat(uid: int) -> None:
 
 
 def _processes_of(uid: int, until: float) -> list[int]:
-    """Return the processes of a user that began until then, without those in sandboxes."""
-    booted_at, own = time.time() - boot_clock_s(), os.stat("/proc/self/ns/pid").st_ino
+    """Return the processes of a user that began until then, without those of jobs.
+
+    Jobs are known by their control group, which no user can enter. A seated member can make a PID namespace.
+    """
+    booted_at = time.time() - boot_clock_s()
     found = []
     for name in os.listdir("/proc"):
         if name.isdigit():
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended while we looked
-                is_theirs = os.stat(f"/proc/{name}").st_uid == uid and os.stat(f"/proc/{name}/ns/pid").st_ino == own
+                is_theirs = os.stat(f"/proc/{name}").st_uid == uid and not is_in_job(int(name))
                 if is_theirs and booted_at + int(stat_fields(int(name))[_START_TICKS]) / os.sysconf("SC_CLK_TCK") <= until:
                     found.append(int(name))
     return found
