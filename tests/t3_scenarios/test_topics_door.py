@@ -125,6 +125,30 @@ async def test_closed_topics_are_closed_both_ways_and_say_so(grid, path):
 
 
 @on_grid()
+async def test_no_answer_is_put_on_a_topic_that_is_closed_to_the_asker(grid, path):
+    """alice may use all topics, and answers every request. Her answers would carry bob's words where he may not publish."""
+
+    async def vouch(_uid, _refused):
+        return "bob", grid.shown("bob", named=["payroll"], publish=lambda word: word != "payroll")
+
+    closed = ["payroll.may", "$vo.other.sim", "$g.payroll.to.ab.1", "$g.sim.log.0.rec.sim.x"]
+    async with grid.door(path.with_name("bob.sock"), vouch), grid.door(path), topics.topic(">") as everything:
+        reader, writer = await program(path.with_name("bob.sock"))
+        traced = "NATS/1.0\r\nNats-Trace-Dest: payroll.may\r\n\r\n"
+        writer.write(b'CONNECT {"verbose":false,"headers":true}\r\n')
+        writer.writelines(f"PUB echo {reply} 1\r\nx\r\nHPUB echo {reply} 12 12\r\nNATS/1.0\r\n\r\n\r\n".encode() for reply in closed)
+        writer.write(f"HPUB echo {len(traced)} {len(traced)}\r\n{traced}\r\n".encode())
+        writer.write(b"PUB echo _INBOX.bob.1 0\r\n\r\nPUB echo chat.bob 0\r\n\r\nPING\r\n")
+        said = [line for line in (await reader.readuntil(b"PONG")).decode().splitlines() if line.startswith("-ERR")]
+        names = [*(reply for reply in closed for _form in range(2)), "Nats-Trace-Dest"]
+        assert said == [f"-ERR 'Permissions Violation for Publish with Reply of \"_R_.refused.{name}\"'" for name in names]
+        assert [(await anext(everything)).reply for _ in range(2)] == ["_INBOX.bob.1", "chat.bob"]
+        writer.write(b"PUB echo\r payroll.may 12\nx\r\n")
+        assert b"a line that begins a message cannot be read" in await reader.read()
+        writer.close()
+
+
+@on_grid()
 async def test_a_token_with_as_many_long_words_as_rules_can_name_is_taken(grid, path):
     async def vouch(_uid, _refused):
         return "bob", grid.shown("bob", named=[f"{number:064}" for number in range(24)], publish=lambda word: not word, listen=lambda word: not word)

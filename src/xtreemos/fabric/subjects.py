@@ -175,9 +175,9 @@ def log_exports() -> list[dict[str, Any]]:
 
 
 def log_imports(account: str) -> list[dict[str, Any]]:
-    """What the token of the account of its topics says of them; `account` is the VO's."""
+    """What the token of the account of its topics says of them; `account` is the VO's. By `share` the servers tell core nodes who asks."""
     return [
-        {"name": name, "subject": subject, "type": kind, "account": account, "local_subject": LOG_LOCAL[name]}
+        {"name": name, "subject": subject, "type": kind, "account": account, "local_subject": LOG_LOCAL[name], "share": name == "logask"}
         for name, subject, kind in LOG_EXPORTS
     ]
 

@@ -1,11 +1,12 @@
 """What the door changes in NATS's text protocol while a program is let in: two lines, `INFO` on its way out and `CONNECT` on its way in.
 
-After them the program and the server speak with each other, and the door copies bytes. Pure.
+After them the program and the server speak with each other, and the door only screens the program's bytes (`screen`). Pure.
 Source: the client protocol of NATS (docs.nats.io, "Client Protocol").
 """
 
 from __future__ import annotations
 
+import base64
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -63,6 +64,13 @@ def connect_line(greeting: bytes, *, token: str, signature: str, name: str) -> b
         raise BadGreeting("CONNECT is not followed by a JSON object", "send: CONNECT {}")
     said = {field: chosen[field] for field in CHOSEN if isinstance(chosen.get(field), bool)}
     return b"CONNECT " + _dump({**said, "protocol": 0, "lang": "xos", "version": "1", "name": name, "jwt": token, "sig": signature}) + b"\r\n"
+
+
+def publish_rights(token: str) -> tuple[list[str], list[str]]:
+    """Return the patterns on which a user's token allows and denies publishing. The server has checked the token."""
+    claims = json.loads(base64.urlsafe_b64decode(token.split(".")[1] + "=="))
+    rights = claims["nats"].get("pub") or {}
+    return rights.get("allow") or [">"], rights.get("deny") or []
 
 
 def refusal(text: str) -> bytes:

@@ -21,14 +21,17 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from xtreemos.fabric.jwt import Permissions
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
 from xtreemos.fabric.subjects import GROUPS, INBOX, OTHERS
+from xtreemos.infra.log import names
+from xtreemos.infra.screen import SIEVES_TOPICS
 from xtreemos.vo.founding import VoSecrets
 
 SERVERS_OWN: Final = ("$JS.>", "$KV.>", "$O.>", "$SYS.>")
+CHARGES: Final = f"{GROUPS}.*.log.*.{names.CHARGE}.>"
 EVERYTHING: Final = ">"
 ANOTHER: Final = ""
 """Stands for every topic that no rule names."""
 SUBSCRIPTIONS_MAX: Final = 1000
-OF_SIEVES: Final = Permissions(pub_allow=(f"{GROUPS}.*.fit.>",), sub_allow=(EVERYTHING,), sub_deny=SERVERS_OWN)
+OF_SIEVES: Final = Permissions(pub_allow=(SIEVES_TOPICS,), sub_allow=(EVERYTHING,), sub_deny=SERVERS_OWN)
 """A core node's sieves hear everything, and speak to their readers only."""
 
 Judge = Callable[[str], bool]
@@ -55,7 +58,7 @@ def permissions(named: Iterable[str], may_publish: Judge, may_listen: Judge) -> 
     return Permissions(
         pub_allow=pub_allow if EVERYTHING in pub_allow else (*pub_allow, f"{INBOX}>"),
         sub_allow=sub_allow,
-        pub_deny=(*pub_deny, *SERVERS_OWN, f"{OTHERS}.>"),  # nobody speaks in another VO's name
+        pub_deny=(*pub_deny, *SERVERS_OWN, f"{OTHERS}.>", CHARGES),  # nobody speaks in another VO's name
         sub_deny=(*sub_deny, *SERVERS_OWN) if sub_allow else (EVERYTHING,),  # an empty list of what is allowed allows everything
         subscriptions_max=SUBSCRIPTIONS_MAX,
     )

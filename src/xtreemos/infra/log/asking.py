@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
-from xtreemos.errors import UsageError
-from xtreemos.fabric import subjects
+from xtreemos.errors import TryLater, UsageError
+from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import NO_STORAGE, NOT_FOUND, SECOND_NS, api, current_count, ensure_stream, stream_info
-from xtreemos.infra.log import names
+from xtreemos.infra.log import names, shares
 
 STREAM_BYTES_LEAST: Final = 4 << 20
 PULL: Final = {"batch": 256, "max_bytes": 8 << 20, "expires": 20 * SECOND_NS, "idle_heartbeat": SECOND_NS}
 INACTIVE_S: Final = 60
+CONSUMERS_MAX: Final = jwt.AccountLimits().consumers
+"""Of each stream."""
+COUNTED_S: Final = 2.0
+"""A count of a crowded stream's consumers by user is used for so long: it costs a question to each of them."""
 
 
 class BadLogQuestion(UsageError):
@@ -24,10 +32,23 @@ class BadLogQuestion(UsageError):
     code = "bad-log-question"
 
 
-class Place:
-    """Where a group is: what the subject of a question says."""
+class ShareUsedUp(TryLater):
+    """A stream has few consumers left, and this user has more than a share of them. End programs that follow groups or durable subscriptions."""
 
-    def __init__(self, subject: str) -> None:
+    code = "share-used-up"
+
+
+def asker_of(message: Message) -> str:
+    """Return the user who asks, as the server says; "" while the account of the topics is that of a core node of an earlier version."""
+    token = json.loads(message.headers.get("Nats-Request-Info", "{}")).get("jwt")
+    return jwt.decode(token).name if token else ""
+
+
+class Place:
+    """Where a group is: what the subject of a question says. `user` asks."""
+
+    def __init__(self, subject: str, user: str = "") -> None:
+        self.user = user
         _head, self.word, self.question, self.group = subject.split(".", 3)
         try:
             names.check_group(self.group)
@@ -69,13 +90,43 @@ class Readers:
 
     def __init__(self, fabric: Fabric) -> None:
         self._fabric = fabric
+        self._counted: dict[str, tuple[float, Counter[str]]] = {}
+        """By stream: when its consumers were counted, and how many each user has."""
+        self._counting = asyncio.Lock()
+
+    async def listed(self, stream: str) -> tuple[list[dict[str, Any]], bool]:
+        """Return the consumers of a stream, and whether all of them have answered."""
+        found: list[dict[str, Any]] = []
+        is_whole = True
+        while True:
+            page = await api(self._fabric, f"CONSUMER.LIST.{stream}", {"offset": len(found)})
+            found += page.get("consumers") or []
+            is_whole = is_whole and not page.get("missing")
+            if not is_whole or not page.get("consumers") or len(found) >= int(page.get("total", 0)):
+                return found, is_whole
+
+    async def _check_share(self, stream: str, user: str) -> None:
+        used = int((await stream_info(self._fabric, stream))["state"]["consumer_count"])
+        if not shares.is_beyond(used, used, CONSUMERS_MAX):
+            return
+        async with self._counting:
+            if stream not in self._counted or time.monotonic() > self._counted[stream][0] + COUNTED_S:
+                consumers, _is_whole = await self.listed(stream)
+                self._counted[stream] = time.monotonic(), Counter(one["config"].get("description", "") for one in consumers)
+        counts = self._counted[stream][1]
+        if shares.is_beyond(counts[user], used, CONSUMERS_MAX):
+            raise ShareUsedUp(f"{counts[user]} of your programs read this stream, which is more than your share", "end some")
+        counts[user] += 1
 
     async def make(self, stream: str, subject: str, place: Place, reader: str, begin: int) -> None:
-        """Make a reader's consumer of what fits `subject`, from message `begin` on."""
+        """Make a reader's consumer of what fits `subject`, from message `begin` on. Raises ShareUsedUp."""
+        if place.user:
+            await self._check_share(stream, place.user)
         name = names.consumer(place.group, reader)
         config = {
             "name": name, "ack_policy": "none", "replay_policy": "instant", "mem_storage": True, "num_replicas": 1, "max_waiting": 8,
             "inactive_threshold": INACTIVE_S * SECOND_NS, "deliver_policy": "by_start_sequence", "opt_start_seq": max(1, begin), "filter_subject": subject,
+            "description": place.user,
         }  # fmt: skip
         await api(
             self._fabric, f"CONSUMER.CREATE.{stream}.{name}.{subject}", {"stream_name": stream, "config": config, "action": ""}

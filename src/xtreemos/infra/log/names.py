@@ -14,6 +14,8 @@ SHARDS = 4
 """Streams of a VO that all its groups share. The number is part of the format: a group is found by it."""
 GROUP_CHARS_MAX = 100
 RECORD, PART, SNAPSHOT = "rec", "part", "snap"
+CHARGE = "by"
+"""Before a user's name, the kind of message that only core nodes append: see `shares`."""
 
 _READER = re.compile(r"[0-9a-f]{1,32}\.[0-9]{1,9}")
 _GROUP = re.compile(r"[A-Za-z0-9_-]{1,64}(\.[A-Za-z0-9_-]{1,64})*")

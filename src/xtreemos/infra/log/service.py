@@ -19,7 +19,7 @@ from typing import Any, Final
 from xtreemos.errors import InternalError, NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric, Subscription
-from xtreemos.fabric.errors import FabricClosed
+from xtreemos.fabric.errors import ApiError, FabricClosed
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.stream import (
     StreamMessage,
@@ -30,13 +30,14 @@ from xtreemos.fabric.stream import (
     read_next,
     stream_info,
 )
-from xtreemos.infra.log import names
+from xtreemos.infra.log import names, shares
 from xtreemos.infra.log.asking import (
     Answer,
     BadLogQuestion,
     Place,
     Question,
     Readers,
+    asker_of,
     copies_of,
     ensure_fitting,
     number_in,
@@ -79,7 +80,7 @@ class LogService:
         self._making = asyncio.Lock()
         self._questions: dict[str, Question] = {
             "open": self._open, "part": self._part, "follow": self._follow, "more": self._more, "leave": self._leave, "trim": self._trim, "drop": self._drop,
-            "copies": self._copies, **(others or {}),
+            "copies": self._copies, "charge": self._charge, **(others or {}),
         }  # fmt: skip
 
     async def run(self) -> None:
@@ -109,7 +110,7 @@ class LogService:
     async def answer(self, message: Message) -> bytes:
         """Return the answer to a question: a line of JSON, and what it is about."""
         try:
-            place = Place(message.subject)
+            place = Place(message.subject, asker_of(message))
             question = self._questions.get(place.question)
             if question is None:
                 raise BadLogQuestion(f"nothing is known of {place.question!r}", "update the core nodes")
@@ -171,9 +172,10 @@ class LogService:
         told = await read_last(self._fabric, place.stream, place.subject(names.SNAPSHOT))
         if told is not None:
             await self._delete_behind(place, _kept_of(told))
-            await self._purge(place, names.RECORD, _kept_of(told))
-            await self._purge(place, names.PART, min(_told(told)["parts"], default=told.seq))
-            await self._purge(place, names.SNAPSHOT, told.seq)
+            await self._purge(place, place.subject(names.RECORD), _kept_of(told))
+            await self._purge(place, place.subject(names.PART), min(_told(told)["parts"], default=told.seq))
+            await self._purge(place, place.subject(names.SNAPSHOT), told.seq)
+            await self._purge(place, _charges(place.word, place.shard, "*", place.group), _kept_of(told))
         return {}, b""
 
     async def _drop(self, place: Place, params: Mapping[str, Any]) -> Answer:
@@ -186,6 +188,23 @@ class LogService:
         """See `copies_of`."""
         await self._ensure(place.shard)
         return await copies_of(self._fabric, place.stream)
+
+    async def _charge(self, place: Place, params: Mapping[str, Any]) -> Answer:
+        """The asker has appended `{units}` more to the group (see `shares`). Answers `{refused}`, the kinds of messages that they may not append now."""
+        units = params.get("units")
+        if not isinstance(units, int) or not 0 <= units <= shares.UNITS_MAX:
+            raise BadLogQuestion(f"`units` is no number from 0 to {shares.UNITS_MAX}")
+        if not place.user:
+            return {"refused": []}, b""
+        await self._ensure(place.shard)
+        try:
+            for _ in range(units):
+                await append(self._fabric, _charges(place.word, place.shard, place.user, place.group), b"")
+        except ApiError as error:  # the stream is full, so the answer matters all the more
+            log.info("a charge of %s was not stored: %s", place.user, error)
+        info = await api(self._fabric, f"STREAM.INFO.{place.stream}", {"subjects_filter": _charges("*", place.shard, place.user, ">")})
+        own = sum((info["state"].get("subjects") or {}).values())
+        return {"refused": shares.refused_kinds(own, int(info["state"]["bytes"]), int(info["config"]["max_bytes"]))}, b""
 
     # ---- streams
 
@@ -207,22 +226,21 @@ class LogService:
 
     async def _delete_behind(self, place: Place, kept: int) -> None:
         """Delete the group's consumers that have not delivered all records before `kept`; TryLater if one cannot be asked."""
-        subject, offset = place.subject(names.RECORD), 0
-        while True:
-            page = await api(self._fabric, f"CONSUMER.LIST.{place.stream}", {"offset": offset})
-            found = page.get("consumers") or []
-            if page.get("missing"):
-                raise TryLater(f"a reader of {place.stream} cannot be asked how far it is")
-            for one in found:
-                if one["config"].get("filter_subject") == subject and one["delivered"]["stream_seq"] < kept - 1:
-                    await self._readers.delete(place.stream, one["name"])
-            offset += len(found)
-            if not found or offset >= int(page.get("total", 0)):
-                return
+        consumers, is_whole = await self._readers.listed(place.stream)
+        if not is_whole:
+            raise TryLater(f"a reader of {place.stream} cannot be asked how far it is")
+        for one in consumers:
+            if one["config"].get("filter_subject") == place.subject(names.RECORD) and one["delivered"]["stream_seq"] < kept - 1:
+                await self._readers.delete(place.stream, one["name"])
 
-    async def _purge(self, place: Place, kind: str, before: int) -> None:
+    async def _purge(self, place: Place, subject: str, before: int) -> None:
         if before > 1:
-            await api(self._fabric, f"STREAM.PURGE.{place.stream}", {"filter": place.subject(kind), "seq": before})
+            await api(self._fabric, f"STREAM.PURGE.{place.stream}", {"filter": subject, "seq": before})
+
+
+def _charges(word: str, shard: int, user: str, group: str) -> str:
+    """Return the subject of a user's charges for a group, or with wildcards a pattern of them."""
+    return f"log.{word}.{shard}.{names.CHARGE}.{user}.{group}"
 
 
 def _params(data: bytes) -> Mapping[str, Any]:
