@@ -11,6 +11,7 @@ import pytest
 
 from kits.topics import on_groups, program
 from xtreemos.groups.bus import lines_of
+from xtreemos.groups.log import GroupLog
 from xtreemos.infra.log import asking, names, service, shares
 
 GREEDY = "sim.greedy"
@@ -74,3 +75,17 @@ async def test_who_takes_the_consumers_of_a_stream_is_refused_and_others_follow(
         for number in range(2):
             await bob(names.ask_topic(GREEDY, "leave"), {"to": f"b.{number}"})
         assert await bob(names.ask_topic(GREEDY, "follow"), {"to": "b.99", "from": 1}) == {"target": 0}
+
+
+@on_groups()
+async def test_a_snapshot_whose_part_a_full_stream_has_refused_is_not_announced(*_scene):
+    def keep() -> None:
+        log = GroupLog(GREEDY)
+        with pytest.raises(ConnectionError, match="nothing can be stored: maximum bytes exceeded"):
+            log.keep(1, HALF_MIB)
+        assert log.begin() == (0, None)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(service, "STREAM_BYTES_MAX", len(HALF_MIB) // 2)
+        patch.setattr(GroupLog._answers, "__defaults__", ("", 1.0))  # an append is given up after one try
+        await asyncio.to_thread(keep)

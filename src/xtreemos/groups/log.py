@@ -121,7 +121,7 @@ class GroupLog:
         why, head = "no core node answers", "" if after is None else f"Nats-Expected-Last-Subject-Sequence: {after}"
         for message in self._answers(names.log_topic(self.group, kind), data, head):
             answer = json.loads(message.data or b"{}")
-            if "seq" in answer:
+            if answer.get("seq"):  # a refusal has it too, as 0
                 return int(answer["seq"])
             error = answer.get("error") or {}
             if after is not None and error.get("err_code") in (10071, 10164):  # the servers' numbers for "another is the newest"
