@@ -34,8 +34,15 @@ from typing import Any
 
 from xtreemos import names
 from xtreemos.xtreemfs import protocol as p
-from xtreemos.xtreemfs import protocol_ahead, protocol_copies, protocol_repair, protocol_snapshots, protocol_standby
-from xtreemos.xtreemfs.model import Standby
+from xtreemos.xtreemfs import (
+    protocol_ahead,
+    protocol_backup,
+    protocol_copies,
+    protocol_repair,
+    protocol_snapshots,
+    protocol_standby,
+)
+from xtreemos.xtreemfs.model import Standby, VolumePolicy
 from xtreemos.xtreemfs.osd.blocks import sums_of
 
 CALLERS = ("nobody", "guest", "member", "other", "job", "admin", "adminjob", "node", "core")
@@ -69,6 +76,7 @@ REFUSALS = {
 """Error codes by their letter in a cell."""
 
 VOLUME, FILE, SERVICE, TOPIC = "guarded", b"secret", "guarded", "guarded"
+MANIFEST = protocol_backup.Manifest(name=VOLUME, owner="nobody", kind="shared", policy=VolumePolicy())
 RESERVATION = "r" + "a" * 12
 NOW_NS = time.time_ns()
 
@@ -345,6 +353,9 @@ MRC = (
     Row("mrc.mkvol",            "P P + + + E + P P", lambda s: p.MakeVolume(s.who, f"of-{s.caller}", "shared", 0o700)),
     Row("mrc.volstat",          "P V + 0 + + 0 0 0", lambda s: p.VolumeStat(s.who, VOLUME), shows=lambda s: s.member),
     Row("mrc.ownonlyat",        "P 0 + 0 + 0 0 0 0", lambda s: protocol_repair.OnlyAt(s.who, "n1"), shows=lambda s: "[2,"),
+    Row("mrc.describe",         "P P P P P P P P +", lambda s: protocol_backup.Describe(VOLUME)),
+    Row("mrc.recreate",         "P P P P P P P P +", lambda s: protocol_backup.Recreate(MANIFEST), then="EEXIST"),
+    Row("mrc.backedup",         "P P P P P P P P +", lambda s: protocol_backup.BackedUp(VOLUME, 0)),
     Row("mrc.events",           "P P + P + + P P P", lambda s: p.Follow(s.who, VOLUME, 0)),
     Row("mrc.setquota",         "P P + P + + P P P", lambda s: p.SetQuota(s.who, VOLUME, "", 0, 0)),
     Row("mrc.setahead",         "P P + P + + P P P", lambda s: protocol_ahead.SetAhead(s.who, VOLUME, True)),
@@ -404,6 +415,9 @@ XOSD_SOCKET = (
     Row("audit.noted",          "+ X X", lambda s: {"vo": "demo"}),
     Row("files.placed",         "+ X X", lambda s: {"vo": "demo", "question": {"claims": []}}),
     Row("files.mounted",        "+ X X", lambda s: {"vo": "demo", "user": s.member}),
+    Row("backup.schedule",      "+ X X", lambda s: {"vo": "demo"}, then="usage"),
+    Row("backup.unschedule",    "+ X X", lambda s: {"vo": "demo", "volume": "", "location": "/none"}, then="not-found"),
+    Row("backup.schedules",     "+ X X", lambda s: {"vo": "demo"}),
     Row("vo.backup",            "+ X X", lambda s: {"vo": "demo"}),
     *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change")),
     *(Row(method, "+ X X", lambda s: {"vo": "No name"}, then="bad-name") for method in ("vo.create", "vo.joined", "vo.recover", "vo.renew", "leave")),

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.cli import context, fs_ahead, fs_copies, fs_drain, fs_share, fs_snapshots, fs_verify, fs_volatile
+from xtreemos.cli import context, fs_ahead, fs_backup, fs_copies, fs_drain, fs_share, fs_snapshots, fs_verify, fs_volatile
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume
 from xtreemos.cli.fs_options import ask as _ask
@@ -29,6 +29,7 @@ _run = context.run
 app.add_typer(fs_share.app)
 app.add_typer(fs_ahead.app)
 app.add_typer(fs_verify.app)
+app.add_typer(fs_backup.app)
 app.add_typer(fs_copies.app)
 app.add_typer(fs_drain.app)
 app.add_typer(fs_snapshots.app)

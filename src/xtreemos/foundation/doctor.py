@@ -227,6 +227,13 @@ def judge_sshd(path: str | None) -> Check:
     return ok("sshd", path)
 
 
+def judge_restic(path: str | None) -> Check:
+    """Judge restic by its path, None if it is not there."""
+    if path is None:
+        return Check("restic", "warn", "not installed", "as a core node, this machine cannot back volumes up", "apt-get install restic")
+    return ok("restic", path)
+
+
 def judge_nft(trial: tuple[int, str] | None, *, root: bool, policies: tuple[int, str] = (0, "")) -> Check:
     """Judge packet filtering by (exit code, output) of loading a node's rules, None if nft is not there, and of setting its XFRM policies."""
     cost = 'no job starts, unless node.json has "network": "none"'

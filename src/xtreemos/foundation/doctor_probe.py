@@ -159,6 +159,13 @@ def _probe_sshd() -> Check:
         return doctor.judge_sshd(None)
 
 
+def _probe_restic() -> Check:
+    try:
+        return doctor.judge_restic(str(tools.restic_path()))
+    except tools.ToolMissing:
+        return doctor.judge_restic(None)
+
+
 def _probe_nft() -> Check:
     nft = shutil.which("nft", path=tools.SYSTEM_PATH)
     if nft is None or not _is_root():
@@ -261,6 +268,7 @@ PROBES: tuple[Callable[[], Check], ...] = (
     _probe_native,
     _probe_nss,
     _probe_sshd,
+    _probe_restic,
     _probe_nft,
     _probe_job_network,
     _probe_openness,

@@ -116,6 +116,11 @@ class NodePaths:
         """Configuration, certificates and data of the NATS server (core nodes)."""
         return self.private / "fabric"
 
+    @property
+    def restic_cache(self) -> Path:
+        """What restic remembers of the repositories that volumes are backed up to. It can be deleted."""
+        return self.dir / "restic-cache"
+
     def backups(self, vo: str) -> Path:
         """Nightly backups of what a VO has in the fabric (core nodes)."""
         return self.private / "backups" / vo

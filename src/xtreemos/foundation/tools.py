@@ -80,6 +80,16 @@ def sshd_path() -> Path:
     return _find("sshd", "openssh-server")
 
 
+def restic_path() -> Path:
+    """Return restic, which stores backups of volumes."""
+    return _find("restic", "restic")
+
+
+def ending_with_us(signal_name: str) -> list[str]:
+    """Return the words before a command that have it get a signal when the calling thread ends."""
+    return [str(_find("setpriv", "util-linux")), "--pdeathsig", signal_name, "--"]
+
+
 def as_user(uid: int, gids: Sequence[int] = ()) -> list[str]:
     """Return the arguments that root puts before a command in order to run it as a grid user, with these further groups."""
     groups = f"--groups={','.join(map(str, gids))}" if gids else "--clear-groups"

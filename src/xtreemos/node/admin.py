@@ -25,6 +25,7 @@ from xtreemos.node.address import moving, reaching
 from xtreemos.node.address.calling import Calling
 from xtreemos.node.address.moving import Moving
 from xtreemos.node.address.relay import Relay
+from xtreemos.node.backup.schedule import Plan, Schedule
 from xtreemos.node.config import load_node
 from xtreemos.node.core import growing, replacing
 from xtreemos.node.core.disk import FabricDisk
@@ -107,6 +108,9 @@ class Admin:
             "vo.backup": self._vo_backup,
             "vo.recover": self._vo_recover,
             "vo.renew": self._vo_renew,
+            "backup.schedule": self._backup_schedule,
+            "backup.unschedule": self._backup_unschedule,
+            "backup.schedules": self._backup_schedules,
         }
         table = {name: after(self._wait_opened, handler) for name, handler in of_vos.items()}
         table |= {"status": self._status, **self.node.dir.local_methods()}
@@ -233,6 +237,30 @@ class Admin:
         runtime = self._core_runtime(call)
         folder = await backups.back_up(runtime.fabric, self.node.paths.backups(runtime.vo), time.strftime("%Y-%m-%d"))
         return {"vo": runtime.vo, "folder": str(folder)}
+
+    def _schedule(self, call: ServerCall) -> Schedule:
+        found = self._core_runtime(call).backup_schedule
+        if found is None:
+            raise TryLater("this core node does not serve the VO yet", "see `xos status`")
+        return found
+
+    async def _backup_schedule(self, call: ServerCall) -> Any:
+        """`backup.schedule {vo, plan: {volume, repository: {location, secrets}}}` of root: has a volume ("": all) backed up every night."""
+        try:
+            plan = msgspec.convert(call.params.get("plan"), Plan)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"that is no plan of a backup: {error}") from error
+        await self._schedule(call).add(plan)
+        return {}
+
+    async def _backup_unschedule(self, call: ServerCall) -> Any:
+        """`backup.unschedule {vo, volume, location}` of root: ends a nightly backup."""
+        await self._schedule(call).remove(str(call.params.get("volume")), str(call.params.get("location")))
+        return {}
+
+    async def _backup_schedules(self, call: ServerCall) -> Any:
+        """`backup.schedules {vo}` of root: lists the nightly backups and their last outcomes, without secrets."""
+        return await self._schedule(call).rows()
 
     async def _vo_recover(self, call: ServerCall) -> Any:
         """`vo.recover {vo, day?}` of root: brings back what the fabric lost of a VO, from this node's backup of `day` (nil: the last one)."""

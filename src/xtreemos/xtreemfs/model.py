@@ -323,6 +323,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The oldest first."""
     snapshots_until: int = 0
     """The largest number that a snapshot of it ever had. Object servers delete what was kept for those up to here that are not in `snapshots`."""
+    backed_up_at: int = 0
+    """The time of the state in its newest complete backup (`xos fs backup`), seconds since 1970; 0: it has none."""
 
     def has(self, number: int) -> bool:
         """Whether this is the id of the volume, or of one of its snapshots."""

@@ -44,6 +44,7 @@ from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NATS_PORT, NodePaths
 from xtreemos.node.address.reach import Reach
+from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
@@ -141,6 +142,7 @@ class VoRuntime:
         self._served = asyncio.Event()
         self.first_account_jwt = ""
         self.manager: ManagerDriver | None = None
+        self.backup_schedule: Schedule | None = None
         self._managing: list[asyncio.Task[Any]] = []
         self._on_users: Callable[[], None] | None = None
         self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
@@ -223,6 +225,7 @@ class VoRuntime:
             node_extra=node_extra,
         )
         self._served.set()
+        self.backup_schedule = Schedule(vo, self.node, functools.partial(run_in_process, NodePaths(self.folder.parents[2]), self.vo))
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
@@ -264,11 +267,13 @@ class VoRuntime:
         return node not in self.nodes and self.revoked.is_revoked("", node, 0, "node")
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
-        """Stand for manager of the VO's jobs and serve the logs of its groups from now on, unless this node was taken out."""
+        """Stand for manager of the VO's jobs, serve the logs of its groups and start nightly backups from now on, unless this node was taken out."""
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             logs = serve_applications(self.fabric, self.cda.desk, self.issued.trust.document.fabric_ca, folder)
             self._managing = [spawn(self._manage(self.manager), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
+            assert self.backup_schedule is not None, "it is made with the manager"
+            self._managing.append(spawn(self.backup_schedule.run(), f"backups of volumes {self.vo}"))
 
     async def _manage(self, manager: ManagerDriver) -> None:
         await self.synced.wait()  # it judges nodes by the registry

@@ -19,6 +19,7 @@ from xtreemos.foundation.reaping import is_ending
 from xtreemos.names import FIRST_GRID_UID, LAST_GRID_UID
 from xtreemos.xtreemfs.client import gridtime, takeover
 from xtreemos.xtreemfs.client.access import Guard, NodeGuard, OwnerGuard
+from xtreemos.xtreemfs.client.backups import BackupService, ManifestIdentities
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX
 from xtreemos.xtreemfs.client.control import Control
 from xtreemos.xtreemfs.client.data.osds import Dialer
@@ -67,6 +68,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--tickets", type=Path, help="root-only folder to keep users' tickets in")
     parser.add_argument("--users", type=Path, help="Unix socket for everybody of this machine: volumes, quotas")
     parser.add_argument("--as", dest="owner", default="", help="with --root: by the ticket of this user, who owns the volume")
+    parser.add_argument("--backup", action="store_true", help="act as root of all volumes by the authority of a core node")
     parser.add_argument("--near", help="node whose OSD is preferred for new files, by default this one")
     parser.add_argument("--read-only", action="store_true")
     parser.add_argument("--allow-devices", action="store_true", help="honour device files and set-user-id bits")
@@ -97,6 +99,8 @@ def make_dialer(node: str, credential: CredentialFolder | None) -> Dialer:
 
 def make_identities(found: argparse.Namespace) -> Identities:
     """Return what this mount knows of people."""
+    if found.backup:
+        return ManifestIdentities()
     if found.snapshot is None or found.tickets is None:
         if found.root:
             return PlainIdentities()
@@ -151,6 +155,7 @@ async def _main(found: argparse.Namespace) -> None:
             passthrough_bytes=_passthrough_bytes(found.passthrough),
             ledger=place.ledger,
             inodes_max=found.inodes,
+            stable_numbers=found.backup,
         )
         place.held = ids is not None and ids.is_held
         if credential is not None:
@@ -223,7 +228,8 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
     if guard is not None:
         desk = VolumeService(client, guard.people, found.mountpoint, control.status, guard)
     if found.control is not None:
-        await control.start(found.control, {**desk.root_methods(), **jobs} if desk is not None else {})
+        backups = BackupService(client, client.identities).methods() if isinstance(client.identities, ManifestIdentities) else {}
+        await control.start(found.control, {**desk.root_methods(), **jobs} if desk is not None else backups)
     if desk is not None and found.users is not None:
         await desk.start(found.users)
     housekeeping.keep("writing back", client.limits.run)

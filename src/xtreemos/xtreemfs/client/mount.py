@@ -46,14 +46,18 @@ class Client(Core):
         dialer: Dialer,
         *,
         passthrough_bytes: int | None = SMALLEST_BYTES,
+        stable_numbers: bool = False,
         **more: Any,
     ) -> None:
-        """Make it. `passthrough_bytes`: how large a file of this node's OSD is that the kernel reads by itself; None: none is. The rest as for `Core`."""
+        """Make it. `passthrough_bytes`: how large a file of this node's OSD is that the kernel reads by itself; None: none is.
+
+        `stable_numbers` as for `Answers`, the rest as for `Core`.
+        """
         super().__init__(directory, identities, dialer, **more)
         self.kernel_names = KernelNames(self)
         self.pages = Pages(self)
         self.recall = self.caches = Recall(self, self.kernel_names, self.pages)
-        self.answers = Answers(self, self.kernel_names)
+        self.answers = Answers(self, self.kernel_names, stable_numbers=stable_numbers)
         self.passthrough = Passthrough(self, passthrough_bytes)
         self.probe = Probe()
         self._ahead: dict[Session, AheadRules] = {}

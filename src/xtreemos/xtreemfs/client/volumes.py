@@ -29,6 +29,7 @@ from xtreemos.xtreemfs.client.access import Guard
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session import updates
 from xtreemos.xtreemfs.client.session.session import Session
+from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import ActorUnknown, Untold, VolumeLost, VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino
@@ -52,6 +53,11 @@ CALLS_EACH_MAX = 64
 
 _ADMIN_TICKET: ContextVar[bytes] = ContextVar("admin_ticket", default=b"")
 """The parameter `admin` of the call that this task serves: an administrator's ticket, which is used for that call alone and never kept."""
+
+
+def mrcs_for(state: State, name: str) -> list[str]:
+    """Return where a new volume may be made, the best first: each name has its own order, so volumes spread and all nodes choose alike."""
+    return sorted(state.mrcs, key=lambda node: hashlib.sha256(f"{name}\0{node}".encode()).digest(), reverse=True)
 
 
 class VolumeService:
@@ -158,9 +164,7 @@ class VolumeService:
         return None
 
     def _mrcs_for(self, name: str) -> list[str]:
-        """Return where a new volume may be made, the best first: each name has its own order, so volumes spread and all nodes choose alike."""
-        order = lambda node: hashlib.sha256(f"{name}\0{node}".encode()).digest()  # noqa: E731  # one line says it
-        return sorted(self._client.directory.state.mrcs, key=order, reverse=True)
+        return mrcs_for(self._client.directory.state, name)
 
     async def _make(self, name: str, uid: int, message: Callable[[protocol.Who], protocol.MakeVolume]) -> VolumeRecord:
         """Have a volume made by the first MRC that answers; return it when the directory has told of it.
@@ -251,7 +255,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at}.
 
         `names`: what is to be said of the volume's metadata server.
         """
@@ -264,7 +268,7 @@ class VolumeService:
                 "name": record.name, "owner": record.owner, "kind": record.kind, "mrc": record.mrc, "path": str(self._mountpoint / record.name),
                 "created_at": record.created_at, "width": record.policy.width, "ahead": record.policy.ahead, "placement": record.policy.placement,
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
-                "names": said.get(record.mrc, ""), "verify": record.policy.verify,
+                "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
             }
             for record in found if not record.removed
         ]  # fmt: skip

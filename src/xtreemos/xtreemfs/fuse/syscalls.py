@@ -70,6 +70,11 @@ def in_mount_namespace(pid: int | None, action: Callable[[], None]) -> None:
         raise MountFailed(f"the mount name space of process {pid} cannot be entered: {failures[0]}") from failures[0]
 
 
+def enter_new_mount_namespace() -> None:
+    """Give the calling thread, and the processes that it starts, a mount name space of their own. MountFailed."""
+    _check(_libc.unshare(CLONE_NEWNS), "making a mount name space")
+
+
 def mount_flags(options: MountOptions) -> int:
     """Return the MS_ flags of `options`."""
     chosen = {

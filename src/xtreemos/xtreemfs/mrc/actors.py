@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation import filescope
 from xtreemos.foundation.filescope import Mode, Scope
@@ -24,6 +25,7 @@ from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Cred
 from xtreemos.xtreemfs.mrc.placements import Placements
 from xtreemos.xtreemfs.neighbours import home_of
 from xtreemos.xtreemfs.protocol import Act, Acting, Who
+from xtreemos.xtreemfs.protocol_backup import CORE_TICKET
 from xtreemos.xtreemfs.ticket import Holder
 
 ACTORS_MAX: Final = 4096  # of one connection; the oldest goes
@@ -66,6 +68,11 @@ class Actor(msgspec.Struct, frozen=True):
     def guest_of(self) -> str:
         """The other VO that it comes from; "" for a member."""
         return home_of(self.user)
+
+
+def is_core(caller: Caller) -> bool:
+    """Tell whether a caller is root of a core node: of this one, or of another."""
+    return (caller.kind == "local" and caller.uid == 0) or (caller.kind == "node" and caller.has_role("core"))
 
 
 class Actors:
@@ -173,6 +180,10 @@ class Actors:
 
     def _judge(self, peer: Peer, node: str, ticket: bytes) -> Holder:
         life = int(self._clock()) + LOCAL_LIFE_S
+        if ticket == CORE_TICKET:
+            if not is_core(peer.caller):
+                raise TicketRefused("only a core node acts without a user's ticket")
+            return Holder("", "", frozenset({ADMIN_ROLE}), life, "")
         if self._verify is None:
             if peer.caller.kind != "local" or peer.caller.uid != 0:
                 raise TicketRefused("this metadata server knows no tickets, and you are not its machine's root")
@@ -189,8 +200,8 @@ class Actors:
         owner = self._owner_of(volume)
         if owner is None:
             raise FsError(errno.ENOENT, "there is no such volume here")
-        if self._verify is None and not held.user:
-            return  # the machine's own root, on a server without a grid
+        if not held.user and (self._verify is None or ADMIN_ROLE in held.roles):
+            return  # root of a core node, or of the machine of a server without a grid
         if not held.user or home_of(held.user) or (held.user != owner and ADMIN_ROLE not in held.roles):
             who = held.user or "nobody"
             raise PermissionRefused(f"{who} does not own the volume", "only its owner or an administrator may act as its root")

@@ -37,6 +37,7 @@ from xtreemos.xtreemfs.mrc.machine import schema
 from xtreemos.xtreemfs.mrc.machine.state import State as Reading
 from xtreemos.xtreemfs.mrc.methods.ahead import Making
 from xtreemos.xtreemfs.mrc.methods.attributes import Attrs
+from xtreemos.xtreemfs.mrc.methods.backups import Backups
 from xtreemos.xtreemfs.mrc.methods.copies import Copies
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.events import Events
@@ -186,6 +187,7 @@ class Server:
         self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
         self.copies = Copies(self.core, self.admin.telling, self.admin.owned)
         self.snapshots = Snapshots(self.core, self.admin)
+        self.backups = Backups(self.core, self.admin, self._refuse)
         self.repairing = Repairing(self.core, osds)
         self.lost = Lost(self.core, self._refuse)
         self.worker.begin(self.core, self.opening, self.locking)
@@ -241,6 +243,7 @@ class Server:
         tables: tuple[Mapping[str, Method], ...] = (
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
+            self.backups.handlers(),
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}

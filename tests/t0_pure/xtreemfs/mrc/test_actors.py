@@ -9,13 +9,15 @@ import msgspec
 import pytest
 
 from xtreemos.errors import RemoteError
+from xtreemos.fabric.caller import Caller
 from xtreemos.vo.errors import Revoked
 from xtreemos.xtreemfs import protocol
 from xtreemos.xtreemfs.client.identity import TICKETS_SHOWN, Principals
 from xtreemos.xtreemfs.client.identity import Actors as Shown
-from xtreemos.xtreemfs.errors import ActorUnknown
+from xtreemos.xtreemfs.errors import ActorUnknown, TicketRefused
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, make_ino
 from xtreemos.xtreemfs.mrc.actors import Actors
+from xtreemos.xtreemfs.protocol_backup import CORE_TICKET
 from xtreemos.xtreemfs.ticket import Holder
 
 NOW = 1_700_000_000
@@ -143,3 +145,13 @@ def test_an_actor_whose_ticket_is_good_all_the_same_stays():
     acting = table.acting(ALICE)
     table.actors.judge_again("sid", "s1")
     assert table.left(acting) == {ALICE}
+
+
+def test_only_a_core_node_acts_without_a_ticket():
+    table = Table()
+    for caller in (Caller("node", "demo", "n2"), Caller("user", "demo", "eve", roles=frozenset({"core"})), Caller("local", uid=1000)):
+        with pytest.raises(TicketRefused, match="only a core node"):
+            table.actors.act(Peer(caller), "n2", protocol.Act(CORE_TICKET))
+    assert len(table.audited) == 3
+    core = Peer(Caller("node", "demo", "n1", roles=frozenset({"core"})))
+    assert table.actors.get(core, protocol.Who(table.actors.act(core, "n1", protocol.Act(CORE_TICKET)).actor)).is_admin

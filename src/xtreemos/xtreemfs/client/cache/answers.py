@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.driver import Session as Kernel
-from xtreemos.xtreemfs.model import Level
+from xtreemos.xtreemfs.model import NUMBER_BITS, Level
 
 GENERATION_S = 20.0
 NOTES_MAX = 200_000  # of one generation, about 200 bytes each; beyond it the kernel is not allowed to keep names
@@ -155,8 +155,10 @@ class KernelNames:
 class Answers:
     """To look-ups and questions for attributes."""
 
-    def __init__(self, core: Core, names: KernelNames) -> None:
+    def __init__(self, core: Core, names: KernelNames, *, stable_numbers: bool = False) -> None:
+        """`stable_numbers`: `st_ino` is the number within the volume, which is the same in all snapshots. Backups know unchanged files by it."""
         self._node_of, self._ledger, self._names = core.node_of, core.ledger, names
+        self._ino_mask = (1 << (NUMBER_BITS if stable_numbers else 64)) - 1
 
     def fuse_attr(self, session: Session | None, inode: Inode) -> m.Attr:
         """Return attributes as the kernel wants them. Owners that were not `learned` are nobody's."""
@@ -166,7 +168,7 @@ class Answers:
             uid, gid = session.principals.local("u", uid), session.principals.local("g", gid)
         inode.kernel.length.answer(inode.size, now_s)
         return m.Attr(
-            inode.ino, inode.mode, inode.size, attr.nlink, uid, gid, inode.atime_ns, inode.mtime_ns, inode.ctime_ns, _blocks(inode), attr.rdev
+            inode.ino & self._ino_mask, inode.mode, inode.size, attr.nlink, uid, gid, inode.atime_ns, inode.mtime_ns, inode.ctime_ns, _blocks(inode), attr.rdev
         )  # fmt: skip
 
     @staticmethod

@@ -45,6 +45,7 @@ _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     do.SetShare: volumes.set_share,
     do.Reserve: ahead.reserve,
     do.SetAhead: volumes.set_ahead,
+    do.BackedUp: volumes.backed_up,
     do.SetVerify: volumes.set_verify,
     do.Strike: copies.strike,
     do.SetCopies: copies.set_copies,

@@ -283,6 +283,13 @@ class SetVerify(Command, frozen=True, array_like=True, tag=50):
     on: bool
 
 
+class BackedUp(Command, frozen=True, array_like=True, tag=51):
+    """A complete backup has a volume as it was at a time, in seconds since 1970."""
+
+    volume: int
+    at: int
+
+
 class Ahead(Command, frozen=True, array_like=True, tag=27):
     """Do a change that a session has made asynchronously as its `number`-th. Refused if it was done (`ahead.done`)."""
 
@@ -406,7 +413,7 @@ def needs_newest(command: Command) -> bool:
 
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
-    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | Ahead | Begin | Synced
+    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | Ahead | Begin | Synced
     | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept
 )  # fmt: skip
 

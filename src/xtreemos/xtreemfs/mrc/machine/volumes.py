@@ -166,6 +166,14 @@ def set_verify(state: State, c: do.SetVerify) -> Volume:
     return _change_policy(state, c.volume, verify=c.on)
 
 
+def backed_up(state: State, c: do.BackedUp) -> Volume:
+    """See `commands.BackedUp`."""
+    row = live(state, c.volume)
+    row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, backed_up_at=c.at))
+    state.put_volume(row)
+    return row
+
+
 def _change_policy(state: State, volume: int, **fields: bool) -> Volume:
     row = live(state, volume)
     policy = msgspec.structs.replace(row.record.policy, **fields)

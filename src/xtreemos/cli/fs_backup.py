@@ -1,0 +1,187 @@
+"""`xos fs backup`, `backups` and `recover`: volumes in a restic repository outside the grid. For root of a core node."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
+
+import msgspec
+import typer
+
+from xtreemos.cli import context
+from xtreemos.cli import fs_text as text
+from xtreemos.cli.fs_options import Json, Vo
+from xtreemos.errors import EXIT_FAILURE, UsageError
+
+if TYPE_CHECKING:
+    from xtreemos.node.backup.recovering import Recovered
+    from xtreemos.node.backup.repository import Repository
+    from xtreemos.node.backup.saving import Saved
+
+app = typer.Typer()
+Row = TypeVar("Row", "Saved", "Recovered")
+
+SECRETS = Path("/etc/xtreemos/backup.env")
+WHERE = "A folder, sftp:USER@HOST:FOLDER, or s3:https://HOST/BUCKET."
+OneVolume = Annotated[str, typer.Argument(metavar="[VOLUME]", help="Name of the volume.", show_default=False)]
+Secrets = Annotated[
+    Path,
+    typer.Option(
+        metavar="FILE",
+        parser=Path,
+        help="A file that only root can read, with lines NAME=VALUE: RESTIC_PASSWORD, and for S3 AWS_ACCESS_KEY_ID and "
+        "AWS_SECRET_ACCESS_KEY.",
+    ),
+]
+
+
+@app.command()
+def backup(
+    to: Annotated[str, typer.Option("--to", metavar="REPOSITORY", help=f"{WHERE} It is made if it does not exist.")],
+    volume: OneVolume = "",
+    everything: Annotated[bool, typer.Option("--all", help="All volumes, except those of checkpoints.")] = False,
+    every: Annotated[
+        Literal["night", "never"] | None,
+        typer.Option(metavar="night|never", help="night: now, and from now on every night. never: end that, and back nothing up."),
+    ] = None,
+    secrets: Secrets = SECRETS,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Back volumes up to a place outside the grid (root of a core node): from a snapshot, incrementally and encrypted."""
+
+    def work() -> None:
+        from xtreemos.node.backup import repository, saving
+
+        of_vo, name = _chosen(vo, volume, everything=everything)
+        if every == "never":
+            plan = {"vo": of_vo, "volume": name, "location": repository.check_location(to)}
+            context.run(context.admin_call("backup.unschedule", plan))
+            text.show([], as_json, "that nightly backup is ended; the repository keeps its backups")
+            return
+        target = repository.load(to, secrets)
+        rows = _report(saving.back_up(context.node_paths(), of_vo, target, name), _saved_line, as_json=as_json)
+        if every == "night":
+            context.run(context.admin_call("backup.schedule", {"vo": of_vo, "plan": {"volume": name, "repository": target}}))
+            text.note("a core node repeats this every night; `xos fs backups` shows how that went")
+        _exit(rows)
+
+    context.guarded(work)
+
+
+@app.command()
+def recover(
+    source: Annotated[str, typer.Option("--from", metavar="REPOSITORY", help=WHERE)],
+    volume: OneVolume = "",
+    everything: Annotated[bool, typer.Option("--all", help="All volumes in the repository that were not recovered yet.")] = False,
+    wanted: Annotated[str, typer.Option("--backup", metavar="ID", help="This backup, instead of the newest complete one.")] = "",
+    former_vo: Annotated[
+        str, typer.Option("--of", metavar="VO", help="The VO that made the backups, if it had another name.")
+    ] = "",
+    secrets: Secrets = SECRETS,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Bring volumes back from their backups (root of a core node). In a volume that has files, the backup becomes a new folder."""
+
+    def work() -> None:
+        from xtreemos.node.backup import recovering, repository
+
+        of_vo, name = _chosen(vo, volume, everything=everything)
+        if wanted and everything:
+            raise UsageError("--backup names the backup of one volume", "name that volume instead of --all")
+        target = repository.load(source, secrets)
+        found = recovering.recover(context.node_paths(), of_vo, target, name, of_vo=former_vo or of_vo, wanted=wanted)
+        _exit(_report(found, lambda row: _recovered_line(row, of_vo), as_json=as_json))
+
+    context.guarded(work)
+
+
+@app.command()
+def backups(
+    source: Annotated[str, typer.Option("--from", metavar="REPOSITORY", help=f"List the backups in this repository. {WHERE}")] = "",
+    secrets: Secrets = SECRETS,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """List the nightly backups and how they last went, or the backups in a repository (root of a core node)."""
+
+    def work() -> None:
+        from xtreemos.node.backup import repository
+
+        of_vo, _all = _chosen(vo, "", everything=True)
+        if source:
+            _list_stored(repository.load(source, secrets), as_json=as_json)
+            return
+        rows = context.run(context.admin_call("backup.schedules", {"vo": of_vo}))
+        lines = [(row["volume"] or "(all)", row["repository"], _time(row["done_at"]), _state(row)) for row in rows]
+        none = "no backups are made every night: see `xos fs backup --help`"
+        text.show(rows, as_json, text.table(("volume", "repository", "last success", "last run"), lines) if rows else none)
+
+    context.guarded(work)
+
+
+def _chosen(vo: str | None, volume: str, *, everything: bool) -> tuple[str, str]:
+    """Return the VO, and the volume's name or "" for all."""
+    from xtreemos.cli import fs_desk
+    from xtreemos.node.backup import access
+
+    if bool(volume) == everything:
+        raise UsageError("name one volume, or give --all")
+    context.need_root()
+    vo, name = fs_desk.volume(vo, volume)
+    of_vo = fs_desk.choose(vo).vo
+    access.require_core(context.node_paths(), of_vo)
+    return of_vo, name
+
+
+def _list_stored(target: Repository, *, as_json: bool) -> None:
+    from xtreemos.node.backup import catalog, restic
+
+    rows = catalog.backups_in(restic.Restic(target, context.node_paths().restic_cache).snapshots())
+    lines = [(row.id, row.vo, row.volume, _time(row.at), "" if row.complete else "incomplete") for row in rows]
+    table = text.table(("backup", "vo", "volume", "state of", ""), lines) if rows else "the repository has no backups"
+    text.show(msgspec.to_builtins(rows), as_json, table)
+
+
+def _report(outcomes: Iterable[Row], line_of: Callable[[Row], str], *, as_json: bool) -> list[Row]:
+    """Print each volume's outcome when it is known, or all of them at the end as JSON."""
+    rows = []
+    for row in outcomes:
+        rows.append(row)
+        if row.error:
+            print(f"xos: volume {row.volume}: {row.error}", file=sys.stderr)
+        elif not as_json:
+            print(f"{row.volume}: {line_of(row)}", flush=True)
+    if as_json or not rows:
+        text.show(msgspec.to_builtins(rows), as_json, "the VO has no volumes")
+    return rows
+
+
+def _exit(rows: Iterable[Saved | Recovered]) -> None:
+    if any(row.error for row in rows):
+        sys.exit(EXIT_FAILURE)
+
+
+def _saved_line(row: Saved) -> str:
+    return f"backup {row.backup}, {row.files} files of {text.size(row.bytes)}; {row.files_read} read, {text.size(row.bytes_added)} added"
+
+
+def _recovered_line(row: Recovered, vo: str) -> str:
+    if row.before:
+        return f"backup {row.backup} was recovered before"
+    newer = f"; the newer backup {row.skipped} is incomplete" if row.skipped else ""
+    return f"the state of {_time(row.at)} is in {Path('/xos', vo, row.volume, row.folder)}{newer}"
+
+
+def _time(at: int) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(at)) if at else "-"
+
+
+def _state(row: dict[str, Any]) -> str:
+    if row["error"]:
+        return f"failed on {row['node']}: {row['error']}"
+    return f"succeeded on {row['node']}" if row["node"] else "none yet"

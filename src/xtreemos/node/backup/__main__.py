@@ -1,0 +1,39 @@
+"""`python -m xtreemos.node.backup GRID_FOLDER`: one nightly run. xosd starts it, with an `Order` on standard input.
+
+If something has failed, it prints one line about that and exits with 1.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from pathlib import Path
+
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.backup import saving
+from xtreemos.node.backup.schedule import Order
+
+NICE = 10
+
+
+def main() -> int:
+    """Make the backups; return the exit code."""
+    order = msgspec.json.decode(sys.stdin.buffer.read(), type=Order)
+    paths, plan = NodePaths(Path(sys.argv[1])), order.plan
+    os.nice(NICE)
+    try:
+        failed = [row for row in saving.back_up(paths, order.vo, plan.repository, plan.volume, since=order.since) if row.error]
+    except XosError as error:
+        sys.stdout.write(error.line())
+        return 1
+    if failed:
+        more = f" (and {len(failed) - 1} more volumes)" if len(failed) > 1 else ""
+        sys.stdout.write(f"volume {failed[0].volume}{more}: {failed[0].error}")
+    return int(bool(failed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,176 @@
+"""Nightly backups of volumes. Each core node's xosd looks at the plans; the one that gets the lease starts the run.
+
+Plans and their outcomes are in the VO's bucket, which only core nodes can read. So they survive restarts and the loss of a core node,
+and a night that was missed is made up for. Nights end when those of snapshots do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import logging
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, Never
+
+import msgspec
+
+from xtreemos.errors import NotFound, XosError
+from xtreemos.fabric.errors import LeaseTaken
+from xtreemos.fabric.kv import Store
+from xtreemos.fabric.lease import Lease
+from xtreemos.foundation import tools
+from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.backup.repository import Repository
+from xtreemos.xtreemfs.mrc import nights
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 60.0
+RETRY_S: Final = 3600.0
+"""A node whose run has failed tries again after this time. Other core nodes try at once: they may reach the repository."""
+LEASE_S: Final = 60
+_PLAN, _OUTCOME, _LEASE = "backup.plan", "backup.outcome", "backup.lease"
+
+
+class Plan(msgspec.Struct, frozen=True):
+    """A volume ("" for all) that is backed up to a repository every night."""
+
+    volume: str
+    repository: Repository
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """How a plan's runs have ended. Times are seconds since 1970."""
+
+    done_at: int = 0
+    """When the last successful run began."""
+    node: str = ""
+    error: str = ""
+    """Of the last run, which was on `node`."""
+
+
+class Order(msgspec.Struct, frozen=True):
+    """What the process of one run reads from its standard input."""
+
+    vo: str
+    plan: Plan
+    since: int
+
+
+Run = Callable[[Plan, int], Awaitable[str]]
+"""Backs up what has no backup since a time; returns what has failed, "" if nothing."""
+
+
+def _name(volume: str, location: str) -> str:
+    return hashlib.sha256(f"{volume}\0{location}".encode()).hexdigest()[:16]
+
+
+class Schedule:
+    """The plans of one VO, as one core node sees and runs them. `clock` gives seconds since 1970."""
+
+    def __init__(self, bucket: Store, node: str, run: Run, clock: Callable[[], float] = time.time) -> None:
+        self._bucket, self._node, self._run, self._clock = bucket, node, run, clock
+        self._failed_at: dict[str, float] = {}
+        self._changed = asyncio.Event()
+
+    async def add(self, plan: Plan) -> None:
+        """Store a plan, in place of one for the same volume and location. UsageError, Unreachable."""
+        plan.repository.check()
+        name = _name(plan.volume, plan.repository.location)
+        await self._bucket.put(f"{_PLAN}.{name}", msgspec.json.encode(plan))
+        await self._bucket.delete(f"{_OUTCOME}.{name}")
+        self._failed_at.pop(name, None)
+        self._changed.set()
+
+    async def remove(self, volume: str, location: str) -> None:
+        """End a plan, and forget its secrets. NotFound, Unreachable."""
+        name = _name(volume, location)
+        if await self._bucket.get(f"{_PLAN}.{name}") is None:
+            raise NotFound("there is no such nightly backup", "`xos fs backups` lists them")
+        await self._bucket.delete(f"{_PLAN}.{name}")
+        await self._bucket.delete(f"{_OUTCOME}.{name}")
+
+    async def rows(self) -> list[dict[str, Any]]:
+        """List the plans without their secrets: {volume, repository, done_at, node, error}. Unreachable."""
+        return [
+            {"volume": plan.volume, "repository": plan.repository.location, **msgspec.structs.asdict(await self._outcome(name))}
+            for name, plan in (await self._plans()).items()
+        ]
+
+    async def _plans(self) -> dict[str, Plan]:
+        entries = await self._bucket.entries(f"{_PLAN}.*")
+        return {entry.key.rpartition(".")[2]: msgspec.json.decode(entry.value, type=Plan) for entry in entries}
+
+    async def _outcome(self, name: str) -> Outcome:
+        entry = await self._bucket.get(f"{_OUTCOME}.{name}")
+        return Outcome() if entry is None else msgspec.json.decode(entry.value, type=Outcome)
+
+    async def run(self) -> Never:
+        """Start the runs that are due, for ever."""
+        while True:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._changed.wait(), LOOK_S)
+            self._changed.clear()
+            try:
+                for name in await self._plans():
+                    if await self._is_due(name):
+                        await self._run_alone(name)
+            except LeaseTaken:
+                log.debug("another core node is backing volumes up")
+            except XosError as error:
+                log.warning("nightly backups of volumes have to wait: %s", error.line())
+
+    async def _is_due(self, name: str) -> bool:
+        now = self._clock()
+        is_resting = name in self._failed_at and 0 <= now - self._failed_at[name] < RETRY_S
+        done_at = (await self._outcome(name)).done_at
+        return not is_resting and nights.is_due([done_at] if done_at <= now + RETRY_S else [], now)  # else a clock was ahead
+
+    async def _run_alone(self, name: str) -> None:
+        lease = Lease(self._bucket, _LEASE, self._node, LEASE_S, sole=True)
+        await lease.acquire()
+        try:
+            plan, began = (await self._plans()).get(name), self._clock()
+            if plan is None or not await self._is_due(name):
+                return
+            running = asyncio.ensure_future(self._run(plan, int(nights.last_end(began))))
+            lost = asyncio.ensure_future(lease.lost.wait())
+            try:
+                await asyncio.wait([running, lost], return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                await cancel_all([running, lost])
+            if not running.cancelled():
+                await self._note(name, plan, int(began), running.result())
+        finally:
+            await lease.release()
+
+    async def _note(self, name: str, plan: Plan, began: int, error: str) -> None:
+        if error:
+            self._failed_at[name] = self._clock()
+            log.warning("the nightly backup to %s has failed: %s", plan.repository.location, error)
+        outcome = Outcome((await self._outcome(name)).done_at if error else began, self._node, error)
+        await self._bucket.put(f"{_OUTCOME}.{name}", msgspec.json.encode(outcome))
+
+
+async def run_in_process(paths: NodePaths, vo: str, plan: Plan, since: int) -> str:
+    """A `Run` in a process of its own, which ends with this one. The secrets go through a pipe."""
+    argv = [*tools.ending_with_us("KILL"), sys.executable, "-m", "xtreemos.node.backup", str(paths.dir)]
+    environment = {"PATH": tools.SYSTEM_PATH, "PYTHONPATH": str(tools.modules())}
+    pipe = asyncio.subprocess.PIPE
+    try:
+        process = await asyncio.create_subprocess_exec(*argv, env=environment, cwd="/", stdin=pipe, stdout=pipe)
+    except OSError as error:
+        return f"the backup could not be started: {error.strerror}"
+    try:
+        said, _nothing = await process.communicate(msgspec.json.encode(Order(vo, plan, since)))
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    return (
+        (said.decode(errors="replace").strip() or f"its process has ended with {process.returncode}") if process.returncode else ""
+    )

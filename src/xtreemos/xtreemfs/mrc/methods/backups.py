@@ -1,0 +1,110 @@
+"""Methods for backups of volumes: `mrc.describe`, `mrc.recreate`, `mrc.backedup`. Only root of a core node may call them."""
+
+from __future__ import annotations
+
+import errno
+import time
+
+import msgspec
+
+from xtreemos.errors import PermissionRefused
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.xtreemfs import protocol_backup as pb
+from xtreemos.xtreemfs.calls import message_of
+from xtreemos.xtreemfs.errors import FsError, Untold, VolumeUnknown
+from xtreemos.xtreemfs.model import Principal, VolumeRecord
+from xtreemos.xtreemfs.mrc.actors import Audit, is_core
+from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine.model import new_volume_record
+from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.methods.directory import told_or
+from xtreemos.xtreemfs.mrc.methods.volumes import Admin
+
+PRIVATE_MODE = 0o700
+
+
+class Backups:
+    """The methods; `handlers` is their table."""
+
+    def __init__(self, core: Core, admin: Admin, audit: Audit) -> None:
+        self._core, self._admin, self._audit = core, admin, audit
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return method -> handler."""
+        return {"mrc.describe": self.describe, "mrc.recreate": self.recreate, "mrc.backedup": self.backed_up}
+
+    def _require_core(self, call: ServerCall) -> None:
+        if not is_core(call.caller):
+            self._audit(str(call.caller), call.method, "not root of a core node")
+            raise PermissionRefused("volumes are backed up and recovered by root of a core node")
+
+    def _record(self, name: str) -> VolumeRecord:
+        row = self._core.state.find_volume(self._core.state.volume_id(name) or 0)
+        if row is None:
+            raise VolumeUnknown(f"this metadata server has no volume {name[:64]!r}", "`xos fs volumes` lists them")
+        return row.record
+
+    async def describe(self, call: ServerCall) -> pb.Manifest:
+        """Everything about a volume except its files."""
+        m = message_of(call.params, pb.Describe)
+        self._require_core(call)
+        state, record = self._core.state, self._record(m.name)
+        principals = tuple(
+            Principal("u" if value[:1] == b"u" else "g", schema.unpack32(key[-4:]), value[1:].decode())
+            for key, value in state.scan_all(*schema.prefix_range(schema.NUMBER))
+        )
+        limits = ((row.name, state.limits(record.id, row.number)) for row in principals if row.kind == "u")
+        manifest = pb.Manifest(
+            name=record.name,
+            owner=record.owner,
+            kind=record.kind,
+            policy=record.policy,
+            limits=tuple(pb.UserLimit(user, limit.bytes, limit.files) for user, limit in limits if limit.bytes or limit.files),
+            principals=principals,
+        )
+        return await self._core.leasing.ordered(manifest)
+
+    async def recreate(self, call: ServerCall) -> pb.Recreated:
+        """Make the volume of a manifest unless it exists, and give the manifest's principals their numbers."""
+        m = message_of(call.params, pb.Recreate)
+        self._require_core(call)
+        manifest = m.manifest
+        record = await self._volume_for(manifest)
+        if (record.owner, record.kind) != (manifest.owner, manifest.kind):
+            raise FsError(
+                errno.EEXIST,
+                f"volume {record.name} exists and belongs to {record.owner}, but its backup belongs to {manifest.owner}",
+                "remove that volume first",
+            )
+        numbers = self._admin.numbers(tuple((row.kind, row.name) for row in manifest.principals))
+        principals = tuple(Principal(row.kind, number, row.name) for row, number in zip(manifest.principals, numbers, strict=True))
+        return await self._core.leasing.ordered(pb.Recreated(record, principals))
+
+    async def _volume_for(self, manifest: pb.Manifest) -> VolumeRecord:
+        core = self._core
+        row = core.state.find_volume(core.state.volume_id(manifest.name) or 0)
+        if row is None:
+            record = new_volume_record(
+                name=manifest.name,
+                number=self._admin.free_id(),
+                mrc=core.group,
+                owner=manifest.owner,
+                kind=manifest.kind,
+                now_s=int(time.time()),
+                policy=msgspec.structs.replace(manifest.policy, quota_bytes=0, quota_files=0),
+            )
+            (owner,) = self._admin.numbers((("u", manifest.owner),))
+            row = core.execute(do.MakeVolume(record, PRIVATE_MODE, owner, owner, time.time_ns()))
+            await core.leasing.ordered(None)
+        return await self._admin.telling.make(row) if row.state == "new" else row.record
+
+    async def backed_up(self, call: ServerCall) -> None:
+        """Note the time of a volume's newest complete backup in its record."""
+        m = message_of(call.params, pb.BackedUp)
+        self._require_core(call)
+        record = self._record(m.name)
+        self._core.note_volume(self._core.execute(do.BackedUp(record.id, m.at)))
+        await self._core.leasing.ordered(None)
+        async with told_or(Untold(f"the backup of volume {m.name} is noted")):
+            await self._admin.telling.change(record.id)

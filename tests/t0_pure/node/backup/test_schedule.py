@@ -1,0 +1,107 @@
+"""Three core nodes share the plans of nightly backups, in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import time
+
+import pytest
+
+from kits.kv import MemoryBucket
+from kits.virtualtime import run_virtual
+from xtreemos.errors import NotFound
+from xtreemos.fabric.lease import Lease
+from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.node.backup import schedule
+from xtreemos.node.backup.repository import Repository
+from xtreemos.node.backup.schedule import Plan, Schedule
+
+HOUR_S = 3600
+NOON = time.mktime((2026, 6, 10, 12, 0, 0, 0, 0, -1))
+PLAN = Plan("", Repository("/vault", {"RESTIC_PASSWORD": "hunter2"}))
+
+
+@pytest.fixture(autouse=True)
+def leases_in_simulated_time(monkeypatch):
+    monkeypatch.setattr(schedule, "Lease", functools.partial(Lease, clock=lambda: asyncio.get_running_loop().time()))
+
+
+class Cores:
+    """A run takes ten minutes, and fails on the nodes in `failing`."""
+
+    def __init__(self) -> None:
+        self.bucket = MemoryBucket()
+        self.began: list[str] = []
+        self.failing: set[str] = set()
+        self.tasks: dict[str, asyncio.Task] = {}
+        self._zero = asyncio.get_running_loop().time()
+        self.first, *_others = [self.start(node) for node in ("n1", "n2", "n3")]
+
+    def start(self, node: str) -> Schedule:
+        async def run(_plan: Plan, _since: int) -> str:
+            self.began.append(node)
+            await asyncio.sleep(600)
+            return "no way there" if node in self.failing else ""
+
+        made = Schedule(self.bucket, node, run, lambda: NOON + asyncio.get_running_loop().time() - self._zero)
+        self.tasks[node] = asyncio.ensure_future(made.run())
+        return made
+
+
+def simulate(scenario) -> None:
+    async def main() -> None:
+        cores = Cores()
+        await cores.first.add(PLAN)
+        try:
+            await scenario(cores)
+        finally:
+            await cancel_all(list(cores.tasks.values()))
+
+    run_virtual(main())
+
+
+def test_one_node_runs_a_plan_once_a_night_whatever_restarts_until_it_is_ended():
+    async def scenario(cores):
+        await asyncio.sleep(HOUR_S)
+        await cancel_all(list(cores.tasks.values()))
+        again = cores.start("n2")
+        await asyncio.sleep(13 * HOUR_S)
+        assert cores.began == ["n1"]
+        await asyncio.sleep(2 * HOUR_S)
+        assert cores.began == ["n1", "n2"]
+        assert "hunter2" not in repr(await again.rows())
+        await again.remove("", "/vault")
+        await asyncio.sleep(24 * HOUR_S)
+        assert (len(cores.began), await cores.bucket.keys()) == (2, [])
+        with pytest.raises(NotFound, match="no such nightly backup"):
+            await again.remove("", "/vault")
+
+    simulate(scenario)
+
+
+def test_another_node_takes_over_a_run_that_was_interrupted():
+    async def scenario(cores):
+        await asyncio.sleep(300)
+        await cancel_all([cores.tasks.pop("n1")])
+        await asyncio.sleep(HOUR_S)
+        (row,) = await cores.first.rows()
+        assert cores.began == ["n1", row["node"]]
+        assert row["done_at"]
+
+    simulate(scenario)
+
+
+@pytest.mark.log_warnings("no way there")
+def test_after_a_failure_the_others_try_at_once_and_each_again_after_an_hour():
+    async def scenario(cores):
+        cores.failing = {"n1", "n2", "n3"}
+        await asyncio.sleep(HOUR_S)
+        (row,) = await cores.first.rows()
+        assert (sorted(cores.began), row["done_at"], row["error"]) == (["n1", "n2", "n3"], 0, "no way there")
+        cores.failing = set()
+        await asyncio.sleep(2 * HOUR_S)
+        (row,) = await cores.first.rows()
+        assert (len(cores.began), row["error"]) == (4, "")
+
+    simulate(scenario)
