@@ -36,6 +36,8 @@ class Bench:
         self.withdrawn = {}
         self.removed = set()
         self.excluded = set()
+        self.revoked = set()
+        """The times of the submissions whose signers are revoked."""
         self.lost_after_s = model.GONE_S
         self.machine = self.make(1)
         self.clocks = {}
@@ -46,6 +48,7 @@ class Bench:
             epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
             now_s=self.now_s, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
+            revocations=model.Revocations(self.revoked.__len__, lambda _record, at: at in self.revoked),
         )  # fmt: skip
 
     def on(self, *events):

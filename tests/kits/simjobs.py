@@ -249,7 +249,7 @@ class SimManager:
             lambda: SimLease(port, "lease.jobs"),
             verify=_verify,
             matches=_matches,
-            is_admin=lambda user, _role: user == "chief",
+            login_roles=lambda _user, _role: frozenset(),
             is_removed=self.world.removed.__contains__,
             clock_s=self.world.now_s,
             wall_at=self.world.now_s,

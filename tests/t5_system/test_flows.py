@@ -14,6 +14,7 @@ import pytest
 
 from kits.bes import definition, program
 from kits.grid import ROOT, until
+from xtreemos.xtreemfs.nodeidentities import read_tickets
 
 FLOW = """
 memory = "200M"
@@ -202,6 +203,18 @@ def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
     )
     assert mail.get_content().startswith(line)
     assert "hook" not in out(sh("xos ps -a --json"))
+
+
+def test_a_notice_brings_no_ticket_to_its_node(grid, sh, server):
+    def jobs_with_tickets():
+        return {ticket.job for ticket, _record in read_tickets(grid.file("n2", "/run/xtreemos/fs/demo/tickets/alice"))}
+
+    address, web, _, sent = server
+    job = out(sh(f"xos sub --on node==n2 --notify http://{address}:{web}/ -- true")).strip()
+    assert job in json.loads(sent()["body"])["text"]
+    notices = {row["job"] for row in json.loads(grid.out("xos ps -a --json")) if "notice.py" in row["command"]}
+    assert notices
+    assert jobs_with_tickets() & {job, *notices} == {job}
 
 
 def test_a_flow_sends_one_notice_at_its_end(sh, server):

@@ -11,7 +11,7 @@ from kits.nats import NatsGrid
 from xtreemos import names
 from xtreemos.aem.contact import ContactFile
 from xtreemos.aem.groupcommit import GroupCommit
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
@@ -104,7 +104,7 @@ async def manager(grid, name):
     bucket = await open_bucket(fabric, "vo")
     driver = ManagerDriver(
         FabricPort(fabric), lambda: Lease(bucket, MANAGER_LEASE, name, 3), verify=verify, matches=lambda where, facts: facts.get("name") == where,
-        is_admin=lambda _user, _role: False, clock_s=time.monotonic,
+        login_roles=lambda _user, role: frozenset({role.decode()} - {""}), clock_s=time.monotonic,
     )  # fmt: skip
     return driver, asyncio.create_task(driver.run())
 
@@ -210,6 +210,18 @@ def test_the_manager_judges_a_signer_at_the_time_when_the_submission_was_stored(
         jobs = [await client.submit(record(number, cwd=cwd, submitted_at=5.0)) for number, cwd in enumerate(("/late", "/"))]
         views = await asyncio.wait_for(ended(client, jobs), 20)
         assert [(views[job]["outcome"], "expired" in views[job]["reason"]) for job in jobs] == [("rejected", True), ("exited", False)]
+
+    asyncio.run(scenario(tmp_path, work))
+
+
+def test_only_a_log_in_reads_the_submission_of_a_service_with_input(tmp_path):
+    async def work(grid, client, _nodes, _managers):
+        port = FabricPort(await grid.connect("member", "alice", sid="s8"))
+        login = JobsClient(port, "alice", clock_s=time.monotonic, role=lambda _method: b"member")
+        secret = await client.submit(record(1, service="notebook", input=Input(data=b"token")))
+        plain = await client.submit(record(2, input=Input(data=b"lines")))
+        assert (await client.submission(secret), (await client.submission(plain)).input.data) == (None, b"lines")
+        assert (await login.submission(secret)).input.data == b"token"
 
     asyncio.run(scenario(tmp_path, work))
 

@@ -11,6 +11,7 @@ import pytest
 
 from kits import released
 from kits.grid import ROOT, Grid, until
+from kits.services import furnish
 from kits.years import shift_server
 
 EVERYDAY = """
@@ -38,6 +39,12 @@ until [ -e begun ]; do sleep 0.1; done
 xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs $job
 """
 """The job must see no other job's control group afterwards."""
+SERVICE = """
+get="curl -sS --max-time 30 at-$1:8080"
+xos services | grep -q at-$1 || xos sub --node $1 --name at-$1 --port 8080 -- python3 server.py >/dev/null
+xos run -n --node $2 -- $get; job=$(xos sub -n --node $2 -- $get); xos wait $job; xos logs $job
+"""
+"""A foreground and a detached job on the second node call a private service on the first."""
 CONNECT_TO_N1 = "xos run -n --node n3 -- bash -c 'timeout 20 bash -c \"exec 3<>/dev/tcp/n1/9\" 2>&1 | grep -om1 refused'"
 
 pytestmark = pytest.mark.waits
@@ -111,6 +118,12 @@ def _check_tickets(new: Grid) -> None:
     assert (refused.returncode, b"node n2 does not match 'file_scopes'" in refused.stderr) == (75, True), refused
 
 
+def _check_services(old: Grid, new: Grid) -> None:
+    """n2 has the released version, and n3 this one."""
+    assert old.out(f"set n3 n2\n{SERVICE}", node="n2") == "n3\nn3\n"
+    assert new.out(f"set n2 n3\n{SERVICE}", node="n3") == "n2\nn2\n"
+
+
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     new = Grid(old.name)
@@ -134,6 +147,8 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         refused = old.sh(f"set n2 n3\n{MOVE}\ntouch moved; xos wait $job", node="n2")
         assert b"its jobd is of an earlier version" in refused.stderr, "no program is restored as root"
         _upgrade(new, "n3")
+        furnish(old)
+        _check_services(old, new)
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
@@ -148,6 +163,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"
     if release == released.NEWEST:
         _check_tickets(new)
+        _check_services(old, new)
         _upgrade(old, "n3")
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 

@@ -41,13 +41,20 @@ def _check(grid: Grid) -> None:
     assert grid.out("for n in n1 n2; do xos run --node $n -- hostname; done", node="n2") == "n1\nn2\n"  # logs in first
 
 
+def _check_service(grid: Grid) -> None:
+    """bob's service has started again by its first submission, and has written this year. He logs in on n1 only, so n2 has no other ticket of his."""
+    until(lambda: grid.sh("grep -qx $(date +%Y) years", user="bob").returncode == 0, "the service has its files", timeout_s=120)
+
+
 @pytest.mark.timeout(1800)
 def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid):
+    old_grid.out("xos sub --node n2 --always -- sh -c 'date +%Y >>years; exec sleep 100000'", user="bob")
     for year in itertools.accumulate(PAUSES):
         switch_off(old_grid, "n1", "n2")
         for node in ("n2", "n1") if year == 1 else ("n1", "n2"):  # who is on first may wait for the others
             switch_on(old_grid, node, year * YEAR_S)
         _check(old_grid)
+        _check_service(old_grid)
 
 
 @pytest.mark.skipif("XOS_EACH_YEAR" not in os.environ, reason="takes six minutes: part of make soak")

@@ -30,7 +30,7 @@ from xtreemos.vo import ssh
 from xtreemos.vo import x509 as certificates
 from xtreemos.vo.document import Trust, VoDocument, open_document, root_fingerprint, sign_document
 from xtreemos.vo.errors import BadKeyFile
-from xtreemos.vo.model import JOB_S_MAX, SIGNING_ROLES, SKEW_S, Record
+from xtreemos.vo.model import SIGNING_ROLES, SKEW_S, Record
 
 FABRIC_SERVER_S: Final = 365 * 86400
 _SECRETS_FILE: Final = "issuing.secret"
@@ -195,12 +195,12 @@ def prolong_issuing(secrets: VoSecrets, root: RootKey, now: int, *, fabric_ca: s
     keys, (root_certificate, root_key) = IssuingKeys(secrets), _open_root(root, passphrase)
     last = keys.certificates[-1]
     fresh = certificates.make_ca(_title(last), key=keys.x509_key, parent=(root_certificate, root_key), now=now, life_s=certificates.ISSUING_S)
-    living = [item for item in reversed(keys.certificates) if item.not_valid_after_utc.timestamp() > now - JOB_S_MAX]  # jobs show what it certified
+    earlier = reversed(keys.certificates)  # all stay: a service shows what they certified for as long as it lives
     document = msgspec.structs.replace(
         keys.trust.document,
         version=keys.trust.document.version + 1,
         issued_at=now,
-        x509_issuing=tuple(certificates.der(item) for item in (fresh, *living)),
+        x509_issuing=tuple(certificates.der(item) for item in (fresh, *earlier)),
         root=_prolong_ca(root.certificate, root_key, now),
         fabric_ca=fabric_ca or keys.trust.document.fabric_ca,
     )

@@ -56,6 +56,8 @@ class RevocationSet:
         self._by_key: dict[str, Revocation] = {}
         self._serials: set[int] = set()
         self.synced = False
+        self.job_changes = 0
+        """How many events may have voided detached jobs. A log-out is none of them."""
 
     def mark_synced(self) -> None:
         """The registry's whole state has been applied."""
@@ -65,13 +67,11 @@ class RevocationSet:
         """Take one event; returns True if it withdraws something that was not withdrawn before."""
         self._serials.update(revocation.serials)
         known = self._by_key.get(key)
-        if known is None:
-            self._by_key[key] = revocation
-            return True
-        merged = widen(known, revocation)
-        if msgspec.structs.replace(merged, who=known.who) == known:
+        merged = revocation if known is None else widen(known, revocation)
+        if known is not None and msgspec.structs.replace(merged, who=known.who) == known:
             return False
         self._by_key[key] = merged
+        self.job_changes += merged.jobs or key.startswith(subject_key("user", ""))
         return True
 
     def covers(self, caller: Caller, issued_at: int) -> bool:

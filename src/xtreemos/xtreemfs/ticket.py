@@ -33,8 +33,8 @@ from xtreemos.xtreemfs.errors import TicketRefused
 DOMAIN = b"xos-files-v1|"
 ANY_NODE = "*"
 RECORD_BYTES_MAX = 16 * 1024
-JOB_LIFE_S = JOB_S_MAX
-"""A detached job that lives longer loses its files; its user submits it again or logs in on its node."""
+JOB_LIFE_S = 100 * 365 * 86400
+"""A detached job's ticket ends with the job's placement, not by time. Older metadata servers end it after JOB_S_MAX."""
 
 NODE_LIFE_S = 600
 """Of the ticket for a node that runs a foreground program or an ssh session; the agent renews it meanwhile."""
@@ -150,10 +150,7 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         raise TicketRefused(f"the ticket of {caller} is for node {ticket.node[:64]}, not {node}", "the user must log in there")
     if ticket.admin and (caller.job or ticket.job or ticket.volumes is None or len(ticket.volumes) > 1):
         raise TicketRefused("an administrator's ticket is made by a log-in, for one node and one volume")
-    last = (
-        ticket.issued_at + JOB_LIFE_S if ticket.job else min(ends_at, ticket.issued_at + ADMIN_LIFE_S) if ticket.admin else ends_at
-    )
-    expires_at = min(ticket.expires_at, last)
+    expires_at = min(ticket.expires_at, _latest_end(ticket, caller, ends_at))
     if now_s >= expires_at:
         raise TicketRefused(f"the ticket of {caller} has expired", "run the program again, or log in again")
     if ticket.admin:
@@ -162,6 +159,12 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
     return Holder(
         caller.name, caller.vo, MEMBER, expires_at, caller.sid, ticket.job, filescope.for_node(caller.name, ticket.volumes), claim
     )
+
+
+def _latest_end(ticket: Ticket, signer: Caller, signer_ends_at: int) -> int:
+    if ticket.job:  # the one that an older node makes for a foreground child has no placement to end with
+        return ticket.issued_at + (JOB_S_MAX if ticket.job == signer.job else JOB_LIFE_S)
+    return min(signer_ends_at, ticket.issued_at + ADMIN_LIFE_S) if ticket.admin else signer_ends_at
 
 
 def _open(record: bytes) -> tuple[Statement, Ticket]:

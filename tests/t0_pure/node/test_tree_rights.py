@@ -86,9 +86,9 @@ def test_a_job_has_no_other_method(method):
 
 
 def test_a_submission_counts_only_on_the_node_that_runs_its_job(monkeypatch):
-    def word(node, state, job=B):
+    def word(node, state, job=B, has_rights=True):
         async def known(_client, jobs):
-            return [{"job": jobs[0], "node": "n2", "state": state, "started_at": 5.0}]
+            return [{"job": jobs[0], "node": "n2", "state": state, "started_at": 5.0, "has_rights": has_rights}]
 
         monkeypatch.setattr(rights.JobsClient, "known", known)
         runtime = SimpleNamespace(
@@ -101,6 +101,8 @@ def test_a_submission_counts_only_on_the_node_that_runs_its_job(monkeypatch):
     for node, state in (("n3", "running"), ("n2", "ended")):
         with pytest.raises(NoChildren):
             word(node, state)
+    with pytest.raises(NoChildren, match="was killed"):
+        word("n2", "running", has_rights=False)
     with pytest.raises(BadSpec):
         word("n2", "running", job=C)
 

@@ -16,7 +16,7 @@ from xtreemos.vo import x509 as certificates
 from xtreemos.vo.client import Issued, check_authority
 from xtreemos.vo.credentials import Issuer, SessionKeys
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
-from xtreemos.vo.model import CREDENTIAL_S_MAX, JOB_S_MAX, NODE_CREDENTIAL_S, Consent, Credentials, Node, Session
+from xtreemos.vo.model import CREDENTIAL_S_MAX, NODE_CREDENTIAL_S, Consent, Credentials, Node, Session
 from xtreemos.vo.x509 import verify_node_x509, verify_user_x509
 
 YEAR_S = 365 * 86400
@@ -119,7 +119,7 @@ def test_detached_jobs_go_on_when_the_certificate_has_ended_by_which_their_sessi
     second, at = _prolonged(first, START + 5 * YEAR_S), end - 86400
     session = Session(sid="a" * 32, user="alice", created_at=at, ends_at=end, expires_at=at + CREDENTIAL_S_MAX, roles=("member",))
     chain = Issuer(founding.IssuingKeys(second)).issue_user(session, SessionKeys.fresh().public(), serial=1, now=at).x509
-    later = founding.IssuingKeys(_prolonged(second, at + JOB_S_MAX)).trust
+    later = founding.IssuingKeys(_prolonged(second, at + 3 * YEAR_S)).trust
     assert verify_user_x509(chain, later, at)[0].name == "alice"
 
 

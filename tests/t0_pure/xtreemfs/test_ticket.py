@@ -75,6 +75,15 @@ def test_a_detached_jobs_ticket_is_a_claim_of_any_node_after_the_session_but_not
     assert seen == [(NOW, False)]
 
 
+def test_a_detached_jobs_ticket_outlasts_30_days_and_that_of_a_foreground_child_does_not():
+    record, day_s = sign_ticket(JOB, CHAIN, KEY), 86400
+    assert verify(record, now=NOW + 400 * day_s).claim == Claim("alice", "n2")
+    parent = signed_with("member", f"job:{JOB.job}")
+    assert verify(record, now=NOW + 30 * day_s - 1, by=parent).claim.is_child
+    with pytest.raises(TicketRefused, match="has expired"):
+        verify(record, now=NOW + 30 * day_s, by=parent)
+
+
 def signed_with(*roles):
     return lambda _chain, _at, _session: (Caller("user", vo="demo", name="alice", sid=ALICE.sid, roles=frozenset(roles)), ENDS)
 

@@ -508,7 +508,7 @@ class Commands:
             jobs, errors = await again.submit_all(self.detached, plan.specs)
         else:
             spec = await submitting.job_of(chosen, hello, self.core, self.detached)
-            notices = submitting.notices(chosen.notify, spec, spec.tasks())
+            notices = await submitting.notices(self.core.pool, chosen.notify, spec, spec.tasks())
             if isinstance(given, Input):
                 spec = msgspec.structs.replace(spec, input=given)
             elif given is not None and not chosen.no_stdin and spec.input is None:

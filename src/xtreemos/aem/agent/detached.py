@@ -32,7 +32,7 @@ class Detached:
             FabricPort(fabric),
             session.credentials.name,
             clock_s=time.monotonic,
-            role=lambda: sign_role(session.issued, int(time.time())),
+            role=lambda method: sign_role(session.issued, int(time.time()), method),
         )
 
     async def submit(self, spec: JobSpec) -> str:
@@ -40,7 +40,8 @@ class Detached:
         if spec.course is not None:
             await self.check_manager()
         spec = await within_standing(self._registry, spec)
-        spec = msgspec.structs.replace(spec, files=self._tickets.for_job(spec.job, spec.volumes))
+        is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
+        spec = msgspec.structs.replace(spec, files=b"" if is_notice else self._tickets.for_job(spec.job, spec.volumes))
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
         return await self._client.submit(record)
 

@@ -15,15 +15,17 @@ import msgspec
 
 from xtreemos.aem import documents, holds, jsdl
 from xtreemos.aem.agent.core import AgentCore
-from xtreemos.aem.agent.description import describe
+from xtreemos.aem.agent.description import describe, within_volumes
 from xtreemos.aem.agent.detached import Detached
 from xtreemos.aem.agent.named import resolve
+from xtreemos.aem.agent.nodes import NodePool, NoNode
 from xtreemos.aem.agent.parallel import DRIVER
 from xtreemos.aem.agent.ports import Hello
 from xtreemos.aem.course import CHECK_S, Course, When
 from xtreemos.aem.jobspec import Input, JobSpec, both
 from xtreemos.aem.options import RunOptions
-from xtreemos.errors import NotFound, UsageError
+from xtreemos.errors import NotFound, Unreachable, UsageError
+from xtreemos.foundation import filescope
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id
 
@@ -115,17 +117,18 @@ async def _awaited(words: Iterable[str], detached: Detached, vo: str) -> dict[st
     return after
 
 
-def notices(targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "") -> list[JobSpec]:
+async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: str = "") -> list[JobSpec]:
     """Describe for each target the job that tells it when `jobs` have ended: a job of the same user, so it reaches only what any of his does.
 
     It asks for the same kind of node, but not for the same node: that may be what has failed. The target goes by standard input: the URL of a webhook is its secret.
+    It has no volumes and gets no ticket, unless none of the nodes that match can run a job without a home.
 
     Raises:
         UsageError: a target is no URL and no address, or there is no mail server.
     """
     if len(targets) > NOTICES_MAX:
         raise UsageError(f"--notify may be given {NOTICES_MAX} times")
-    return [
+    specs = [
         JobSpec(
             job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=NOTICE, detached=True, retry=3, where=holds.outside(like).where, submitted_at=time.time(),
             env={name: like.env[name] for name in _FOR_NOTICES if name in like.env}, wall_s=NOTICE_S, memory_bytes=NOTICE_BYTES,
@@ -134,6 +137,21 @@ def notices(targets: Sequence[str], like: JobSpec, jobs: Iterable[str], flow: st
         )
         for target in targets
     ]  # fmt: skip
+    if specs and like.volumes is None and await _all_need_a_home(pool, specs[0].where):
+        return specs
+    return [within_volumes(spec, {}) for spec in specs]
+
+
+async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:
+    """Tell whether nodes match, and all of them are of an earlier version or have no files of the grid."""
+
+    async def some_match(query: str | None) -> bool:
+        try:
+            return bool(await pool.candidates(query, None))
+        except (NoNode, Unreachable):
+            return False
+
+    return not await some_match(both(where, filescope.FACT)) and await some_match(where)
 
 
 def _target(target: str, server: str) -> dict[str, str]:

@@ -184,7 +184,7 @@ class FlowCommand:
                 else msgspec.structs.replace(groups[0][0], where=None)
             )
             try:
-                groups.append(submitting.notices(self._flow.notify, like, every, self._name))
+                groups.append(await submitting.notices(self._core.pool, self._flow.notify, like, every, self._name))
             except UsageError as error:
                 raise BadDocument(self._flow.notify_place + error.message.removeprefix("--"), error.hint) from error
         for group in groups:

@@ -54,6 +54,10 @@ class FileAccess:
             )
             self._hold(job, self._placed, access)
 
+    def lasts(self, job: Job, now_s: float) -> bool:
+        """Tell whether the node of a job may act for it now. It never may for a job that brings no ticket."""
+        return (access := self._placed.get(job.row.job)) is not None and now_s < access.ends_s
+
     def started(self, job: Job, now_s: float) -> None:
         """The node says that the job runs. Only the first report counts."""
         self._end(job, _time_over_s(job, now_s))

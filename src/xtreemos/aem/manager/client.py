@@ -55,8 +55,8 @@ class OldManager(XosError):
 class JobsClient:
     """One user's view of the VO's detached jobs; keep it for the session: it sees at once what it submitted itself."""
 
-    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float], role: Callable[[], bytes] = bytes) -> None:
-        """`clock_s`: monotonic seconds. `role` makes an administrator's statement (`role.sign_role`)."""
+    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float], role: Callable[[str], bytes] = lambda _method: b"") -> None:
+        """`clock_s`: monotonic seconds. `role` makes the statement for a method (`role.sign_role`)."""
         self._role = role
         self._port = port
         self._user = user
@@ -172,7 +172,7 @@ class JobsClient:
         return list(result["ended"])
 
     async def _ask(self, method: str, params: dict[str, Any], once_s: float = ASK_ONCE_S) -> dict[str, Any]:
-        data = encode(Query(method=method, params=params, after_seq=self._seen_seq, role=self._role()))
+        data = encode(Query(method=method, params=params, after_seq=self._seen_seq, role=self._role(method)))
         deadline_s = self._clock_s() + max(ASK_S_MAX, once_s)
         while True:
             try:

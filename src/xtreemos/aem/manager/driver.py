@@ -105,6 +105,7 @@ class _Leader:
             records=records,
             matches=self._owner.matches,
             withdrawn_at=self._owner.withdrawn_at,
+            revocations=self._owner.revocations,
             is_removed=self._owner.is_removed,
             allows=self._owner.allows,
             lost_after_s=self._owner.lost_after_s,
@@ -273,7 +274,7 @@ class _Leader:
         except model.BadMessage:
             return None
         query = msgspec.structs.replace(query, method=method)  # the server checked the subject, not the message
-        return Asked(user, bool(query.role) and self._owner.is_admin(user, query.role), query, incoming)
+        return Asked(user, bool(query.role) and "admin" in self._owner.login_roles(user, query.role), query, incoming)
 
     def _announced(self, incoming: Incoming) -> Event | None:
         """Read a node's announcement of a move; the server has checked the node's name in the subject."""
@@ -338,7 +339,7 @@ class _Leader:
         self._push(Answered(effect.node, reply))
 
     async def _submission(self, effect: ReadSubmission) -> None:
-        """Answer with the description that was signed; nothing if the log has dropped it."""
+        """Answer with the description that was signed; nothing if the log has dropped it. Only a log-in reads that of a service with input: a notebook's is its token."""
         wire = None
         for job in dict.fromkeys((effect.job, task_id(effect.job, 0))):
             try:
@@ -346,7 +347,9 @@ class _Leader:
             except Unreachable:
                 return  # who asks will ask again
             if record is not None:
-                wire = to_wire(peek_spec(record))
+                spec = peek_spec(record)
+                is_secret = spec.service and spec.input and not self._owner.login_roles(effect.user, decode(effect.reply.data, Query).role)
+                wire = None if is_secret else to_wire(spec)
                 break
         await _answer(effect.reply, encode(QueryReply({"spec": wire})))
 
@@ -384,8 +387,9 @@ class ManagerDriver:
         *,
         verify: Callable[[bytes, float], Submission],
         matches: Matches,
-        is_admin: Callable[[str, bytes], bool],
+        login_roles: Callable[[str, bytes], frozenset[str]],
         withdrawn_at: Callable[[str], float] = lambda _user: 0,
+        revocations: model.Revocations = model.NO_REVOCATIONS,
         is_removed: Callable[[str], bool] = lambda _node: False,
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
         allows: Callable[[str, str], bool] = lambda _node, _where: True,
@@ -399,8 +403,9 @@ class ManagerDriver:
             make_lease: a new lease object for each term, all on one key.
             verify: checks a submission's signature and certificates, given when it was stored (signed.verify_submission bound to a judge).
             matches: range query over a node's facts; raises XosError for a query that cannot be read.
-            is_admin: whether a user who shows this statement (see `role`) may see and kill everybody's jobs.
+            login_roles: the roles of a user who shows this statement (see `role`); none unless a log-in has signed it.
             withdrawn_at: up to when what a user submitted is void, seconds since 1970; 0 if nothing is, inf if all is.
+            revocations: which submissions are signed by credentials that were revoked since.
             is_removed: whether a node was taken out of the VO and has not joined again.
             lost_after_s: how long a node may be silent before its jobs are lost, if their users do not say.
             allows: whether a node's name and attested values permit a query.
@@ -411,8 +416,9 @@ class ManagerDriver:
         self._make_lease = make_lease
         self.verify = verify
         self.matches = matches
-        self.is_admin = is_admin
+        self.login_roles = login_roles
         self.withdrawn_at = withdrawn_at
+        self.revocations = revocations
         self.is_removed = is_removed
         self.allows = allows
         self.lost_after_s = lost_after_s

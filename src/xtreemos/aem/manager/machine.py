@@ -122,6 +122,7 @@ class Machine:
         is_removed: Callable[[str], bool] = lambda _node: False,
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
         allows: Callable[[str, str], bool] = lambda _node, _where: True,
+        revocations: model.Revocations = model.NO_REVOCATIONS,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -134,6 +135,7 @@ class Machine:
         self.seq = seq
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._lost_after_s = lost_after_s
+        self._revocations, self._revocations_seen = revocations, 0
         self._now_s = now_s
         self._jobs: dict[str, Job] = {}
         self._nodes: dict[str, NodeView] = {}
@@ -513,9 +515,24 @@ class Machine:
         self._end_those_without_folder()
         for job in self._queue.withdrawn(self._withdrawn_at):
             self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
+        self._end_revoked()
         self._forget_old()
         self._access.forget_old(self._now_s)
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
+
+    def _end_revoked(self) -> None:
+        """End the jobs whose signer was revoked. The VO forgets a revocation after some time; a job that outlived it would be valid again."""
+        if (changes := self._revocations.changes()) == self._revocations_seen:
+            return
+        self._revocations_seen = changes
+        judged: dict[int, bool] = {}  # by submission: the tasks of an array share one
+        for job in [job for job in self._jobs.values() if job.row.state is not State.ENDED]:
+            if job.row.seq not in judged:
+                judged[job.row.seq] = self._revocations.covers(job.record, job.row.submitted_at)
+            if judged[job.row.seq] and job.row.state is State.QUEUED:
+                self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
+            elif judged[job.row.seq]:
+                self._cancel(job)
 
     def _end_those_without_folder(self) -> None:
         """Who waits for a folder that no node has would wait for ever. A new manager first hears of all nodes."""
@@ -663,9 +680,9 @@ class Machine:
         return {}
 
     def _serving(self, user: str, service: str) -> list[str]:
-        """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off."""
-        placed = (job for node in self._nodes.values() for job in node.jobs.values())
-        return sorted({job.row.node for job in placed if (job.row.user, job.need.service) == (user, service) and not job.row.cancelled})
+        """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off or are past their time."""
+        placed = (job for node in self._nodes.values() for job in node.jobs.values() if (job.row.user, job.need.service) == (user, service))
+        return sorted({job.row.node for job in placed if not job.row.cancelled and self._access.lasts(job, self._now_s)})
 
     def _mine(self, event: Asked, job_id: Any) -> Job:
         job = self._jobs.get(job_id) if isinstance(job_id, str) else None
@@ -813,7 +830,7 @@ class Machine:
             "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
             "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
             "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
-            "ancestors": row.ancestors,
+            "ancestors": row.ancestors, "has_rights": self._access.lasts(job, self._now_s),
         }  # fmt: skip
 
     def _shown_state(self, job: Job) -> str:

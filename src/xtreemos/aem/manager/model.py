@@ -10,7 +10,8 @@ Times named `_s` are seconds on somebody's monotonic clock; `_at` are seconds si
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, TypeVar
 
@@ -70,6 +71,17 @@ ENDING_SIGNALS = frozenset({1, 2, 3, 6, 9, 14, 15})
 """Signals by which a job that did not start yet is called off."""
 STOPPING_SIGNALS = frozenset({2, 3, 9, 15})
 """Signals after which a job that is kept alive is not started again. Not HUP: servers read their settings by it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Revocations:
+    """What the manager asks about revoked signers. `changes()` grows whenever `covers(record, submitted_at)` may hold for more submissions."""
+
+    changes: Callable[[], int] = int
+    covers: Callable[[bytes, float], bool] = lambda _record, _submitted_at: False
+
+
+NO_REVOCATIONS = Revocations()
 
 
 class JobUnknown(NotFound):
@@ -334,7 +346,7 @@ class Query(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     params: dict[str, Any] = {}
     after_seq: int = 0
     role: bytes = b""
-    """An administrator's statement, see `role`. An older manager skips it."""
+    """A log-in's statement, see `role`. An older manager skips it."""
 
 
 class QueryReply(msgspec.Struct, frozen=True, array_like=True):

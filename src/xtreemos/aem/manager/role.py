@@ -1,7 +1,7 @@
-"""How a question to the manager shows the administrator's role. Pure.
+"""How a question to the manager shows that it comes from a log-in, and from an administrator's. Pure.
 
 On the fabric, a job's credentials have the same name and rights as their user's log-in, so the subject of a question cannot tell the two apart.
-The certificate can: only a log-in's has the role. An administrator's agent therefore adds a statement, signed under a domain of its own, to each question.
+The certificate can. An agent therefore adds a statement, signed under a domain of its own, to each question for which that matters.
 """
 
 from __future__ import annotations
@@ -22,25 +22,21 @@ LIFE_S: Final = 300
 RECORD_BYTES_MAX: Final = 16 * 1024
 
 
-def sign_role(issued: Issued, now: int) -> bytes:
-    """Return the statement for questions asked now; b"" if the credentials are not an administrator's."""
-    if "admin" not in issued.credentials.roles:
+def sign_role(issued: Issued, now: int, method: str = "") -> bytes:
+    """Return the statement for a question asked now; b"" if it would change nothing."""
+    if "admin" not in issued.credentials.roles and method != "submission":
         return b""
     return sign_statement(DOMAIN, msgspec.msgpack.encode(now), issued.credentials.x509, issued.keys.x509)
 
 
-def shows_role(record: bytes, user: str, *, trust: Trust, chains: ChainCache, revoked: RevocationSet, now: int) -> bool:
-    """Tell whether a log-in of `user` that has the administrator's role has just signed `record`."""
+def roles_shown(record: bytes, user: str, *, trust: Trust, chains: ChainCache, revoked: RevocationSet, now: int) -> frozenset[str]:
+    """Return the roles of the log-in of `user` that has just signed `record`; none if no log-in has."""
     try:
         statement = read_statement(record, what="role", bytes_max=RECORD_BYTES_MAX, refuse=BadCredential)
         signer, issued_at = chains.verify(statement.chain, trust, now)
         check_signature(statement, DOMAIN, what="role", refuse=BadCredential)
         signed_at = msgspec.msgpack.decode(statement.body, type=int)
     except (BadCredential, msgspec.MsgspecError):
-        return False
-    return (
-        signer.name == user
-        and signer.has_role("admin")
-        and abs(now - signed_at) <= LIFE_S
-        and not revoked.covers(signer, issued_at)
-    )
+        return frozenset()
+    is_good = signer.name == user and not signer.job and abs(now - signed_at) <= LIFE_S and not revoked.covers(signer, issued_at)
+    return signer.roles if is_good else frozenset()

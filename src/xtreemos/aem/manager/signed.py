@@ -67,6 +67,11 @@ def peek_spec(record: bytes) -> JobSpec:
     return _spec(_open(record)[1])
 
 
+def peek_chain(record: bytes) -> list[bytes]:
+    """Return the certificates of a record *without* checking them; raises BadSubmission."""
+    return read_statement(record, what="submission", bytes_max=RECORD_BYTES_MAX, refuse=BadSubmission).chain
+
+
 def verify_submission(record: bytes, verify_chain: VerifyChain, stored_at: float = 0.0) -> Submission:
     """Check that the user named in the spec, in the VO named in it, signed exactly this spec; a job only a child within its own limits.
 

@@ -37,13 +37,20 @@ class Placed:
             question = msgspec.convert(call.params.get("question"), Question)
         except msgspec.ValidationError as error:
             raise UsageError(f"bad parameters: {error}") from error
-        try:
-            return await _ask(runtime, subjects.question(SYSTEM, "placed"), "placed", msgspec.to_builtins(question))
-        except RemoteError as error:
-            if error.code != UsageError.code:
-                raise
-        # An older manager has no such method. Until the core nodes are upgraded, tickets count as they did before.
-        return msgspec.to_builtins(Answer([Grant(by_ticket=True)] * len(question.claims)))
+        return msgspec.to_builtins(await ask_manager(runtime, question))
+
+
+async def ask_manager(runtime: VoRuntime, question: Question) -> Answer:
+    """On a core node: ask the manager where the tickets of jobs count."""
+    try:
+        return msgspec.convert(
+            await _ask(runtime, subjects.question(SYSTEM, "placed"), "placed", msgspec.to_builtins(question)), Answer
+        )
+    except RemoteError as error:
+        if error.code != UsageError.code:
+            raise
+    # An older manager has no such method. Until the core nodes are upgraded, tickets count as they did before.
+    return Answer([Grant(by_ticket=True)] * len(question.claims))
 
 
 @contextlib.asynccontextmanager

@@ -11,12 +11,15 @@ import msgspec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.placed import Question
 from xtreemos.names import check_service
+from xtreemos.node.files.placed import ask_manager
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.services.serving import record_of
 from xtreemos.node.tree.rights import placed_here
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.serviceproof import Origin, ServiceProof, sign_proof
+from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.ticket import chain_judge, session_behind, verify_ticket
 
 
@@ -27,6 +30,7 @@ class Asked(msgspec.Struct, frozen=True):
     job: str = ""
     submission: bytes = b""
     ticket: bytes = b""
+    node: str = ""
 
 
 class Authority:
@@ -58,12 +62,16 @@ class Authority:
         return {} if nodes is None else {"nodes": nodes}
 
     async def _proof(self, call: ServerCall) -> Any:
-        """`service.proof {name, job?, submission?, ticket?}` of a node that runs a user's program: `{proof}`, by which it calls that service for 10 minutes. Core nodes only."""
-        runtime, node = self._core(call), call.caller.name
+        """`service.proof {name, job?, submission?, ticket?, node?}` of a node: `{proof}`, by which a node that runs a user's program calls that service for 10 minutes. Core nodes only.
+
+        The proof is for the caller, or for `node`: a service's node asks so about an older node that has shown it a ticket.
+        """
+        runtime = self._core(call)
         try:
             asked = msgspec.convert(call.params, Asked)
         except msgspec.MsgspecError as error:
             raise UsageError(f"bad parameters: {error}") from error
+        node = asked.node or call.caller.name
         try:
             origin = await _origin(runtime, asked, node)
         except XosError as error:
@@ -80,4 +88,6 @@ async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> Origin:
         return Origin(word.signer.name, word.signer.sid, word.at, outlives_logout=True)
     judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
     holder = verify_ticket(asked.ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+    if holder.claim is not None and (await ask_manager(runtime, Question([holder.claim]))).grants == [None]:
+        raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
     return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job))

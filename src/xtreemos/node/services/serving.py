@@ -5,23 +5,26 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 import socket
 import time
 from collections.abc import AsyncIterator, Mapping
 from typing import Any
 
+from xtreemos.aem.agent.answers import Answers
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.fabric.tunnel import Tunnel
 from xtreemos.foundation.netsockets import tcp_socket_in
+from xtreemos.foundation.placed import GRACE_S
 from xtreemos.names import array_of
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import serviceproof
 from xtreemos.vo.model import Service
-from xtreemos.vo.serviceproof import verify_proof
 from xtreemos.xtreemfs.ticket import chain_judge, verify_ticket
 
 CONNECT_S = 2.0
@@ -36,16 +39,6 @@ def record_of(runtime: VoRuntime, name: str) -> Service | None:
     return None if held is None else Service.from_bytes(held)
 
 
-def _proven_user(call: ServerCall, runtime: VoRuntime, record: Service) -> str:
-    """Return the user for whom a node calls."""
-    node, proof, ticket = call.caller.name, call.params.get("proof"), call.params.get("ticket")
-    if isinstance(ticket, bytes):
-        judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
-        return verify_ticket(ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge).user
-    proof = proof if isinstance(proof, bytes) else b""
-    return verify_proof(proof, runtime.issued.trust, runtime.revoked, service=record.name, node=node, now=int(time.time()))
-
-
 class Serving:
     """Of one node."""
 
@@ -53,6 +46,7 @@ class Serving:
         self._jobs = jobs
         self._vos = vos
         self._open = collections.Counter[str]()
+        self._confirmed = Answers(serviceproof.LIFE_S)
         self._quiet: set[str] = set()
         self._closed = asyncio.Condition()
 
@@ -89,15 +83,29 @@ class Serving:
         finally:
             self._quiet.discard(running.key)
 
-    def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
+    async def _proven_user(self, call: ServerCall, runtime: VoRuntime, record: Service) -> str:
+        """Return the user for whom a node calls. A job's ticket names no node, so a core node has to confirm that the job is placed there."""
+        node, proof, ticket = call.caller.name, call.params.get("proof"), call.params.get("ticket")
+        if not isinstance(ticket, bytes):
+            proof = proof if isinstance(proof, bytes) else b""
+            return serviceproof.verify_proof(proof, runtime.issued.trust, runtime.revoked, service=record.name, node=node, now=int(time.time()))
+        judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
+        holder = verify_ticket(ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+        if holder.claim is not None:
+            ask = functools.partial(runtime.ask_core, "service.proof", {"name": record.name, "ticket": ticket, "node": node})
+            await self._confirmed.get((runtime.vo, holder.claim), ask, GRACE_S)
+        return holder.user
+
+    async def _admit(self, call: ServerCall, runtime: VoRuntime, record: Service) -> None:
         user = call.caller.name
         if call.caller.kind == "node":
             if record.is_public:
                 return
             try:
-                user = _proven_user(call, runtime, record)
+                user = await self._proven_user(call, runtime, record)
             except XosError as error:
-                runtime.admission.refuse(str(call.caller), "service.connect", error.message, call.caller.address)
+                if not error.retry:
+                    runtime.admission.refuse(str(call.caller), "service.connect", error.message, call.caller.address)
                 raise
         if user not in runtime.users or not record.admits(runtime.users[user]):
             runtime.admission.refuse(str(call.caller), "service.connect", f"{record.name} is not for {user}", call.caller.address)
@@ -109,7 +117,7 @@ class Serving:
         record = record_of(runtime, name)
         if record is None:
             raise NotFound(f"there is no service {name[:64]}", "see `xos services`")
-        self._admit(call, runtime, record)
+        await self._admit(call, runtime, record)
         if self._open.total() >= CONNECTIONS_MAX:
             raise TryLater(f"node {self._jobs.node} has {CONNECTIONS_MAX} connections to services")
         why = f"service {name} does not run on node {self._jobs.node}"

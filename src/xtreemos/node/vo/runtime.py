@@ -23,10 +23,10 @@ import msgspec
 from xtreemos.aem.agent.session import fabric_settings, pack, unpack
 from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
-from xtreemos.aem.manager.model import GONE_S
+from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
-from xtreemos.aem.manager.role import shows_role
-from xtreemos.aem.manager.signed import Submission, verify_submission
+from xtreemos.aem.manager.role import roles_shown
+from xtreemos.aem.manager.signed import Submission, peek_chain, verify_submission
 from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.caller import Caller
@@ -56,7 +56,7 @@ from xtreemos.vo.cda import Cda
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import CdaClient, Issued, OwnCda
 from xtreemos.vo.document import Trust, open_document
-from xtreemos.vo.errors import BadKeyFile, Revoked
+from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
 from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.model import JobSettings, PublicNode, PublicUser, Revocation, Rules, SignedDocument
@@ -232,8 +232,9 @@ class VoRuntime:
             verify=self.verify_submission,
             matches=lambda where, facts: attested.judge(query.parse(where), facts),
             allows=lambda node, where: _allows(where, node, self.attested(node)),
-            is_admin=self.is_admin,
+            login_roles=self.login_roles,
             withdrawn_at=self.revoked.withdrawn_at,
+            revocations=Revocations(lambda: self.revoked.job_changes, self._is_revoked),
             is_removed=self.is_removed,
             lost_after_s=self.lost_after_s,
             clock_s=boot_clock_s,
@@ -255,6 +256,13 @@ class VoRuntime:
         if self.revoked.is_job_revoked(caller, issued_at):
             raise Revoked(f"{caller} or the session was revoked after the job was submitted", hint="submit it again")
         return caller
+
+    def _is_revoked(self, record: bytes, submitted_at: float) -> bool:
+        try:
+            self.verify_chain(peek_chain(record), submitted_at)
+        except BadCredential as error:  # any other reason is for the job's node to judge, with the VO's document that it has
+            return isinstance(error, Revoked)
+        return False
 
     @property
     def is_out(self) -> bool:
@@ -292,12 +300,11 @@ class VoRuntime:
         """Check what a user signed to have a detached job."""
         return verify_submission(record, self.verify_chain, stored_at)
 
-    def is_admin(self, user: str, record: bytes) -> bool:
-        """Tell whether a user still administers the VO, and `record` comes from a log-in that has that role."""
+    def login_roles(self, user: str, record: bytes) -> frozenset[str]:
+        """Return the roles of the log-in that has signed `record`, as far as its user still has them."""
         found = self.users.get(user)
-        if found is None or "admin" not in found.roles:
-            return False
-        return shows_role(record, user, trust=self.issued.trust, chains=self._chains, revoked=self.revoked, now=int(time.time()))
+        shown = roles_shown(record, user, trust=self.issued.trust, chains=self._chains, revoked=self.revoked, now=int(time.time()))
+        return shown.intersection(found.roles if found else ())
 
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""

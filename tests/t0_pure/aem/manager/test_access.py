@@ -84,6 +84,19 @@ def test_a_jobs_ticket_is_refused_elsewhere_and_after_kill_time_or_move(end, lef
     assert grid.nodes() == left
 
 
+@pytest.mark.parametrize("end", [killed, timed_out])
+def test_a_silent_node_may_not_act_for_a_job_after_kill_or_time_and_never_for_one_without_a_ticket(end):
+    def have_rights():
+        return [view["has_rights"] for view in answer_of(grid.ask("status", jobs=[JOB, job_name(2)])).result["jobs"]]
+
+    grid = Grid()
+    grid.start(wall_s=100)
+    grid.start(2, files=b"")
+    assert have_rights() == [True, False]
+    end(grid)
+    assert (have_rights(), grid.row(1).state) == ([False, False], model.State.PLACED)
+
+
 def test_a_move_does_not_give_a_job_its_time_again():
     grid = Grid()
     grid.start(wall_s=100)

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
 from xtreemos import names
+from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import (
@@ -796,10 +797,10 @@ def test_a_service_is_where_its_users_jobs_are_placed_until_they_are_called_off(
     bench = Bench()
     for node in ("n1", "n2", "n3"):
         bench.beat(node)
-    bench.submit(1, service="wiki", node="n1")
-    bench.submit(2, service="wiki", node="n2", user="bob")
-    bench.submit(3, service="mail", node="n3")
-    bench.submit(4, service="wiki", node="n4")
+    bench.submit(1, service="wiki", files=b"ticket", node="n1")
+    bench.submit(2, service="wiki", files=b"ticket", node="n2", user="bob")
+    bench.submit(3, service="mail", files=b"ticket", node="n3")
+    bench.submit(4, service="wiki", files=b"ticket", node="n4")
     assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": ["n1"]}
     bench.ask("kill", job=job_name(1))
     assert answer_of(bench.ask("service", name="wiki")).result == {"nodes": []}
@@ -825,3 +826,21 @@ def test_the_manager_follows_no_move_to_a_node_that_the_jobs_on_excludes(is_excl
     starts = [start for orders in orders_of(bench.beat(ended=[left])) for start in orders.starts]
     assert (len(starts), bench.row(1).state) == ((0, State.ENDED) if is_excluded else (1, State.PLACED))
     assert ("which its --on excludes" in bench.row(1).reason) is is_excluded
+
+
+def test_jobs_of_a_revoked_signer_end_also_on_a_silent_node_and_stay_ended_when_the_revocation_is_forgotten():
+    bench = Bench()
+    bench.beat()
+    for number, node, submitted_at in ((1, "n1", 50.0), (2, "n9", 50.0), (3, "n1", 60.0)):
+        bench.submit(number, node=node, submitted_at=submitted_at, files=b"ticket", retry=1, course=Course(always=True))
+    accept(bench, "n1", 1, 3)
+    bench.revoked.add(50.0)
+    bench.wait(1)
+    bench.revoked.clear()
+    bench.machine = bench.make(2, seq=3)
+    views = answer_of(bench.ask("status", jobs=[job_name(number) for number in (1, 2, 3)])).result["jobs"]
+    assert [(view["cancelled"], view["outcome"], view["has_rights"]) for view in views] == [
+        (True, None, False),
+        (False, "rejected", False),
+        (False, None, True),
+    ]

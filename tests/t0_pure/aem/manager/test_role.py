@@ -16,9 +16,9 @@ from xtreemos.vo.statement import sign_statement
 ADMIN = ("admin", "member")
 
 
-def shows(record, user="alice", *, now=START, revoked=None):
+def shows(record, user="alice", *, now=START, revoked=None, wanted="admin"):
     trust = IssuingKeys(founded().secrets).trust
-    return role.shows_role(record, user, trust=trust, chains=ChainCache(), revoked=revoked or RevocationSet(), now=now)
+    return wanted in role.roles_shown(record, user, trust=trust, chains=ChainCache(), revoked=revoked or RevocationSet(), now=now)
 
 
 def signed(issued, domain=role.DOMAIN):
@@ -29,6 +29,11 @@ def test_the_credentials_of_an_administrators_job_do_not_show_the_role():
     job = issued_to("alice", ("member", "job:jaaaaaaaaaaaa"))
     assert [shows(signed(issued_to("alice", ADMIN))), shows(signed(job))] == [True, False]
     assert role.sign_role(job, START) == b""
+
+
+def test_only_a_log_in_shows_that_it_is_one():
+    signers = issued_to("alice"), issued_to("alice", ("member", "job:jaaaaaaaaaaaa"))
+    assert [shows(role.sign_role(signer, START, "submission"), wanted="member") for signer in signers] == [True, False]
 
 
 def test_the_statement_counts_for_its_signer_for_five_minutes_and_not_after_a_log_out():
