@@ -314,6 +314,7 @@ LOGS = (
 """Questions about the log of a group whose topic the VO's rules reserve for the member. A node gets a token in the member's name."""
 
 MRC = (
+    Row("mrc.claims",           "P + + + + + + + +", lambda s: p.Claims((), True)),
     Row("mrc.session",          "P + + + + + + + +", lambda s: p.OpenSession(os.urandom(16).hex())),
     Row("mrc.act",              "P P + P + + P P P", lambda s: p.Act(s.ticket, s.volume)),
     Row("mrc.renew",            "P I + I I I I I I", lambda s: p.Renew(s.members_session)),
@@ -344,6 +345,7 @@ MRC = (
     Row("mrc.unlock",           "P + + + + + + + +", lambda s: p.Unlock(s.who, s.file, "p", 1, all_of_owner=True)),
     Row("mrc.update",           "P S + S + S S S S", _update, leased=True),
     Row("mrc.updates",          "P 0 + 0 + 0 0 0 0", lambda s: p.Updates((_update(s),)), leased=True, shows=lambda s: "[0]"),
+    Row("mrc.relocate",         "P S + S + S S S S", lambda s: protocol_copies.Relocate(s.file, s.epoch), leased=True, then="ENOTEMPTY"),
     Row("mrc.strike",           "P 0 + 0 + 0 0 0 0", lambda s: protocol_copies.Strike(("nowhere",), ((s.file, s.epoch),)), leased=True, shows=lambda s: str(s.file)),
     Row("mrc.tell",             "P 0 + 0 + 0 0 0 0", _tell, leased=True, shows=lambda s: "[0]"),
     Row("mrc.release",          "P S + S + S S S S", lambda s: p.Release(s.file, 0, update=_update(s)), leased=True),

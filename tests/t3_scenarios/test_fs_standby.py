@@ -14,7 +14,9 @@ import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
 from xtreemos.errors import XosError
+from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.model import MrcRecord, VolumePolicy
+from xtreemos.xtreemfs.protocol import CLAIMS_PIECE
 
 pytestmark = pytest.mark.root
 
@@ -154,3 +156,20 @@ def test_a_sync_goes_on_when_the_server_of_the_names_dies_with_a_copy():
             os.fsync(file.fileno())
         assert os.getxattr(grid.paths[0] / "f", "xtreemfs.copies") == b"n2"
         assert (grid.add_mount().path / "f").read_bytes() == b"synced and more"
+
+
+def test_a_mount_with_more_leases_than_one_message_carries_keeps_them_over_a_restart():
+    count = CLAIMS_PIECE + 100
+    with FsGrid(mounts=2, policy=VolumePolicy(ahead=True)) as grid:
+        here, there = grid.paths
+        for number in range(count):
+            (here / f"f{number}").touch()
+        grid.mounts[0].ask("fs.sync")
+        grid.mrc.kill()
+        grid.mrc.start()
+        synced(here, "after")
+        assert "given to others" not in grid.mounts[0].text()
+        assert ask(grid.mrc_socket, "mrc.status", calls.params(protocol.Status(protocol.Who(0))))["leases"] > count
+        for name in ("f0", f"f{count - 1}"):  # of the first piece, and of the last
+            synced(there, name)
+            assert (here / name).read_text() == name

@@ -74,6 +74,16 @@ class Held(Message, frozen=True, array_like=True, gc=False):
     shared: int = 0  # level without a lease: each read and write goes to the OSDs
 
 
+CLAIMS_PIECE = 2_048
+
+
+class Claims(Message, frozen=True, array_like=True):
+    """`mrc.claims` -> None: a piece of `OpenSession.held`, sent before it on the same connection. `first`: earlier pieces are void."""
+
+    held: Annotated[tuple[Held, ...], msgspec.Meta(max_length=CLAIMS_PIECE)]
+    first: bool
+
+
 class Welcome(Message, frozen=True, array_like=True, tag="welcome"):
     """The session stands. `lease_ms`: it ends so long after the *sending* of the last renewal that was answered."""
 

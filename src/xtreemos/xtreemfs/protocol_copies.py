@@ -23,6 +23,16 @@ class Strike(Message, frozen=True, array_like=True):
     """Rows (inode, epoch of the WRITE lease)."""
 
 
+class Relocate(Message, frozen=True, array_like=True):
+    """`mrc.relocate` -> the `Grant` with a new layout: from the writer of an empty file, none of whose replicas takes bytes.
+
+    ENOTEMPTY: the file has bytes, or is in a snapshot. ENOSPC: no other OSD can have it.
+    """
+
+    ino: int
+    epoch: int
+
+
 class SetCopies(Message, frozen=True, array_like=True):
     """`mrc.setcopies` -> None: how many copies new files of a volume get, and how far apart. For its owner and administrators."""
 

@@ -78,7 +78,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     )  # fmt: skip
     parser.add_argument(
         "--inodes", type=int, default=INODES_MAX, metavar="COUNT",
-        help="how many files' attributes are remembered, about 2 KiB each (default: %(default)s)",
+        help="how many files' attributes are remembered, about 4 KiB each (default: %(default)s)",
     )  # fmt: skip
     parser.add_argument("--verbose", action="store_true")
     return parser.parse_args(argv)

@@ -26,7 +26,7 @@ RECALL_ANSWER_S = 45.0
 LAPSED_S = 3600.0
 """What nobody else wanted of an expired session is kept so long for its return; then all of it is evicted and the session forgotten."""
 LEASES_PER_CLIENT_MAX = 150_000
-"""A client that comes back claims them all in one message: a frame has room for so many (23 bytes each), with all locks."""
+"""A client that comes back claims them all, to an older server in one message: a frame has room for so many (23 bytes each), with all locks."""
 SHRINK_BATCH = 1_000
 """Leases asked back at a time from a client that has more than LEASES_PER_CLIENT_MAX, the oldest first."""
 OPS_PER_CLIENT_MAX = 2_048

@@ -38,7 +38,7 @@ from xtreemos.xtreemfs.mrc.machine.state import State as Reading
 from xtreemos.xtreemfs.mrc.methods.ahead import Making
 from xtreemos.xtreemfs.mrc.methods.attributes import Attrs
 from xtreemos.xtreemfs.mrc.methods.backups import Backups
-from xtreemos.xtreemfs.mrc.methods.copies import Copies
+from xtreemos.xtreemfs.mrc.methods.copies import Copies, Relocating
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.events import Events
 from xtreemos.xtreemfs.mrc.methods.locks import Locking
@@ -243,7 +243,7 @@ class Server:
         tables: tuple[Mapping[str, Method], ...] = (
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
-            self.backups.handlers(),
+            self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}

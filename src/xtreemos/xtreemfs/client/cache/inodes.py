@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Attr, Level
 from xtreemos.xtreemfs.protocol import Grant, Update
 
-INODES_MAX: Final = 100_000  # about 2 KiB each, 6 KiB if they were open; more only while the kernel or open files hold them
+INODES_MAX: Final = 60_000  # 3 to 4 KiB each, 6 KiB if they were open; more only while the kernel or open files hold them
 DEPTH_MAX: Final = 256  # folders of a path
 
 

@@ -20,7 +20,7 @@ from typing import Any, Final, Literal
 from xtreemos.foundation.clocks import boot_clock_s as now_s
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.cache.kernel import KernelView
-from xtreemos.xtreemfs.client.data.copies import CopiedFile, follow
+from xtreemos.xtreemfs.client.data.copies import FAULTS, CopiedFile, follow
 from xtreemos.xtreemfs.client.data.dirty import BUCKET_BYTES, Buffer, DirtyFile, Extent, Span
 from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
@@ -375,6 +375,33 @@ class Shortening:
         data.inode.resize(end)
 
 
+class Relocation:
+    """A file without bytes whose OSDs all fail is placed on others, once. Bytes that were refused wait for that, and are sent there."""
+
+    def __init__(self) -> None:
+        self._task: asyncio.Task[None] | None = None
+
+    def begin(self, data: FileData, store: Limits, number: int) -> asyncio.Task[None] | None:
+        """Return what has to end before bytes that were refused with this errno are tried again. None: they are not."""
+        if number not in FAULTS or number == errno.EFBIG:
+            return None
+        if self._task is None and not data.on_osds_bytes and store.leases.is_alone(data.inode) and store.rooms.has_others(data.osds):
+            self._task = asyncio.ensure_future(self._run(data, store))
+        return None if self._task is None or self._task.done() else self._task
+
+    @staticmethod
+    async def _run(data: FileData, store: Limits) -> None:
+        async with data.nothing_sent() as flying:
+            if flying:
+                await asyncio.wait(flying)
+            if data.on_osds_bytes:  # another piece has arrived after all
+                return
+            try:
+                await store.leases.relocate(data.inode)
+            except FuseError as error:
+                log.info("inode %x is not placed anew: %s", data.inode.ino, error)
+
+
 class FileData(FileReader):
     """The data of one file."""
 
@@ -391,6 +418,7 @@ class FileData(FileReader):
         self._draining = False  # all that waited was to be sent, and the bounds left some
         self.renewal = Renewal(inode, store)
         self.shortening = Shortening(inode.size)
+        self._relocation = Relocation()
         self._late: set[asyncio.Task[int]] = set()
         self.others_wrote = inode.ino in store.inherited  # perhaps: then a sync is for all of it, not for what we know of
 
@@ -543,6 +571,9 @@ class FileData(FileReader):
             self._take_back(extents)
             if renewed not in self._sending:
                 self._expect(renewed)
+            return
+        if self._relocation.begin(self, self._store, number) is not None:
+            self._take_back(extents)
             return
         self.renewal.end()
         if number != self._logged:
@@ -792,10 +823,21 @@ class FileData(FileReader):
         if not self._may_be_so_long(offset + length):
             length = await self._length_within(offset, length)
         await self._store.send_to(self.striped.osds)  # what was taken before comes first
-        fitting = length if self.has_room(offset, length) else await self._store.rooms.set_aside(self.striped, offset, length)
+        fitting = length if self.has_room(offset, length) else await self._set_aside(offset, length)
         if self.errors != errors:
             raise FuseError(self.error)
         return fitting
+
+    async def _set_aside(self, offset: int, length: int) -> int:
+        try:
+            return await self._store.rooms.set_aside(self.striped, offset, length)
+        except (FuseError, FsError) as refusal:
+            layout, relocating = self.inode.layout, self._relocation.begin(self, self._store, refusal.errno)
+            if relocating is not None:
+                await asyncio.wait({relocating})
+            if self.inode.layout == layout:
+                raise
+        return await self._store.rooms.set_aside(self.striped, offset, length)
 
     def _may_be_so_long(self, end: int) -> bool:
         """Whether the OSDs of a file are known to hold one that is so long."""

@@ -91,6 +91,9 @@ class FileLeases(Protocol):
     async def strike(self, inode: Attributes, osds: tuple[str, ...]) -> Layout:
         """Have the file's copies on these OSDs struck out; return the layout that is left when that is durable. FuseError."""
 
+    async def relocate(self, inode: Attributes) -> None:
+        """Have an empty file placed on other OSDs. FuseError."""
+
     def gave_up(self, inode: Attributes) -> None:
         """A change of the file's bytes was given up: it may be done or not, now or later. Nothing that is known of them counts any more."""
 
@@ -105,13 +108,19 @@ class FreeSpace:
     def __init__(self) -> None:
         self._little: dict[str, int] = {}
         """Node -> bytes, where it is little."""
+        self._usable: set[str] = set()
 
     def hear(self, state: State) -> None:
         """Take what the directory says, where that is less: it may be older than what the OSD has told us."""
+        self._usable = {record.node for record in state.osds.values() if record.state == "online" and record.has_room}
         for record in state.osds.values():
             room = 0 if record.state in {"full", "locked"} else record.free_bytes
             if room < self._little.get(record.node, LITTLE_BYTES):
                 self._little[record.node] = room
+
+    def has_others(self, osds: Collection[str]) -> bool:
+        """Whether an OSD that is none of these takes new files, as far as the directory knows."""
+        return bool(self._usable.difference(osds))
 
     def told(self, file: StripedFile | CopiedFile) -> None:
         """The OSDs of a file have answered."""

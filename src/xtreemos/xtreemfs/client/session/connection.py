@@ -185,6 +185,7 @@ class Link:
         self._forget_actors = forget_actors
         self._peer: Peer | None = None
         self._settling: asyncio.Task[Peer] | None = None
+        self._settle_limit: asyncio.Timeout | None = None
         self._away, self._away_since = False, 0.0
         self._silent_since: float | None = None  # when the first call was made since which nothing was heard
         self._doubt: asyncio.Task[None] | None = None
@@ -339,6 +340,12 @@ class Link:
         if self._doubt is not None:
             self._doubt.cancel()
 
+    def prolong_greeting(self, more_s: float = 0.0) -> None:
+        """For `greet`, when the server has answered a step of it: the next step has `SETTLE_S`, and so much more."""
+        assert self._settle_limit is not None, "a greeting runs"
+        if not self._settle_limit.expired():
+            self._settle_limit.reschedule(asyncio.get_running_loop().time() + SETTLE_S + more_s)
+
     async def wait_peer(self) -> Peer:
         """Return the connection, made if need be. FuseError(ETIMEDOUT)."""
         return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
@@ -417,7 +424,7 @@ class Link:
         while True:
             peer: Peer | None = None
             try:
-                async with asyncio.timeout(SETTLE_S):
+                async with asyncio.timeout(SETTLE_S) as self._settle_limit:
                     peer = await self._dial()
                     peer.end_on(SERVER_ENDING)
                     if self._greet is not None:

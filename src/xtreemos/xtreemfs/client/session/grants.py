@@ -22,6 +22,7 @@ from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.lease import holder_model as h
 from xtreemos.xtreemfs.model import Attr, Layout, Level
 from xtreemos.xtreemfs.protocol import Grant, Rights
+from xtreemos.xtreemfs.protocol_copies import Relocate
 
 
 class Grants:
@@ -94,6 +95,16 @@ class Grants:
 
     async def strike(self, inode: Attributes, osds: tuple[str, ...]) -> Layout:
         return await self._strikes.out(inode, osds)
+
+    async def relocate(self, inode: Attributes) -> None:
+        session = self._session_of(inode.ino)
+        message = Relocate(inode.ino, session.holder.epoch(inode.ino))
+        try:
+            inode.take_grant(await session.tell("mrc.relocate", lambda _peer: message, Grant))
+        except FuseError as error:
+            if error.errno in {errno.ETIMEDOUT, errno.EIO}:  # it may have been done: bytes must not go to the old place
+                self.gave_up(inode)
+            raise
 
     def gave_up(self, inode: Attributes) -> None:
         self._tell(inode, h.GaveUp(inode.ino))

@@ -27,6 +27,7 @@ from xtreemos.xtreemfs.client import gridtime, identity
 from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
 from xtreemos.xtreemfs.client.identity import Actors, Identities, Principals
 from xtreemos.xtreemfs.client.ledger import Ledger
+from xtreemos.xtreemfs.client.session.claims import send_ahead
 from xtreemos.xtreemfs.client.session.connection import (
     DEADLINE_S,
     NONE,
@@ -698,7 +699,8 @@ class Session:
 
     async def _open(self, peer: Peer, opening: h.OpenSession) -> bool:
         """Open the session on a connection; tell whether it stands. False: it was over, and the holder has heard that."""
-        sent, held, locks, executed = now_s(), held_rows(opening.held, self._inodes), self._caches.locks(self), self.executed.say_all()
+        held = await send_ahead(peer, held_rows(opening.held, self._inodes), self.link.prolong_greeting)
+        sent, locks, executed = now_s(), self._caches.locks(self), self.executed.say_all()
         message = protocol.OpenSession(
             self.client, held, locks, self._former, self._anew, int(sent * 1000), executed, self._changes.life, since=True, copies=True
         )

@@ -1,4 +1,4 @@
-"""Methods about the copies of files: `mrc.strike`, `mrc.setcopies`."""
+"""Methods about the copies of files: `mrc.strike`, `mrc.relocate`, `mrc.setcopies`."""
 
 from __future__ import annotations
 
@@ -9,16 +9,47 @@ from typing import Final
 from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs.calls import message_of
-from xtreemos.xtreemfs.errors import Untold
-from xtreemos.xtreemfs.model import COPIES_MAX, Level, volume_of
+from xtreemos.xtreemfs.errors import FsError, Untold
+from xtreemos.xtreemfs.model import COPIES_MAX, Layout, Level, volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
+from xtreemos.xtreemfs.mrc.machine import past
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Volume
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import Telling, told_or
 from xtreemos.xtreemfs.protocol import Grant, Who
-from xtreemos.xtreemfs.protocol_copies import SetCopies, Strike, Struck, Wish
+from xtreemos.xtreemfs.protocol_copies import Relocate, SetCopies, Strike, Struck, Wish
 
 COUNTED: Final = 10_000
+
+
+class Relocating:
+    """`mrc.relocate`. `place` chooses a layout for a new file of (volume, near a node, client, replication factor)."""
+
+    def __init__(self, core: Core, place: Callable[[int, str, str, int], Layout]) -> None:
+        self._core, self._place = core, place
+
+    async def relocate(self, call: ServerCall) -> Grant:
+        """Place an empty file anew. Any OSD has all of such a file, so the new replicas are current at once."""
+        core = self._core
+        m, client = core.opened(call, Relocate)
+        held, node = core.leasing.table.held(client, m.ino), core.node_of(call)
+        if held.level != Level.WRITE or held.epoch != m.epoch:
+            raise FsError(errno.ESTALE, "the file was given to another client")
+        inode, cold = core.state.inode(m.ino), core.state.cold(m.ino)
+        if cold.layout is None or inode.size or past.newest_of(core.state.kv, m.ino) or core.leasing.table.direct_users(m.ino):
+            raise FsError(errno.ENOTEMPTY, "only an empty file that no snapshot has is placed anew")
+        failed = tuple(osd for replica in cold.layout.replicas for osd in replica.osds)
+        core.shun(failed)
+        used, width = {*failed, *cold.struck}, len(cold.layout.replicas[0].osds)  # a replica that was struck out may have old bytes
+        chosen = self._place(volume_of(m.ino), node, client, inode.wish).replicas
+        fresh = [replica.osds for replica in chosen if used.isdisjoint(replica.osds) and len(replica.osds) == width]
+        if not fresh:
+            raise FsError(errno.ENOSPC, "no other object server has room")
+        for count, osds in enumerate(fresh):
+            core.execute(do.Copied(m.ino, cold.layout.version + count, osds, instead=failed))
+        layout = core.state.cold(m.ino).layout
+        core.note_made(inode, layout)
+        return await core.leasing.ordered(core.open_grant(client, node, inode, held, layout, READ | WRITE), call)
 
 
 class Copies:

@@ -1,4 +1,4 @@
-"""Methods about sessions and leases: `mrc.session`, `renew`, `bye`, `act`, `acquire`, `executing`, `release`, `releases`, `update`, `updates`, `forget`."""
+"""Methods about sessions and leases: `mrc.session`, `claims`, `renew`, `bye`, `act`, `acquire`, `executing`, `release`, `releases`, `update`, `updates`, `forget`."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ import errno
 import re
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable
-from typing import Any, Final, cast
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeVar, cast
 
 import msgspec
 
 from xtreemos.errors import PermissionRefused
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, Peer, ServerCall
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
@@ -31,6 +32,7 @@ from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.protocol import Executing
 
+T = TypeVar("T")
 CLAIMS_MAX: Final = 250_000  # what one client may say it has: more than LEASES_PER_CLIENT_MAX, for older ones have more
 ENDED_MAX: Final = 10_000  # in one record of the log
 LOCKS_MAX: Final = locks.ROWS_PER_CLIENT_MAX  # of one client that comes back: it was given no more
@@ -38,6 +40,17 @@ STEP_CLAIMS: Final = 1_000  # looked at before others are served
 FORGOT_S: Final = 60.0
 """So long after a start a client is believed that it opened something: who did that was in our memory only."""
 _CLIENT_ID: Final = re.compile(r"[0-9a-f]{32}")
+
+
+@dataclass(slots=True)
+class _Claimed:
+    """The claims of a returning client, as far as they were checked against the store."""
+
+    node: str
+    count: int = 0
+    there: dict[int, Claim] = field(default_factory=dict)
+    gone: list[int] = field(default_factory=list)
+    """Inodes that do not exist any more, of which it claims a lease."""
 
 
 class Opening:
@@ -63,6 +76,8 @@ class Opening:
         """Of sessions that are being opened: locks they say they have, then those of them that they have not; what is executed there."""
         self.ended: set[tuple[int, str]] = set()
         """(inode, client) that gave the right to write back; noted in the store now and then."""
+        self._claimed: dict[Peer, _Claimed] = {}
+        """What was claimed on a connection whose session is not opened yet."""
         self._interrupted: dict[int, str] = {}
         """Open file -> the client that lost its WRITE lease by a take-over, until the next one is granted: see `Grant.resumed`."""
 
@@ -72,7 +87,7 @@ class Opening:
             "mrc.session": self.session, "mrc.renew": self.renew, "mrc.bye": self.bye, "mrc.act": self.act,
             "mrc.acquire": self.acquire, "mrc.executing": self.executing, "mrc.release": self.release,
             "mrc.releases": self.releases, "mrc.update": self.update,
-            "mrc.updates": self.updates, "mrc.forget": self.forget,
+            "mrc.updates": self.updates, "mrc.forget": self.forget, "mrc.claims": self.claims,
         }  # fmt: skip
 
     # -- sessions --------------------------------------------------------------------------------------------------------
@@ -81,14 +96,43 @@ class Opening:
         """Stays open: `Welcome`, then recalls, until the connection ends or another one takes the session over."""
         node = self._core.node_of(call)
         async with self._turns[node]:
-            client, ended = await self._open(call, node)
+            client, ended, layouts = await self._open(call, node)
         try:
+            await self._recall_moved(layouts)
             await ended
         finally:
             self._core.leasing.detach(call, client)
 
-    async def _open(self, call: ServerCall, node: str) -> tuple[str, asyncio.Future[None]]:
-        """Open the session that a call asks for; return its client, and what is done when another connection takes it over."""
+    async def claims(self, call: ServerCall) -> None:
+        """A piece of what a returning client holds."""
+        m, node = calls.message_of(call.params, p.Claims), self._core.node_of(call)
+        if call.peer not in self._claimed:
+            call.peer.lost.add_done_callback(lambda _lost, peer=call.peer: self._claimed.pop(peer, None))  # type: ignore[misc]  # no type for a default
+        if m.first or call.peer not in self._claimed:
+            self._claimed[call.peer] = _Claimed(node)
+        if sum(row.count for row in self._claimed.values() if row.node == node) > 2 * CLAIMS_MAX:
+            raise FsError(errno.ENOBUFS, f"the mounts of node {node} claim too much at once")
+        self._take_claims(self._claimed[call.peer], m.held)
+
+    def _take_claims(self, claimed: _Claimed, held: Sequence[p.Held]) -> None:
+        claimed.count += len(held)
+        if claimed.count > CLAIMS_MAX:
+            raise HostileRequest("too much is claimed")
+        kv = self._core.state.kv
+        for row in held:
+            if row.ino in claimed.there:
+                raise HostileRequest("an inode is claimed twice")
+            if kv.get(schema.inode_key(row.ino)) is not None:
+                through = self._through(claimed.node, row)
+                claimed.there[row.ino] = Claim(row.ino, Level(row.level), row.epoch, row.pin, through, Level(row.shared))
+            elif row.level or row.shared:
+                claimed.gone.append(row.ino)
+
+    async def _open(self, call: ServerCall, node: str) -> tuple[str, asyncio.Future[None], list[Claim]]:
+        """Open the session that a call asks for.
+
+        Returns its client, what is done when another connection takes it over, and the READ leases that name a layout.
+        """
         core = self._core
         m = calls.message_of(call.params, p.OpenSession)
         if not _CLIENT_ID.fullmatch(m.client) or len(m.held) > CLAIMS_MAX or len({row.ino for row in m.held}) < len(m.held):
@@ -101,47 +145,48 @@ class Opening:
         if m.client not in self.nodes:
             self._make_way(node)
         self.nodes[m.client], core.takes_since[m.client], core.takes_copies[m.client] = node, m.since, m.copies
-        kv = core.state.kv
-        there: list[p.Held] = []
-        gone: list[p.Held] = []
-        moved: list[int] = []
-        async for row in _in_steps(m.held):
-            (gone if kv.get(schema.inode_key(row.ino)) is None else there).append(row)
-            if self._has_moved(row):
-                moved.append(row.ino)
-        claims = tuple(
-            Claim(row.ino, Level(row.level), row.epoch, row.pin, self._through(node, row), Level(row.shared)) for row in there
-        )
+        claimed = self._claimed.pop(call.peer, None) or _Claimed(node)
+        async for rows in _in_steps(m.held):
+            self._take_claims(claimed, rows)
+        claims = tuple(claimed.there.values())
         locked = list(m.locks[:LOCKS_MAX])
         self._said[m.client] = locked, m.executed[:FILES_MAX]
         if m.anew:
-            self._note_interrupted(m.client, there)
+            self._note_interrupted(m.client, claims)
         try:
             heard = (before := core.state.session(m.client)) is None or before.life == m.life
             ended, opened = await core.leasing.attach(call, table.Open(m.client, claims, m.anew, heard), m.sent_ms)
         finally:
             del self._said[m.client]
         try:
-            lost = opened.lost + tuple(row.ino for row in gone if row.level or row.shared)
+            lost = (*opened.lost, *claimed.gone)
             life = session.life if (session := core.state.session(m.client)) is not None else 0
             call.send_event(p.Welcome(int(LEASE_S * 1000), lost, (*locked, *m.locks[LOCKS_MAX:]), life, core.journal.store.seq))
         except BaseException:
             core.leasing.detach(call, m.client)
             raise
-        if moved:  # copies were made or given up while it was away, or the server that did it died before its recall
-            core.leasing.feed(table.Moved(tuple(moved)))
-        return m.client, ended
+        return m.client, ended, [row for row in claims if row.level == Level.READ and row.epoch]
 
-    def _note_interrupted(self, client: str, held: list[p.Held]) -> None:
+    async def _recall_moved(self, claims: list[Claim]) -> None:
+        """Recall the files whose replicas have changed while their client was away, or whose server died before its recall.
+
+        This reads a layout for each file, so it is done when the session stands. It empties the list, which the session's call outlives.
+        """
+        async for rows in _in_steps(claims):
+            if moved := tuple(row.ino for row in rows if self._has_moved(row)):
+                self._core.leasing.feed(table.Moved(moved))
+        claims.clear()
+
+    def _note_interrupted(self, client: str, held: Sequence[Claim]) -> None:
         """Remember which open files a killed mount process could still write: its kernel may have changed pages of them."""
         leases = self._core.leasing.table
         self._interrupted |= {row.ino: client for row in held if row.pin and leases.held(client, row.ino).level == Level.WRITE}
         for ino in list(self._interrupted)[:-CLAIMS_MAX]:
             del self._interrupted[ino]
 
-    def _has_moved(self, row: p.Held) -> bool:
+    def _has_moved(self, row: Claim) -> bool:
         """Whether a client reads a file by an older layout than it has."""
-        layout = self._core.state.cold(row.ino).layout if row.level == Level.READ and row.epoch else None
+        layout = self._core.state.cold(row.ino).layout
         return layout is not None and layout.version >= row.epoch
 
     def _through(self, node: str, said: p.Held | p.Release) -> Level:
@@ -438,9 +483,8 @@ class Opening:
         self.ended.clear()
 
 
-async def _in_steps(held: tuple[p.Held, ...]) -> AsyncIterator[p.Held]:
-    """Yield claims, and serve others meanwhile."""
-    for start in range(0, len(held), STEP_CLAIMS):
-        for row in held[start : start + STEP_CLAIMS]:
-            yield row
+async def _in_steps(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+    """Yield claims some at a time, and serve others in between."""
+    for start in range(0, len(rows), STEP_CLAIMS):
+        yield rows[start : start + STEP_CLAIMS]
         await asyncio.sleep(0)
