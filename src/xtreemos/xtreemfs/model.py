@@ -415,6 +415,10 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Endpoints by which it is reached, if its node can only call out."""
     attested: Attested = Attested()
     """Site, owner and labels of its node, copied from the VO's registry and never from the OSD. Only these may decide where bytes are allowed."""
+    scrubbed_at: int = -1
+    """When its last whole scrub ended, seconds since 1970. 0: none has; -1: its version does not say."""
+    snapshot_bytes: int = -1
+    """What the old blocks of overwritten files take, which only snapshots need. -1: its version does not say."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

@@ -34,6 +34,8 @@ class OsdHashes(Message, frozen=True, array_like=True):
     number: int = 0
     """Of the round that this is a part of, which begins at 0. Only what was changed since the round `since` began is told of."""
     since: int = 0
+    standing: bool = False
+    """Refuse with ESTALE if `snapshot` was removed: the blocks that only it needed may be gone."""
 
 
 class Hashes(Message, frozen=True, array_like=True):
@@ -45,6 +47,10 @@ class Hashes(Message, frozen=True, array_like=True):
     hashes: bytes
     same: bool = False
     """What lies before `at` is no hole but has not changed."""
+    holes: int = 0
+    """Bit n is set if block n from `at` on is a hole."""
+    epoch: int = 0
+    """The largest epoch of any writer of the column, after the bytes were read."""
 
 
 class OsdPull(Message, frozen=True, array_like=True):
@@ -72,6 +78,8 @@ class OsdPull(Message, frozen=True, array_like=True):
     keep: int = 0
     since: int = 0
     """It was made like the other in the round with this epoch: look only at what has changed since."""
+    others: tuple[str, ...] = ()
+    """Further OSDs with the same column, which are asked for the blocks that `source` cannot read."""
 
 
 class Pulled(Message, frozen=True, array_like=True):
@@ -80,6 +88,39 @@ class Pulled(Message, frozen=True, array_like=True):
     at: int
     past: tuple[int, ...]
     sent: int
+
+
+class OsdHeal(Message, frozen=True, array_like=True):
+    """`osd.heal` (MRC) -> `Healed`: check a step of a current replica's column, and replace damaged blocks by those of `sources`.
+
+    The first step has `layer`, `at` and `bad` 0; each further one has the values of the last answer. A column that is gone is rebuilt.
+    """
+
+    sources: tuple[tuple[str, int], ...]
+    """Rows (OSD, `Replica.past` of its replica)."""
+    rights: Rights
+    """To read at the sources, for the node of the OSD that is asked."""
+    ino: int
+    column: int
+    version: int
+    epoch: int
+    """Larger than that of every writer so far. 0: the file is being written, and only blocks that fit the stored checksums are taken."""
+    snapshots: tuple[int, ...] = ()
+    """The numbers of the snapshots that this replica has."""
+    layer: int = 0
+    """0: the live column; otherwise the old blocks that were kept under this snapshot number."""
+    at: int = 0
+    bad: int = 0
+
+
+class Healed(Message, frozen=True, array_like=True):
+    """Where to go on (`layer` -1: nowhere), how many blocks remain damaged so far and why, and how many bytes were fetched."""
+
+    layer: int
+    at: int
+    bad: int
+    sent: int
+    reason: str = ""
 
 
 class OsdEmpty(Message, frozen=True, array_like=True):

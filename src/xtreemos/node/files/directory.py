@@ -137,7 +137,7 @@ class DirService:
             return True
         record = msgspec.json.decode(value, type=OsdRecord)
         at, told = self._told.get((vo, key), (-QUIET_S - 1.0, record))
-        moving = {"free_bytes": 0, "used_bytes": 0, "beat_at": 0}
+        moving = {"free_bytes": 0, "used_bytes": 0, "snapshot_bytes": 0, "beat_at": 0}
         same = msgspec.structs.replace(record, **moving) == msgspec.structs.replace(told, **moving)
         little = abs(record.free_bytes - told.free_bytes) <= FREE_STEP * max(1, record.total_bytes)
         if same and record.has_room == told.has_room and little and time.monotonic() - at < QUIET_S:

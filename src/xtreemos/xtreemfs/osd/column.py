@@ -361,6 +361,32 @@ class Column:
                 data = self.data.pread(SUM_BYTES, block * SUM_BYTES) or b""
                 self._store(block, array("I", [stored(crc32(data))]))
 
+    def heal(self, block: int, data: bytes, *, is_certain: bool) -> bool:
+        """Replace a damaged block by bytes that fit its checksum, or by any that are `is_certain`; tell whether the block is good now.
+
+        Missing bytes count as zeros. A crash on the way leaves the block damaged or healed.
+        """
+        at, length = block * SUM_BYTES, self._covered(block, self.length)
+        if not length:
+            return True
+        good, sum_ = data[:length].ljust(length, b"\0"), self._load_now(block, 1)[0]
+        there = self.data.pread(length, at) or b""
+        if len(there) == length and fits(sum_, crc32(there), length):
+            return True  # it was written since
+        is_summed = fits(sum_, crc32(good), length)
+        if not (is_summed or is_certain):
+            return False
+        if there != good:
+            self.data.pwrite(good, at)
+        if not is_summed:
+            self._store(block, array("I", [stored(crc32(good))]))
+        self.blocks = self.data.size()[1]
+        return True
+
+    def holes(self, at: int, length: int) -> list[bool]:
+        """Tell for each block of a range that begins with a whole one whether nobody has written it."""
+        return [self.trusted and sum_ == HOLE for sum_ in self._load_now(at // SUM_BYTES, -(-length // SUM_BYTES))]
+
     # ------------------------------------------------------------------------------------------------------------- whole
 
     def check(self, at: int) -> tuple[int, list[int]]:

@@ -1,4 +1,4 @@
-"""Copies of files from one object server to another: `osd.hashes` tells what is here, `osd.pull` gets what is missing, `osd.empty` gives room back.
+"""Copies of files from one object server to another: `osd.hashes` tells what is here, `osd.pull` gets what is missing, `osd.heal` replaces damaged blocks, `osd.empty` gives room back.
 
 Only a metadata server has a copy made or emptied. It sees to it that nobody writes the file in the end; what goes on before is looked at again.
 Blocks are compared by a hash of their bytes, and what arrives is hashed, too. People come first: while they use this server, copying takes half of the time at most.
@@ -9,28 +9,42 @@ from __future__ import annotations
 import asyncio
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from hashlib import blake2b
 from typing import Final
 
 from xtreemos.fabric.rpc import Attached, Handler, ServerCall
-from xtreemos.xtreemfs.calls import answer_of, message_of
+from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.capability import Fence
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, SUM_BYTES, WIDTH_MAX
 from xtreemos.xtreemfs.osd.blocks import Buffer, sums_of
 from xtreemos.xtreemfs.osd.column import Column
+from xtreemos.xtreemfs.osd.healing import Heal, Rebuilds
 from xtreemos.xtreemfs.osd.lending import Lending
 from xtreemos.xtreemfs.osd.model import Key
 from xtreemos.xtreemfs.osd.past import Spoils
 from xtreemos.xtreemfs.osd.service import Service
+from xtreemos.xtreemfs.osd.sources import Sources, runs
 from xtreemos.xtreemfs.osd.store import Check, Ranges, Store
 from xtreemos.xtreemfs.osd.watching import Watching
-from xtreemos.xtreemfs.protocol_repair import HASH_BYTES, PIECE_BYTES, STEP_BYTES, Hashes, OsdEmpty, OsdHashes, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol_repair import (
+    HASH_BYTES,
+    PIECE_BYTES,
+    STEP_BYTES,
+    Hashes,
+    Healed,
+    OsdEmpty,
+    OsdHashes,
+    OsdHeal,
+    OsdPull,
+    Pulled,
+)
 from xtreemos.xtreemfs.striping import OsdConnections
 
 OF_USERS: Final = ("osd.read", "osd.write", "osd.writes", "osd.sync")
 """Whoever asks for these is not kept waiting for copies."""
+ZERO_BLOCK: Final = bytes(SUM_BYTES)
 INLINE_BYTES: Final = 64 << 10
 """Less is hashed at once; a thread would cost more."""
 
@@ -56,6 +70,17 @@ def different(own: bytes, there: bytes) -> Iterator[tuple[int, int]]:
         yield begin, count - begin
 
 
+def _zeros(data: Buffer) -> list[bool]:
+    """Tell for each block whether it consists of zeros."""
+    view = memoryview(data)
+    return [not view[cut] and ZERO_BLOCK.startswith(view[cut : cut + SUM_BYTES]) for cut in range(0, len(view), SUM_BYTES)]
+
+
+def _bits(holes: Iterable[bool]) -> int:
+    """Return `Hashes.holes`; a piece has 64 blocks, which fit an unsigned integer of a message."""
+    return sum(is_hole << block for block, is_hole in enumerate(holes))
+
+
 class Copying:
     """The methods; `handlers` is their table."""
 
@@ -67,11 +92,13 @@ class Copying:
         self._has_room = has_room
         self._asked = 0
         self._watching = Watching()
+        self._healing: set[Key] = set()
+        self._rebuilds: Rebuilds = {}
         service.on_change(self._watching.changed)
 
     def handlers(self) -> Mapping[str, Handler]:
         """Return method -> handler."""
-        return {"osd.hashes": self._hashes, "osd.pull": self._pull, "osd.empty": self._empty}
+        return {"osd.hashes": self._hashes, "osd.pull": self._pull, "osd.heal": self._heal, "osd.empty": self._empty}
 
     async def close(self) -> None:
         """End the connections to others."""
@@ -110,16 +137,25 @@ class Copying:
             with store.disk_errors.translated(key):
                 at = max(message.at, await store.thread(column.next_used, message.at) // SUM_BYTES * SUM_BYTES)
             length = column.length
-        if at >= min(length, message.at + message.length):
-            return Hashes(length, past, at, b"")
-        data, _sums = await store.read(key, at, message.at + message.length - at, check)
-        answer = Hashes(length, past, at, await self._hashed(data))
+            if at >= min(length, message.at + message.length):
+                return Hashes(length, past, at, b"", epoch=column.fence.epoch)
+            data, _sums = await store.read(key, at, message.at + message.length - at, check)
+            zeros = _zeros(data)
+            with store.disk_errors.translated(key):
+                unwritten = await store.thread(column.holes, at, len(data)) if any(zeros) else []
+            holes = _bits(is_hole and is_zero for is_hole, is_zero in zip(unwritten, zeros, strict=False))
+            epoch = store.fence(key.ino, entry.column).epoch
+        answer = Hashes(length, past, at, await self._hashed(data), holes=holes, epoch=epoch)
         return Attached(answer, data) if call.params.get("tail") else answer
 
     async def _hashes_then(self, call: ServerCall, message: OsdHashes, key: Key, check: Check) -> Hashes | Attached:
         length = await self._store.length_then(key, message.snapshot, check)
-        data, _sums = await self._store.read_then(key, message.snapshot, message.at, message.length, check)
-        answer = Hashes(length, (), message.at, await self._hashed(data))
+        used = await self._store.seek_then(key, message.snapshot, message.at, "u", check)
+        at = max(message.at, used // SUM_BYTES * SUM_BYTES if used >= 0 else length)
+        data, _sums = await self._store.read_then(key, message.snapshot, at, max(0, message.at + message.length - at), check)
+        if message.standing:
+            self._service.require_snapshot(key.ino, message.snapshot)
+        answer = Hashes(length, (), at, await self._hashed(data), holes=_bits(_zeros(data)))
         return Attached(answer, data) if call.params.get("tail") else answer
 
     async def _hashed(self, data: Buffer) -> bytes:
@@ -134,7 +170,29 @@ class Copying:
             raise HostileRequest(f"there is no column {message.column} with a block at {message.at}")
         if not self._has_room():
             raise FsError(errno.ENOSPC, "what is left here is for those who write")
-        return await _Pull(self._store, self._connections, message, self._hashed, self._pace).run()
+        sources = Sources(self._connections, (message.source, *message.others), self._hashed)
+        return await _Pull(self._store, sources, message, self._hashed, self._pace).run()
+
+    async def _heal(self, call: ServerCall) -> Healed:
+        """For metadata servers only."""
+        message, paced_s = message_of(call.params, OsdHeal), time.monotonic()
+        self._service.only_mrc(call.caller)
+        if not 0 <= message.column < WIDTH_MAX or min(message.at, message.layer, message.bad) < 0 or message.at % SUM_BYTES:
+            raise HostileRequest(f"there is no column {message.column} with a block at {message.at}")
+        if (key := Key(message.ino, message.column)) in self._healing:
+            raise FsError(errno.EBUSY, f"file {key.ino:x} is being healed by an earlier order")
+
+        async def pace() -> None:
+            nonlocal paced_s
+            await self._pace(time.monotonic() - paced_s)
+            paced_s = time.monotonic()
+
+        self._healing.add(key)
+        try:
+            sources = Sources(self._connections, [osd for osd, _past in message.sources], self._hashed)
+            return await Heal(self._store, sources, message, self._rebuilds, pace).run()
+        finally:
+            self._healing.discard(key)
 
     async def _empty(self, call: ServerCall) -> list[int]:
         message = message_of(call.params, OsdEmpty)
@@ -146,6 +204,7 @@ class Copying:
     async def _empty_one(self, ino: int, width: int, version: int) -> int:
         try:
             for key in (Key(ino, column) for column in range(width)):
+                await self._store.discard_broken(key, version, _not_since(version))
                 if await self._lending.is_in_use(key):
                     return errno.EBUSY  # a kernel reads it by itself
                 await self._store.drop(key, version, _not_since(version))
@@ -170,12 +229,12 @@ class _Pull:
     def __init__(
         self,
         store: Store,
-        connections: OsdConnections,
+        sources: Sources,
         message: OsdPull,
         hashed: Callable[[Buffer], Awaitable[bytes]],
         pace: Callable[[float], Awaitable[None]],
     ) -> None:
-        self._store, self._connections, self._m = store, connections, message
+        self._store, self._sources, self._m = store, sources, message
         self._hashed, self._pace = hashed, pace
         self._key = Key(message.ino, message.column)
         self._sent = self._length = 0
@@ -190,6 +249,8 @@ class _Pull:
         """Compare and copy, a piece at a time."""
         m, at = self._m, self._m.at
         self._length = await self._own()
+        if at == 0 and m.snapshot and not m.keep:  # before the first read: the copy may go on without this snapshot
+            await self._forget_past()
         while True:
             began_s = time.monotonic()
             found, data = await self._ask(at, PIECE_BYTES, with_bytes=self._length <= at, number=0 if m.snapshot else m.epoch)
@@ -213,6 +274,8 @@ class _Pull:
 
     async def _own(self) -> int:
         """Return how long the column is here."""
+        if not self._m.at:
+            await self._store.discard_broken(self._key, self._m.version, self._check)
         async with self._store.entry(self._key) as entry:
             self._is_there = entry.column is not None
             self._check(self._store.fence(self._key.ino, entry.column), self._is_there)
@@ -226,20 +289,12 @@ class _Pull:
 
     async def _ask(self, at: int, length: int, *, with_bytes: bool, number: int = 0) -> tuple[Hashes, Buffer]:
         m = self._m
-        answer = await self._connections.call(
-            m.source, "osd.hashes", lambda: OsdHashes(m.rights, m.column, at, length, m.snapshot, number, m.since), want_tail=with_bytes
-        )
-        found = answer_of(answer.value, Hashes)
-        if found.at < at or len(found.hashes) > length // SUM_BYTES * HASH_BYTES + HASH_BYTES:
-            raise FsError(errno.EIO, f"the object server on {m.source} tells of other bytes than it was asked for")
-        if with_bytes and await self._hashed(answer.tail) != found.hashes:
-            raise FsError(errno.EBADMSG, f"bytes from {m.source} were changed on their way", "they are asked for again")
-        return found, answer.tail
+        return await self._sources.ask(OsdHashes(m.rights, m.column, at, length, m.snapshot, number, m.since), with_bytes=with_bytes)
 
     async def _take(self, found: Hashes, data: Buffer) -> None:
         """Have the blocks from `found.at` on as they are there; `data`: they came already."""
         if data:
-            await self._write(found.at, data)
+            await self._write_runs(found, data)
             return
         for first, count in different(await self._own_hashes(found.at, len(found.hashes) // HASH_BYTES * SUM_BYTES), found.hashes):
             at, end = found.at + first * SUM_BYTES, found.at + (first + count) * SUM_BYTES
@@ -248,8 +303,17 @@ class _Pull:
                 if more.at > at:
                     await self._clear(at, min(more.at, end) - at)
                 if sent:
-                    await self._write(more.at, sent)
+                    await self._write_runs(more, sent)
                 at = -(-(more.at + len(sent)) // SUM_BYTES) * SUM_BYTES if sent else end
+
+    async def _write_runs(self, found: Hashes, data: Buffer) -> None:
+        """Write the bytes of an answer, and leave holes where the source has them."""
+        self._sent += len(data)
+        for at, part, is_hole in runs(found, data):
+            if not is_hole:
+                await self._write(at, part)
+            elif at < self._length:
+                await self._clear(at, len(part))
 
     async def _own_hashes(self, at: int, length: int) -> bytes:
         try:
@@ -270,7 +334,6 @@ class _Pull:
 
     async def _write(self, at: int, data: Buffer) -> None:
         sums = sums_of(data, at)
-        self._sent += len(data)
 
         def write(column: Column) -> None:
             column.write(at, data, sums)

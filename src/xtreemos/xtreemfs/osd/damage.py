@@ -33,6 +33,10 @@ class Damage:
         """How many blocks are damaged now, as far as that is known; torn ones are not."""
         return sum(row.count for row in self.rows.values() if row.kind == "damaged")
 
+    def has(self, key: Key) -> bool:
+        """Tell whether a column is known to have damaged blocks."""
+        return (row := self.rows.get(key)) is not None and row.kind == "damaged"
+
     def _note(self, row: DamageRow) -> bool:
         """Take a row over; not if its column is known, unless as torn only and now damaged."""
         key = Key(row.ino, row.column)

@@ -14,13 +14,15 @@ import math
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Literal
 
+import msgspec
+
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.osd.column import STEP_BYTES, Mismatch
 from xtreemos.xtreemfs.osd.lending import Lending
-from xtreemos.xtreemfs.osd.marks import gone_row
-from xtreemos.xtreemfs.osd.model import PARTS, DamageRow, Key, key_of, sums_name
+from xtreemos.xtreemfs.osd.marks import SCRUB_ROW, encode, gone_row
+from xtreemos.xtreemfs.osd.model import PARTS, DamageRow, Key, Scrubbed, key_of, sums_name
 from xtreemos.xtreemfs.osd.past import FOLDER
 from xtreemos.xtreemfs.osd.shelf import Shelf
 from xtreemos.xtreemfs.osd.store import Entry, Store
@@ -40,7 +42,14 @@ COUNT_EVERY_S = 86_400.0
 SCRUB_BYTES_S = 64 << 20
 SCRUB_EVERY_S = 7 * 86_400.0
 IDLE_S = 60.0
-"""A scrub by itself runs only when nobody asked for anything for so long."""
+"""The periodic scrub runs at full speed when nobody asked for anything for so long."""
+FIRST_SCRUB_S = 86_400.0
+BUSY_BYTES_S = 4 << 20
+"""The least speed of the periodic scrub on a server in use. It is higher if the scrub would take more than half its period."""
+COLUMN_COST_BYTES = 16 << 10
+"""To open a column costs as much as to read so many bytes."""
+NOTE_EVERY_S = 60.0
+"""The periodic scrub stores its progress so often."""
 NAMES_STEP = 512
 AGAIN_S = 600.0
 """A column that its disk refused is left alone for so long, and what else failed is logged again after so long."""
@@ -48,7 +57,7 @@ TOLD_MAX = 64
 
 
 class Scrub:
-    """One pass over all columns: clean ones are compared with their sums, at most `bytes_s` bytes a second."""
+    """One pass over all columns and their snapshots' old blocks, at most `bytes_s` bytes a second, and slower unless the server is `idle`."""
 
     def __init__(
         self, store: Store, lending: Lending, *, bytes_s: int = SCRUB_BYTES_S, idle: Callable[[], bool] = lambda: True
@@ -57,6 +66,8 @@ class Scrub:
         self._lending = lending
         self._bytes_s = bytes_s
         self._idle = idle
+        self.done = (0, 0, 0)
+        """See `Scrubbed.done`."""
         self.files = 0
         self.bytes = 0
         self.total = 0
@@ -64,9 +75,10 @@ class Scrub:
         self.torn: list[DamageRow] = []
         self.mended: list[DamageRow] = []
 
-    async def run(self, tell: Callable[[int, int, int], None]) -> None:
-        """Go over everything; `tell(done, total, damaged)` in columns, after each few."""
-        for shelf in self._store.shelves:
+    async def run(self, tell: Callable[[int, int, int], None], after: tuple[int, int, int] = (0, 0, 0)) -> None:
+        """Go over everything behind `after`; `tell(done, total, damaged)` in columns, after each few."""
+        self.done = after
+        for number, shelf in enumerate(self._store.shelves):
             try:
                 names = await self._store.thread(lambda shelf=shelf: [name for name, _bytes in shelf.disk.walk()])
             except OSError as error:
@@ -75,8 +87,13 @@ class Scrub:
             keys = sorted(there | await self._store.thread(lambda shelf=shelf: {key for key, _mark in shelf.marks.marks()}))
             self.total += len(keys)
             for key in keys:
-                await self._one(shelf, key)
                 self.files += 1
+                if (number, *key) <= after:
+                    continue
+                await self._one(shelf, key)
+                self.done = number, *key
+                if not self._idle():
+                    await self._rest(COLUMN_COST_BYTES)
                 tell(self.files, self.total, len(self.damaged))
 
     async def _one(self, shelf: Shelf, key: Key) -> None:
@@ -112,7 +129,7 @@ class Scrub:
             if entry.column.headless and entry.column.length:  # an empty one is being made, or gets its header with its first byte
                 await store.change(key, lambda _column: None, raised=store.fence(key.ino), check=lambda _fence, _is_there: None, create=False)
                 self._mended(key, "header")
-            bad = await self._blocks(entry)
+            bad = await self._blocks(entry) + await self._old_blocks(entry, shelf)
             return bad if entry.column is not None and entry.column.trusted and not entry.gone else None  # lent or deleted meanwhile
 
     async def _restore_length(self, shelf: Shelf, key: Key) -> bool:
@@ -135,8 +152,6 @@ class Scrub:
         at = 0
         while entry.column is not None and at < entry.column.length and not entry.gone:
             at = entry.column.next_used(at)
-            while not self._idle():
-                await asyncio.sleep(1.0)
             try:
                 with self._store.disk_errors.translated(entry.key):
                     found = await self._store.thread(entry.column.read, at, STEP_BYTES)
@@ -150,8 +165,36 @@ class Scrub:
                 count = STEP_BYTES
             at += STEP_BYTES
             self.bytes += count
-            await asyncio.sleep(count / self._bytes_s)
+            await self._rest(count)
         return bad
+
+    async def _old_blocks(self, entry: Entry, shelf: Shelf) -> list[int]:
+        """Return the damaged blocks among those that a column keeps for snapshots."""
+        store, bad = self._store, list[int]()
+        for number, layer in shelf.past.layers(entry.key):
+            if layer.length < 0:
+                bad.append(0)
+            with store.disk_errors.translated(entry.key):
+                groups = await store.thread(shelf.past.groups, entry.key, number)
+            for group in groups:
+                bad += await store.bad_past(entry, number, group)
+                await self._rest(min(STEP_BYTES, max(0, layer.length)))
+        return bad
+
+    async def _rest(self, count: int) -> None:
+        space = self._store.space
+        needed = 2 * (space.used_bytes + space.columns * COLUMN_COST_BYTES) / SCRUB_EVERY_S
+        await asyncio.sleep(count / (self._bytes_s if self._idle() else min(self._bytes_s, max(BUSY_BYTES_S, needed))))
+
+
+def _stored_scrub(store: Store) -> Scrubbed:
+    """Return the stored state of the scrub. Without one, or with a date that a wrong clock has left, the next one is due soon."""
+    first = Scrubbed(int(store.now() + FIRST_SCRUB_S))
+    try:
+        found = msgspec.msgpack.decode(store.shelves[0].marks.table.get(SCRUB_ROW) or b"", type=Scrubbed)
+    except msgspec.MsgspecError:
+        return first
+    return found if found.due_at <= store.now() + SCRUB_EVERY_S else first
 
 
 class Keeper:
@@ -162,7 +205,9 @@ class Keeper:
         self._lending = lending
         self._last_request_s = last_request_s
         self.scrubbing: Scrub | None = None
-        self.scrubbed_s = store.monotonic()
+        self.scrubbed = _stored_scrub(store)
+        self._stored: Scrubbed | None = None
+        self._stored_s = -math.inf
         self._beside = Tasks()
         self._scrub_ended_s = -math.inf
         """Well or not."""
@@ -213,11 +258,23 @@ class Keeper:
             await self._forget_gone()
         if self._is_scrub_due() and not self._beside:
             self._beside.start(self._scrub_beside(), "weekly scrub")
+        if self._store.monotonic() - self._stored_s >= NOTE_EVERY_S:
+            await self._store_scrub()
+
+    async def _store_scrub(self) -> None:
+        """Store when the next scrub is due and how far the current one is, so that a restart loses neither."""
+        if self.scrubbing is not None and self._beside:
+            self.scrubbed = msgspec.structs.replace(self.scrubbed, done=max(self.scrubbed.done, self.scrubbing.done))
+        self._stored_s, state = self._store.monotonic(), self.scrubbed
+        if state != self._stored:
+            with self._going_on("noting the scrub's progress"):
+                await self._store.commit(self._store.shelves[0], {SCRUB_ROW: encode(state)})
+                self._stored = state
 
     async def _scrub_beside(self) -> None:
-        """It stands still while anybody uses the OSD, so nothing may wait for it."""
+        """It may take days on a server in use, so nothing may wait for it."""
         with self._going_on("the scrub"):
-            await self.scrub(lambda _done, _total, _damaged: None, idle=self._is_idle)
+            await self._scrub(Scrub(self._store, self._lending, idle=self._is_idle), lambda *_counts: None, self.scrubbed.done)
 
     @contextlib.contextmanager
     def _going_on(self, what: str) -> Iterator[None]:
@@ -246,22 +303,28 @@ class Keeper:
         return self._store.monotonic() - self._last_request_s() > IDLE_S
 
     def _is_scrub_due(self) -> bool:
-        now_s = self._store.monotonic()
-        is_time = now_s - self.scrubbed_s > SCRUB_EVERY_S and now_s - self._scrub_ended_s > AGAIN_S
-        return is_time and self.scrubbing is None and self._is_idle()
+        is_rested = self._store.monotonic() - self._scrub_ended_s > AGAIN_S
+        return self._store.now() >= self.scrubbed.due_at and is_rested and self.scrubbing is None
 
-    async def scrub(self, tell: Callable[[int, int, int], None], *, idle: Callable[[], bool] = lambda: True) -> Scrub:
-        """Scrub now. FsError(EBUSY): a scrub is running."""
+    async def scrub(self, tell: Callable[[int, int, int], None]) -> Scrub:
+        """Scrub everything now, in the place of the periodic scrub. FsError(EBUSY): somebody else has asked for one."""
+        if self._beside:
+            periodic, self._beside = self._beside, Tasks()
+            await periodic.close()
+        return await self._scrub(Scrub(self._store, self._lending), tell)
+
+    async def _scrub(self, scrub: Scrub, tell: Callable[[int, int, int], None], after: tuple[int, int, int] = (0, 0, 0)) -> Scrub:
         if self.scrubbing is not None:
             raise FsError(errno.EBUSY, "a scrub is running already")
-        self.scrubbing = Scrub(self._store, self._lending, idle=idle)
+        self.scrubbing = scrub
         try:
-            await self.scrubbing.run(tell)
-            self.scrubbed_s = self._store.monotonic()
-            return self.scrubbing
+            await scrub.run(tell, after)
         finally:
             self.scrubbing = None
             self._scrub_ended_s = self._store.monotonic()
+        self.scrubbed = Scrubbed(int(self._store.now() + SCRUB_EVERY_S), int(self._store.now()))
+        await self._store_scrub()
+        return scrub
 
     async def _finish_deletes(self) -> None:
         """A crash may have come between the word that files are gone and their removal; a disk that was away has not heard the word."""

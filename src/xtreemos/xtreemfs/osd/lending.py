@@ -40,6 +40,8 @@ class Lending:
                 if shelf is None or column is None or entry.gone or not isinstance(shelf.disk, RealDisk):
                     raise FsError(errno.ESTALE, f"file {key.ino:x} was deleted")
                 check(store.fence(key.ino, column), True)
+                if not write and store.damage.has(key):  # a kernel would read it without checksums
+                    raise FsError(errno.EIO, f"column {key.column} of file {key.ino:x} is damaged on its disk")
                 with store.disk_errors.translated(entry.key):
                     if write:
                         await store.begin_change(entry, shelf)

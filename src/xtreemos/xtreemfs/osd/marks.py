@@ -3,7 +3,7 @@
 Keys, all numbers big-endian: `m` ino u64 column u16 -> Mark; `f` ino -> Fence; `t` ino -> time (u64) when the file was deleted;
 `r` ino -> width (u16): it is being removed, columns below that number may be left; `w` ino column -> nothing: there may be this column,
 which is not the first (a file's layout may have fewer: its writer could lie); `d` ino column block u64 -> DamageRow; `u` and one of PARTS ->
-what is in it, see `Space`; `o` ino column snapshot u32 -> Layer; `b` ino column snapshot group u64 -> where its old blocks are, see `past`. A commit is one LMDB transaction, so all of it or nothing, on the disk when it returns.
+what is in it, see `Space`; `o` ino column snapshot u32 -> Layer; `b` ino column snapshot group u64 -> where its old blocks are, see `past`; `s` -> Scrubbed, on the first disk. A commit is one LMDB transaction, so all of it or nothing, on the disk when it returns.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ _TAKEN = struct.Struct(">QQ")
 
 Rows = Mapping[bytes, bytes | None]
 """Key -> value; None removes it."""
+
+
+SCRUB_ROW: Final = b"s"
 
 
 def mark_row(key: Key) -> bytes:
@@ -193,6 +196,10 @@ class Marks:
         """Yield the groups of which a layer has blocks."""
         for row, _value in self.table.scan(b"b" + _LAYER.pack(*key, number)):
             yield _GROUP.unpack(row[1:])[3]
+
+    def volume_blocks(self, ino: int) -> Iterator[bytes]:
+        """Yield the values of all rows that say where old blocks of an inode's volume are."""
+        return (value for _row, value in self.table.scan(b"b" + _INO.pack(ino)[:3]))
 
     def all_layers(self, ino: int, *, volumes: bool = False) -> Iterator[tuple[Key, int]]:
         """Yield (column, snapshot number) of all layers of a file, or (`volumes`) of its whole volume."""

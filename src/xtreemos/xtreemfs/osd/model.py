@@ -41,6 +41,16 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     length: int
 
 
+class Scrubbed(msgspec.Struct, frozen=True, array_like=True):
+    """The stored state of the periodic scrub. Times are seconds since 1970."""
+
+    due_at: int
+    ended_at: int = 0
+    """When the last whole scrub ended; 0 if none has."""
+    done: tuple[int, int, int] = (0, 0, 0)
+    """The last column that the current scrub has checked: number of the disk, inode, column."""
+
+
 class DamageRow(msgspec.Struct, frozen=True, array_like=True):
     """What of a column did not fit its sums. `torn`: it had unsynced changes before a crash, and was taken as it was found.
 

@@ -12,11 +12,13 @@ When snapshots are removed, a layer that none begins with any more is merged int
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import itertools
 import struct
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Self
 
 import msgspec
@@ -25,7 +27,7 @@ from isal.isal_zlib import crc32
 from xtreemos.foundation.files import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import NUMBER_BITS, SUM_BYTES
-from xtreemos.xtreemfs.osd.blocks import parts, sums_of
+from xtreemos.xtreemfs.osd.blocks import parts, sums_of, zero_sum
 from xtreemos.xtreemfs.osd.column import Column, Mismatch
 from xtreemos.xtreemfs.osd.files import Disk, File
 from xtreemos.xtreemfs.osd.marks import Marks, Rows, blocks_row, encode, layer_row
@@ -51,6 +53,8 @@ class Layer(msgspec.Struct, frozen=True, array_like=True):
 
     length: int
     whole: bool = False
+    moved: bool = False
+    """These files are known to have got their names: if they are missing, that is damage."""
 
 
 LOST_LAYER: Final = encode(Layer(-1))
@@ -74,6 +78,10 @@ class Place(NamedTuple):
     at: int
     length: int
     crc: int
+
+
+_ZEROS: Final = Place(0, 0, 0)
+"""A block of zeros, which takes no space."""
 
 
 class Plan(NamedTuple):
@@ -163,6 +171,8 @@ class Past:
 
     def _is_whole(self, key: Key, number: int, layer: Layer) -> bool:
         """Whether a layer has all of a column in files of its own: a crash may have come before they got their names."""
+        if layer.moved:
+            return True
         file = self._disk.open(whole_name(key, number), create=False) if layer.whole else None
         if file is None:
             return False
@@ -205,8 +215,15 @@ class Past:
         with self._lock:
             if name not in self._ends:
                 self._disk.sync_names(FOLDER)
-                self._ends[name] = -(-pack.size()[0] // SUM_BYTES) * SUM_BYTES  # each block has room for a whole one
+                end = max(pack.size()[0], self._named_end(ino))  # a pack that was cut has rows that point behind its end
+                self._ends[name] = -(-end // SUM_BYTES) * SUM_BYTES  # each block has room for a whole one
         return pack
+
+    def _named_end(self, ino: int) -> int:
+        """Return the end of the last block that any row names in the pack of an inode's volume."""
+        ends = (at + length for value in self._marks.volume_blocks(ino) for _block, at, length, _crc in _ENTRY.iter_unpack(value))
+        possible = self._disk.longest() // 2  # a damaged row may name any place
+        return max((end for end in ends if end < possible), default=0)
 
     def _reserve(self, name: str, count: int) -> int:
         with self._lock:
@@ -246,19 +263,91 @@ class Past:
                 out += bytes(reading.block(block)[inside : inside + take]).ljust(take, b"\0")
         return memoryview(out), sums_of(out, at)
 
-    def open_whole(self, key: Key, number: int) -> Column | None:
-        """Open a layer's own files; None if they are not there."""
+    def seek(self, key: Key, column: Column | None, snapshot: int, at: int, what: str) -> int:
+        """As `Column.seek`, in a column as it was. With `what` "u" a block that has a checksum counts as data. Raises as `read`."""
+        length = self.extent(key, column, snapshot)
+        if at >= length:
+            return -1
+        layers = [row for row in self.layers(key) if row[0] >= snapshot]
+        kept = sorted({group for number, _layer in layers for group in self._marks.groups(key, number)})
+        with _Reading(self, key, column, layers) as reading:
+            while at < length:
+                block = at // SUM_BYTES
+                holder, later = reading.holder(block), bisect_left(kept, block // GROUP)
+                end = max((block + 1) * SUM_BYTES, kept[later] * GROUP * SUM_BYTES) if later < len(kept) else length
+                end = min(end, holder.length) if isinstance(holder, Column) and at < holder.length else end
+                found = _seek_in(holder, at, what)
+                if 0 <= found < min(end, length):
+                    return found
+                at = end
+        return length if what == "h" else -1
+
+    def open_whole(self, key: Key, number: int, layer: Layer) -> Column | None:
+        """Open a layer's own files; None if they never got their names. FsError(EIO): they are gone."""
         name = whole_name(key, number)
         data = self._disk.open(name, create=False)
-        if data is None:
+        if data is None and not layer.moved:
             return None
+        if data is None:
+            raise FsError(errno.EIO, f"column {key.column} of file {key.ino:x} is damaged in a snapshot: its file is gone")
         sums = self._disk.open(name + ".sums", create=True)
         assert sums is not None, "created"
-        return Column(key, data, sums, trusted=sums.size()[0] > 0)
+        return Column(key, data, sums, trusted=layer.moved or sums.size()[0] > 0)
 
     def open_pack(self, ino: int) -> File | None:
         """Open the pack of an inode's volume to read it."""
         return self._disk.open(pack_name(ino), create=False)
+
+    # -- checking and healing --------------------------------------------------------------------------------------------
+
+    def groups(self, key: Key, number: int) -> list[int]:
+        """Return the groups in which a layer has blocks that can be damaged, ascending."""
+        layer, found = dict(self.layers(key)).get(number), set(self._marks.groups(key, number))
+        if layer is None or not layer.whole:
+            return sorted(found)
+        try:
+            whole = self.open_whole(key, number, layer)
+        except FsError:
+            return list(range(-(-layer.length // (GROUP * SUM_BYTES))))
+        if whole is not None:
+            with contextlib.closing(whole):
+                group = 0
+                while (at := whole.next_used(group * GROUP * SUM_BYTES)) < whole.length:
+                    group = at // (GROUP * SUM_BYTES) + 1
+                    found.add(group - 1)
+                if whole.length < layer.length:
+                    found.update(range(whole.length // (GROUP * SUM_BYTES), -(-layer.length // (GROUP * SUM_BYTES))))
+        return sorted(found)
+
+    def bad_blocks(self, key: Key, number: int, group: int) -> list[int]:
+        """Return the damaged blocks of one group of a layer; nobody changes the column meanwhile. OSError: the disk failed."""
+        layer, bad = dict(self.layers(key)).get(number), list[int]()
+        if layer is None:
+            return bad
+        with _Reading(self, key, None, [(number, layer)]) as reading:
+            for block in range(group * GROUP, min((group + 1) * GROUP, -(-layer.length // SUM_BYTES))):
+                try:
+                    reading.block(block)
+                except (FsError, Mismatch):
+                    bad.append(block)
+        return bad
+
+    def replace(self, key: Key, number: int, blocks: Mapping[int, bytes]) -> tuple[dict[bytes, bytes | None], list[Hole]]:
+        """Write good blocks for damaged ones of one group of a layer; return rows and holes. Then `commit`, the rows, `punch`."""
+        layer = dict(self.layers(key)).get(number)
+        if layer is None:
+            return {}, []
+        group = min(blocks) // GROUP
+        places = self._places(key, number, group)
+        holes = [(places[block].at, SUM_BYTES) for block in blocks if block in places and places[block].length]
+        with contextlib.closing(self._open_pack(key.ino)) as pack:
+            for block, data in blocks.items():
+                good = data[: _length(layer, block)]
+                places[block] = _ZEROS
+                if any(good):
+                    places[block] = Place(self._reserve(pack_name(key.ino), SUM_BYTES), len(good), crc32(good))
+                    pack.pwrite(good, places[block].at)
+        return {blocks_row(key, number, group): _packed(places)}, holes
 
     # -- removing --------------------------------------------------------------------------------------------------------
 
@@ -364,19 +453,28 @@ class _Reading:
 
     def block(self, block: int) -> bytes | memoryview:
         """Return a block as it was, perhaps with more behind its end."""
+        holder = self.holder(block)
+        if isinstance(holder, Place):
+            return self._kept(block, holder)
+        return _sure(holder, block) if holder is not None else b""
+
+    def holder(self, block: int) -> Place | Column | None:
+        """Return where a block of that time is: in the pack, in a layer's own files, or still in the live column."""
         for number, layer in self._layers:
             group = number, block // GROUP
             if group not in self._groups:
                 self._groups[group] = self._past._places(self._key, number, group[1])  # noqa: SLF001  # its own
             place = self._groups[group].get(block)
             if place is not None:
-                return self._kept(block, place)
+                return place
             if layer.whole:
                 if number not in self._wholes:
-                    self._wholes[number] = self._past.open_whole(self._key, number)
+                    self._wholes[number] = self._past.open_whole(self._key, number, layer)
                 if (whole := self._wholes[number]) is not None:
-                    return _sure(whole, block)
-        return _sure(self._column, block) if self._column is not None else b""
+                    if _length(layer, block) and whole.length < block * SUM_BYTES + _length(layer, block):
+                        raise FsError(errno.EIO, f"file {self._key.ino:x} is damaged in a snapshot: block {block} was cut off")
+                    return whole
+        return self._column
 
     def _kept(self, block: int, place: Place) -> bytes:
         if self._pack is None:
@@ -385,6 +483,15 @@ class _Reading:
         if crc32(data) != place.crc:
             raise FsError(errno.EIO, f"block {block} of column {self._key.column} of file {self._key.ino:x} is damaged in a snapshot")
         return data
+
+
+def _seek_in(holder: Place | Column | None, at: int, what: str) -> int:
+    """Return the next offset from `at` on that is data ("d", "u") or a hole ("h") in the holder of a block; -1 if there is none."""
+    if isinstance(holder, Column) and at < holder.length:
+        found = holder.next_used(at) if what == "u" else holder.seek(at, what)
+        return found if what == "h" or found < holder.length else -1
+    is_hole = not isinstance(holder, Place) or holder.crc == zero_sum(holder.length)
+    return at if is_hole == (what == "h") else -1
 
 
 def _sure(column: Column, block: int) -> memoryview:

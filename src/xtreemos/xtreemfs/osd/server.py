@@ -30,6 +30,7 @@ from xtreemos.xtreemfs.osd.judged import Judged
 from xtreemos.xtreemfs.osd.keeper import Keeper
 from xtreemos.xtreemfs.osd.leaving import Leaving
 from xtreemos.xtreemfs.osd.lending import Lending
+from xtreemos.xtreemfs.osd.past import FOLDER
 from xtreemos.xtreemfs.osd.service import Service
 from xtreemos.xtreemfs.osd.space import Space
 from xtreemos.xtreemfs.osd.store import Store
@@ -149,6 +150,8 @@ class Server:
             owner=self._options.owner,
             keeps=True,
             leaving=self._leaving.is_on,
+            scrubbed_at=self.keeper.scrubbed.ended_at,
+            snapshot_bytes=self._space.taken_in(FOLDER),
         )
 
     async def _beat(self) -> None:
@@ -196,7 +199,7 @@ class Server:
             "open_columns": self.store.open_count,
             "io_errors": self.store.disk_errors.failures,
             "scrub": {"files": scrubbing.files, "total": scrubbing.total} if scrubbing is not None else None,
-            "scrubbed_at": int(self.store.now() - self.store.monotonic() + self.keeper.scrubbed_s),
+            "scrubbed_at": self.keeper.scrubbed.ended_at,
         }
 
     # ---------------------------------------------------------------------------------------------------- checks and scrubs

@@ -223,10 +223,14 @@ class Service:
         """Return the snapshot that a capability reads. FsError(ESTALE): it was removed, and what is left of it says nothing."""
         if capability.mode == "w" or not capability.snapshot:
             return 0
-        record = self._directory.state.volume_by_id(volume_of(capability.ino))
-        if record is not None and capability.snapshot <= record.snapshots_until and capability.snapshot not in {row.number for row in record.snapshots}:
-            raise FsError(errno.ESTALE, "that snapshot was removed")
+        self.require_snapshot(capability.ino, capability.snapshot)
         return capability.snapshot
+
+    def require_snapshot(self, ino: int, snapshot: int) -> None:
+        """Raise FsError(ESTALE) if a snapshot of a file's volume is known to be removed."""
+        record = self._directory.state.volume_by_id(volume_of(ino))
+        if record is not None and snapshot <= record.snapshots_until and snapshot not in {row.number for row in record.snapshots}:
+            raise FsError(errno.ESTALE, "that snapshot was removed")
 
     def _check(self, capability: Capability, column: int, *, write: bool, anew: bool = False) -> Check:
         """Return the judge of a capability. `anew`: what the column has, or had, does not matter."""
@@ -367,9 +371,8 @@ class Service:
         message = message_of(call.params, OsdSeek)
         _check_range(message.at, 0, 0)
         key, check, snapshot = self._judge_read(call, message.rights, message.column)
-        if snapshot:  # all of it counts as data
-            length = await self._store.length_then(key, snapshot, check)
-            return -1 if message.at >= length else message.at if message.what == "d" else length
+        if snapshot:
+            return await self._store.seek_then(key, snapshot, message.at, message.what, check)
         return await self._store.seek(key, message.at, message.what, check)
 
     async def _sync(self, call: ServerCall) -> OsdWritten:

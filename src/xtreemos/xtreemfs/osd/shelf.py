@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.osd.marks import (
     wide_row,
 )
 from xtreemos.xtreemfs.osd.model import Key, Mark, data_name, sums_name
-from xtreemos.xtreemfs.osd.past import Past
+from xtreemos.xtreemfs.osd.past import Past, whole_name
 
 
 class Shelf:
@@ -161,6 +161,42 @@ class Shelf:
         finally:
             sums.close()
 
+    # --------------------------------------------------------------------------------------------------------- rebuilding
+
+    def open_spare(self, key: Key, *, is_fresh: bool) -> Column:
+        """Open the spare files in which a lost column is rebuilt. They are named like a layer 0, which no snapshot has."""
+        if is_fresh:
+            self.remove_spare(key)
+        with contextlib.ExitStack() as opened:
+            files = []
+            for name in _spare_names(key):
+                file = self.disk.open(name, create=True)
+                assert file is not None, "created"
+                opened.callback(file.close)
+                files.append(file)
+            column = Column(key, files[0], files[1], trusted=True)
+            opened.pop_all()
+        return column
+
+    def remove_spare(self, key: Key) -> None:
+        """Remove the spare files of a column, if there are any."""
+        for name in _spare_names(key):
+            self.disk.unlink(name)
+
+    def remove_data(self, key: Key) -> None:
+        """Remove whatever lies at the place of a column's bytes, durably. With its mark the column counts as lost, never as a hole."""
+        sums = self.disk.open(sums_name(key), create=True)  # this makes the folder, which may be gone as well
+        assert sums is not None, "created"
+        sums.close()
+        self.disk.unlink(data_name(key))
+        self.disk.sync_names(data_name(key).partition("/")[0])
+
+    def adopt_spare(self, key: Key) -> None:
+        """Let the synced spare files become the column, after `remove_data`. The bytes come last, so a crash leaves it lost or whole."""
+        for spare, name in reversed(list(zip(_spare_names(key), (data_name(key), sums_name(key)), strict=True))):
+            self.disk.rename(spare, name)
+            self.disk.sync_names(name.partition("/")[0])
+
     # ----------------------------------------------------------------------------------------------------------- removing
 
     def rows_of_gone(self, ino: int, now_s: int, width: int = WIDTH_MAX) -> Rows:
@@ -205,3 +241,7 @@ class Shelf:
     def fence_rows(self, ino: int, fence: Fence) -> Rows:
         """Rows that put up a fence."""
         return {fence_row(ino): encode(fence)}
+
+
+def _spare_names(key: Key) -> tuple[str, str]:
+    return whole_name(key, 0), whole_name(key, 0) + ".sums"

@@ -127,6 +127,10 @@ class Space:
         if before != (taken_bytes, columns):
             self._untold.add((shelf, part))
 
+    def taken_in(self, part: str) -> int:
+        """Return the bytes that one part takes on all disks together."""
+        return sum(taken for (_shelf, name), (taken, _columns) in self._taken.items() if name == part)
+
     def recall(self, shelves: Iterable[Shelf]) -> None:
         """Begin with what the disks know of the last process: to count all takes a while."""
         for shelf in shelves:

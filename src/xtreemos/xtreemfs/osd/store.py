@@ -13,14 +13,14 @@ import itertools
 import logging
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Final
 
 from xtreemos.xtreemfs.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import WIDTH_MAX
+from xtreemos.xtreemfs.model import SUM_BYTES, WIDTH_MAX
 from xtreemos.xtreemfs.osd.boots import Boot
 from xtreemos.xtreemfs.osd.column import Column, Mismatch
 from xtreemos.xtreemfs.osd.commits import Committer
@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.osd.diskerrors import DiskErrors
 from xtreemos.xtreemfs.osd.fences import Fences
 from xtreemos.xtreemfs.osd.files import RealFile, is_in_use
 from xtreemos.xtreemfs.osd.marks import encode, layer_row, mark_row, wide_row
-from xtreemos.xtreemfs.osd.model import DamageRow, Key, data_name, sums_name
+from xtreemos.xtreemfs.osd.model import DamageRow, Key, Mark, data_name, sums_name
 from xtreemos.xtreemfs.osd.past import MOVED_BYTES, Layer, Past, Plan, Spoils, pack_name
 from xtreemos.xtreemfs.osd.shelf import Shelf
 from xtreemos.xtreemfs.osd.space import Space, cost, exact_cost
@@ -389,6 +389,7 @@ class Store(Threads):
         entry.parted.append(column)
         entry.column = await self.quick(shelf.create, key)
         entry.column.raise_fence(column.fence)
+        await self.commit(shelf, {layer_row(key, plan.number): encode(Layer(layer.length, whole=True, moved=True))})
 
     async def begin_change(self, entry: Entry, shelf: Shelf, more: Mapping[bytes, bytes | None] = NO_ROWS) -> None:
         """Have a durable dirty mark, if one is needed, with `more` rows, and count a change as begun. The caller holds the entry's lock."""
@@ -410,8 +411,42 @@ class Store(Threads):
             with self.disk_errors.translated(key):
                 try:
                     return await self.thread(self._past_of(entry).read, key, entry.column, snapshot, at, length)
-                except Mismatch as mismatch:
-                    raise FsError(errno.EIO, f"block {mismatch.bad[0]} of column {key.column} of file {key.ino:x} is damaged on its disk") from None
+                except (Mismatch, FsError) as error:
+                    block = error.bad[0] if isinstance(error, Mismatch) else at // SUM_BYTES
+                    if entry.shelf is not None:
+                        await self.damage.report(entry.shelf, DamageRow(*key, block, "damaged", int(self.now())))
+                    if isinstance(error, FsError):
+                        raise
+                    raise FsError(errno.EIO, f"block {block} of column {key.column} of file {key.ino:x} is damaged on its disk") from None
+
+    async def seek_then(self, key: Key, snapshot: int, at: int, what: str, check: Check) -> int:
+        """See `Past.seek`. Raises as `read_then`."""
+        async with self.entry(key) as entry, entry.lock:
+            check(self.fence(key.ino, entry.column), True)
+            past = self._past_of(entry)
+            if not self.damage.has(key):
+                with self.disk_errors.translated(key), contextlib.suppress(FsError):  # a read of the range reports the damage
+                    return await self.thread(past.seek, key, entry.column, snapshot, at, what)
+            return _all_data(at, past.extent(key, entry.column, snapshot), what)
+
+    async def bad_past(self, entry: Entry, number: int, group: int) -> list[int]:
+        """See `Past.bad_blocks`. FsError: the disk failed."""
+        async with entry.lock:
+            with self.disk_errors.translated(entry.key):
+                return await self.thread(self._past_of(entry).bad_blocks, entry.key, number, group)
+
+    async def replace_past(self, entry: Entry, number: int, blocks: Mapping[int, bytes]) -> None:
+        """Put good blocks in the place of damaged ones of one group of a layer, durably. FsError: the disk is full, or failed."""
+        async with entry.lock:
+            if (shelf := entry.shelf) is None or entry.gone:
+                return
+            self.space.admit(shelf, sum(map(len, blocks.values())))
+            with self.disk_errors.translated(entry.key):
+                rows, holes = await self.thread(shelf.past.replace, entry.key, number, blocks)
+                if rows:
+                    await self._keeps[shelf].commit({pack_name(entry.key.ino).encode(): b""})
+                    await self.commit(shelf, rows)
+                    await self.thread(shelf.past.punch, entry.key.ino, holes, ())
 
     async def length_then(self, key: Key, snapshot: int, check: Check = ANYBODY) -> int:
         """Return how long a column was at a snapshot. Raises as `read_then`."""
@@ -433,11 +468,14 @@ class Store(Threads):
 
     async def thin(self, shelf: Shelf, key: Key, snapshots: Sequence[int], until: int) -> None:
         """Keep of a column's past only what these snapshots need, of all up to `until`."""
-        async with self.entry(key) as entry, entry.lock:
-            with self.disk_errors.translated(key):
-                rows, holes, files = await self.thread(shelf.past.thin, key, snapshots, until)
-                await self.commit(shelf, rows)
-                await self.thread(shelf.past.punch, key.ino, holes, files)
+        async with self._locked(key):
+            await self._thin(shelf, key, snapshots, until)
+
+    async def _thin(self, shelf: Shelf, key: Key, snapshots: Sequence[int], until: int) -> None:
+        with self.disk_errors.translated(key):
+            rows, holes, files = await self.thread(shelf.past.thin, key, snapshots, until)
+            await self.commit(shelf, rows)
+            await self.thread(shelf.past.punch, key.ino, holes, files)
 
     async def sync(self, key: Key, check: Check) -> tuple[int, int]:
         """Make a column durable; returns (length, blocks). FsError(EIO): unsynced bytes may be lost, `boot` has changed."""
@@ -467,6 +505,8 @@ class Store(Threads):
             check(self.fence(key.ino, entry.column), entry.column is not None)
             if entry.column is None:
                 return -1
+            if self.damage.has(key):
+                return _all_data(at, entry.column.length, what)
             with self.disk_errors.translated(entry.key):
                 return await self.thread(entry.column.seek, at, what)
 
@@ -505,13 +545,65 @@ class Store(Threads):
 
     async def restore_length(self, shelf: Shelf, key: Key) -> bool:
         """See `Shelf.restore_length`; done only if nobody has the column open, nor can open it meanwhile. OSError: the disk failed."""
+        async with self._locked(key) as entry:
+            return entry.column is None and not entry.gone and await self.thread(shelf.restore_length, key)
+
+    @contextlib.asynccontextmanager
+    async def _locked(self, key: Key) -> AsyncIterator[Entry]:
+        """Hold the lock of a column without opening it."""
         entry = self._entries.setdefault(key, Entry(key))
         entry.users += 1
         try:
             async with entry.lock:
-                return entry.column is None and not entry.gone and await self.thread(shelf.restore_length, key)
+                yield entry
         finally:
             self.release(entry)
+
+    async def broken_at(self, key: Key) -> Shelf | None:
+        """Return the disk of a column that should be there and cannot be opened; None if it opens. FsError: no disk knows it."""
+        try:
+            async with self.entry(key):
+                return None
+        except FsError as error:
+            shelf = next((shelf for shelf in self.shelves if shelf.marks.mark(key) is not None), None)
+            if error.errno != errno.EIO or shelf is None:
+                raise
+            return shelf
+
+    async def adopt_spare(self, shelf: Shelf, spare: Column, check: Check) -> None:
+        """Let synced spare files replace a column that cannot be opened. FsError(ESTALE): it was removed or made anew meanwhile."""
+        key = spare.key
+        async with self._locked(key) as entry:
+            check(self.fence(key.ino), True)
+            if entry.column is not None or entry.gone or shelf.marks.mark(key) is None:
+                raise FsError(errno.ESTALE, f"column {key.column} of file {key.ino:x} was replaced meanwhile")
+            shelf.ledger.drop(key)
+            self.right.pop(key, None)
+            await self.thread(shelf.remove_data, key)
+            await self.commit(shelf, {mark_row(key): encode(Mark(clean=True, length=spare.length))})
+            await self.thread(shelf.adopt_spare, key)
+
+    async def discard_broken(self, key: Key, version: int, check: Check) -> None:
+        """Remove a column that cannot be opened, and is no part of a current replica; see `drop`. Other columns are left alone."""
+        if (shelf := await self.broken_at(key)) is None:
+            return
+        async with self._locked(key) as entry:
+            check(self.fence(key.ino), True)
+            if entry.column is None:
+                await self.fences.put(key.ino, 0, version)
+                await self._unlink(shelf, key)
+                entry.shelf = None
+
+    async def _unlink(self, shelf: Shelf, key: Key) -> None:
+        """Remove a column's mark, files and damage. The caller holds its lock."""
+        with self.disk_errors.translated(key):
+            await self.commit(shelf, {mark_row(key): None, wide_row(key): None})
+            await self.thread(lambda: [shelf.disk.unlink(name) for name in (data_name(key), sums_name(key))])
+        shelf.ledger.drop(key)
+        shelf.new_names.discard(key)
+        self.right.pop(key, None)
+        if key in self.damage.rows:
+            await self.damage.scrubbed(shelf, key, None)
 
     def crowded(self, shelf: Shelf) -> bool:
         """Whether writers wait, or soon will, for a sync of the whole disk."""
@@ -573,7 +665,7 @@ class Store(Threads):
         return entry.column
 
     async def drop(self, key: Key, version: int, check: Check) -> None:
-        """Remove a column. The file lives on elsewhere and may come back here.
+        """Remove a column with its old blocks. The file lives on elsewhere and may come back here.
 
         Rights of an older layout than `version` are refused from then on: to their holder it would read as a hole.
         A crash may leave it there, without a mark: then the order comes again. Raises as `check`, or FsError: its disk failed.
@@ -581,18 +673,16 @@ class Store(Threads):
         async with self.entry(key) as entry, entry.lock:
             check(self.fence(key.ino, entry.column), entry.column is not None)
             await self.fences.put(key.ino, 0, version)
+            for holder in self.shelves:
+                if holder.past.layers(key):
+                    await self._thin(holder, key, (), 1 << 32)
             if entry.column is None or entry.shelf is None:
                 return
             shelf, column = entry.shelf, entry.column
             with self.disk_errors.translated(key):
                 await self.begin_change(entry, shelf)  # so that no clean mark is on its way
-                await self.commit(shelf, {mark_row(key): None, wide_row(key): None})
-                await self.thread(lambda: [shelf.disk.unlink(name) for name in (data_name(key), sums_name(key))])
+            await self._unlink(shelf, key)
             self.space.used(shelf, key, -column.counted_bytes, -1)
-            shelf.ledger.drop(key)
-            shelf.new_names.discard(key)
-            self.right.pop(key, None)
-            self.damage.forget({key.ino})
             entry.parted.append(column)  # somebody may be reading it
             entry.column = entry.shelf = None
 
@@ -606,6 +696,11 @@ class Store(Threads):
         for key in list(self._entries):
             self.close_unused(key)
         self.end_threads()
+
+
+def _all_data(at: int, length: int, what: str) -> int:
+    """Seek as if a column had no holes. A damaged part can look like a hole, and a reader that skips it would get no error."""
+    return -1 if at >= length else length if what == "h" else at
 
 
 def _is_in_use(column: Column) -> bool:

@@ -313,7 +313,7 @@ def test_what_a_crash_kept_of_deleted_files_is_removed_and_what_was_removed_is_n
     run(use)
 
 
-@pytest.mark.log_warnings("deleted files failed: .*No space left")
+@pytest.mark.log_warnings("(deleted files|progress) failed: .*No space left")
 def test_housekeeping_that_a_full_disk_refuses_is_done_when_there_is_room_again(caplog):
     async def use(kit):
         await kit.write(0, DATA)
@@ -332,11 +332,12 @@ def test_housekeeping_that_a_full_disk_refuses_is_done_when_there_is_room_again(
     run(use)
 
 
-def test_a_scrub_that_stands_still_while_the_server_is_used_holds_up_no_other_work(monkeypatch):
+def test_a_scrub_that_is_slow_while_the_server_is_used_holds_up_no_other_work(monkeypatch):
     async def use(kit):
         await kit.write(0, DATA)
         await kit.clean()
-        monkeypatch.setattr(keeper, "SCRUB_EVERY_S", -1.0)
+        monkeypatch.setattr(keeper, "FIRST_SCRUB_S", -1.0)
+        monkeypatch.setattr(keeper, "BUSY_BYTES_S", 1)
         last_request_s = -1e9
         house = Keeper(kit.store, Lending(kit.store), lambda: last_request_s)
         keeping = asyncio.create_task(house.run())
@@ -356,10 +357,43 @@ def test_a_scrub_that_stands_still_while_the_server_is_used_holds_up_no_other_wo
                 assert not keeping.done(), keeping.exception()
                 await asyncio.sleep(0.01)
             assert house.scrubbing is not None
+            assert (await house.scrub(lambda *_counts: None)).files == 1, "a scrub on request replaces the periodic one"
         finally:
             keeping.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await keeping
+
+    run(use)
+
+
+def test_the_periodic_scrub_continues_after_a_restart_and_ends_on_a_busy_server(monkeypatch):
+    monkeypatch.setattr(keeper, "NOTE_EVERY_S", 0.0)
+    checked, check = [], keeper.Scrub._one
+    keys = [Key(KEY.ino + number, 0) for number in range(4)]
+
+    async def one(scrub, shelf, key):
+        checked.append(key)
+        if checked == keys[:3]:
+            await asyncio.Event().wait()  # the server is stopped here
+        await check(scrub, shelf, key)
+
+    monkeypatch.setattr(keeper.Scrub, "_one", one)
+
+    async def use(kit):
+        def stored():
+            return keeper._stored_scrub(kit.store)
+
+        for key in keys:
+            await kit.write(0, DATA, key)
+        await kit.clean()
+        await keep_until(kit, lambda: kit.table.get(keeper.SCRUB_ROW))
+        assert (checked, stored().ended_at) == ([], 0)
+        kit.begin()
+        kit.store.now = lambda now=kit.store.now: now() + keeper.FIRST_SCRUB_S + 1
+        await keep_until(kit, lambda: stored().done == (0, *keys[1]))
+        await keep_until(kit, lambda: stored().ended_at)
+        assert checked == [*keys[:3], *keys[2:]]
+        assert stored().due_at == stored().ended_at + keeper.SCRUB_EVERY_S
 
     run(use)
 

@@ -116,6 +116,8 @@ class Life:
                 part, sums = await self.store.read_then(key, number, at, SUM_BYTES)
                 assert bytes(part) == was[at : at + SUM_BYTES]
                 assert sums == sums_of(part, at)
+                data = await self.store.seek_then(key, number, at, "d", store.ANYBODY)
+                assert not any(was[at : data if data >= 0 else None]), "only zeros are skipped as a hole"
 
 
 async def live(seed, steps, *, cuts):
@@ -193,6 +195,7 @@ def test_what_is_kept_is_only_what_changes_and_room_comes_back():
     asyncio.run(work())
 
 
+@pytest.mark.log_warnings("is damaged")
 def test_a_damaged_old_block_is_an_error_and_no_other_bytes():
     async def work():
         disk, table = FakeDisk(Power(1)), FakeTable(Power(1))
@@ -210,7 +213,7 @@ def test_a_damaged_old_block_is_an_error_and_no_other_bytes():
     asyncio.run(work())
 
 
-@pytest.mark.log_warnings("damaged and are mended")
+@pytest.mark.log_warnings("damaged and are mended|is damaged")
 @pytest.mark.parametrize("row", [b"o", b"b"])
 def test_a_damaged_row_is_an_error_and_no_other_bytes(row):
     async def work():
