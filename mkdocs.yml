@@ -42,6 +42,7 @@ nav:
       - Owners of machines: run/owners.md
       - Administrators of a VO: run/vo.md
       - Operators: run/grid.md
+      - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md
   - Understand:
       - Limits: limits.md

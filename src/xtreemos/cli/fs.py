@@ -10,7 +10,19 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.cli import context, fs_ahead, fs_backup, fs_copies, fs_drain, fs_share, fs_snapshots, fs_verify, fs_volatile
+from xtreemos.cli import (
+    context,
+    fs_ahead,
+    fs_backup,
+    fs_copies,
+    fs_disks,
+    fs_drain,
+    fs_health,
+    fs_share,
+    fs_snapshots,
+    fs_verify,
+    fs_volatile,
+)
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume
 from xtreemos.cli.fs_options import ask as _ask
@@ -31,7 +43,9 @@ app.add_typer(fs_ahead.app)
 app.add_typer(fs_verify.app)
 app.add_typer(fs_backup.app)
 app.add_typer(fs_copies.app)
+app.add_typer(fs_disks.app)
 app.add_typer(fs_drain.app)
+app.add_typer(fs_health.app)
 app.add_typer(fs_snapshots.app)
 app.add_typer(fs_volatile.app)
 
@@ -47,6 +61,7 @@ def mkvol(
     placement: Annotated[str, typer.Option(metavar="near|spread", help="New files: on the writer's node, or evenly.")] = "near",
     copies: Annotated[int | None, typer.Option(metavar="N", help=f"{fs_copies.HELP} 2 by default.")] = None,
     spread: Annotated[str | None, typer.Option(metavar="owner|site|node", help=fs_copies.SPREAD)] = None,
+    disks: Annotated[str | None, typer.Option(metavar="QUERY", help=fs_disks.HELP)] = None,
     quota: Annotated[str, typer.Option(metavar="SIZE", help="The most it may hold; none by default.")] = "none",
     mode: Annotated[
         str | None, typer.Option(metavar="MODE", help="Permissions of its top folder; 0700 by default, 2770 with --group.")
@@ -79,6 +94,7 @@ def mkvol(
             "ahead": not sync_names,
         }
         policy |= fs_copies.policy(copies, spread)
+        policy |= {"disks": fs_disks.checked(disks)} if disks is not None else {}
         policy |= {"verify": True} if verify else {}  # older servers refuse the field
         policy["quota_bytes"] = text.parse_size(quota, "--quota")
         try:
@@ -89,7 +105,10 @@ def mkvol(
                 raise UsageError(f"a volume {name} exists already", "`xos fs volumes` lists them") from error
             raise
         text.show(made, as_json, f"volume {made['name']} is at {made['path']} (metadata on {made['mrc']})")
-        if width > 1 or (copies or 1) > 1:
+        if disks is not None:
+            for line in fs_disks.warnings(await _ask(vo, "disks", name=name)):
+                text.note(line)
+        elif width > 1 or (copies or 1) > 1:
             for line in fs_copies.shortfalls(await fs_copies.servers(vo), width, copies):
                 text.note(line)
 

@@ -133,13 +133,13 @@ def tell_scrub(answer: dict[str, Any]) -> int:
     for row in answer["damaged"]:
         files[row["volume"], row["ino"]] += row["count"]
     for (volume, ino), count in sorted(files.items()):
-        print(f"damaged: {count} blocks of inode {ino:x} in volume {volume} (its name: find /xos/*/{volume} -inum {ino})")
+        print(f"damaged: {count} blocks of inode {ino:x} in volume {volume}")
     if answer["torn"]:
         print(f"{sum(row['count'] for row in answer['torn'])} blocks were torn by a crash before they were synced; they were taken as they are")
     if answer["mended"]:
         print(f"{len(answer['mended'])} columns had a damaged header or another length; that is mended")
     if files:
-        fs_text.note("if there is no other copy (xos fs stat): remove these, then restore them from a backup")
+        fs_text.note("other replicas heal these blocks; `xos fs health --paths` names the files that stay damaged")
         return EXIT_FAILURE
     print("no damage")
     return 0

@@ -115,9 +115,12 @@ async def _follow(servers: Servers, node: str) -> int:
             if left is not None and row is not None:
                 first = max(first or 0, left)
                 progress.update(task, total=first, completed=first - left, left=fs_repair.time_left(row["copying"]["left_s"]).lstrip(", "))
-                stuck = stuck + 1 if 0 < row["copying"]["lacking"] == row["copying"]["stuck"] else 0
+                failing = row["copying"].get("failing", 0)
+                stuck = stuck + 1 if 0 < row["copying"]["lacking"] <= row["copying"]["stuck"] + failing else 0
+                if stuck >= STUCK_LOOKS and failing:
+                    raise TryLater(f"{left:,} files cannot move from {node} yet: their repair fails", "see `xos fs health`")
                 if stuck >= STUCK_LOOKS:
-                    raise NowhereToGo(f"{left:,} files cannot move from {node}: no other object server has room")
+                    raise NowhereToGo(f"{left:,} files cannot move from {node}: no other object server that their volumes allow has room")
             await asyncio.sleep(LOOK_S)
 
 

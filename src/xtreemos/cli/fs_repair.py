@@ -21,7 +21,9 @@ def lines(rows: list[dict[str, Any]]) -> list[str]:
     if others > 0:
         found.append(f"{_files(others)} to be copied{left if not one_left and is_copying else ''}")
     if stuck:
-        found.append(f"{_files(stuck)} no object server to go to: there are too few with room")
+        found.append(f"{_files(stuck)} no object server to go to: there are too few with room among the disks of their volumes")
+    if failing := copying.get("failing"):
+        found.append(f"{_files(failing)} a repair that keeps failing: see `xos fs health`")
     if moving := copying.get("moving"):
         found.append(f"{_files(moving)} a copy that moves to an emptier machine")
     return found + [f"{row['node']} is being emptied: {_files(row['to_move'])} data there still" for row in rows if row["to_move"]]

@@ -14,9 +14,12 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.attributes import tests
-from xtreemos.foundation.query import Not, Query, Test
+from xtreemos.foundation.query import BadQuery, Not, Query, Test, parse
 
 NAMES: Final = ("site", "owner", "labels")
+DISK_NAMES: Final = ("node", "core", *NAMES)
+ANY_DISK: Final = "any"
+"""The value of `--disks` that allows every machine."""
 LABELS_MAX: Final = 16
 _WORD = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:/+-]{0,63}")
 
@@ -57,6 +60,15 @@ def checked(values: Attested) -> Attested:
     if len(labels) > LABELS_MAX:
         raise UsageError(f"a node has at most {LABELS_MAX} labels, not {len(labels)}")
     return msgspec.structs.replace(values, labels=labels)
+
+
+def checked_disks(text: str) -> str:
+    """Return a query for `--disks` without surrounding blanks. Raises BadQuery if it is malformed or names a node's own word."""
+    text = text.strip()
+    for test in tests(parse(text)) if text not in ("", ANY_DISK) else ():
+        if test.name not in DISK_NAMES:
+            raise BadQuery(f"disks cannot be chosen by {test.name[:40]!r}", f"use what the VO attests: {', '.join(DISK_NAMES)}")
+    return text
 
 
 def named(asked: Query) -> set[str]:

@@ -1,21 +1,29 @@
 """This node for Prometheus: `GET /metrics`, in its text format 0.0.4. Off unless the owner names an address (`NodeConfig.metrics`).
 
 Who may: whoever reaches that address; he learns users, job ids, programs' names and the figures that jobs tell. Jobs do not reach their own node.
-The figures of jobs are those of the last look (`jobs.samples`), so a scrape asks the kernel nothing.
+The figures of jobs are those of the last look (`jobs.samples`), so a scrape asks the kernel nothing. Those of files are
+the counts of `xos fs health`, for the whole VO and without names of files.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 
+import msgspec
+
+from xtreemos.errors import XosError
+from xtreemos.fabric import rpc
 from xtreemos.node.config import NodeConfig, metrics_at
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX
 from xtreemos.node.jobs.samples import Samples
+from xtreemos.xtreemfs.health import ANSWER_S, Report
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +38,21 @@ FAMILIES = {
     "xos_job_memory_bytes": ("gauge", "Memory of all its processes."),
     "xos_job_io_bytes_total": ("counter", "Bytes that its processes have read and written."),
     "xos_job_value": ("gauge", "The last figure that it told by xos event."),
+    "xos_fs_up": (
+        "gauge",
+        "1 if this node's mount reports on the files of the VO; without that the other xos_fs figures are missing.",
+    ),
+    "xos_fs_problems": ("gauge", "Problems that xos fs health lists."),
+    "xos_fs_silent_metadata_servers": ("gauge", "Metadata servers whose files are not counted."),
+    "xos_fs_files": ("gauge", "Files of the VO, including removed files that a snapshot has."),
+    "xos_fs_troubled_files": ("gauge", "Files by trouble: unreachable, short, damaged, outside, stuck, failing."),
+    "xos_fs_snapshot_bytes": ("gauge", "Disk space that only snapshots hold."),
+    "xos_fs_volumes_without_backup": ("gauge", "Volumes that have no complete backup."),
+    "xos_fs_oldest_backup_seconds": ("gauge", "The largest age of a volume's newest complete backup."),
+    "xos_fs_osd_size_bytes": ("gauge", "Space of an object server."),
+    "xos_fs_osd_free_bytes": ("gauge", "Free space of an object server."),
+    "xos_fs_osd_damaged_blocks": ("gauge", "Blocks of an object server that fail their checksums."),
+    "xos_fs_osd_unscrubbed_seconds": ("gauge", "Time since the last scrub of an object server, or since its store was made."),
 }
 Sample = tuple[str, Mapping[str, str], float]
 
@@ -66,14 +89,50 @@ def _samples(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> Iterable[
             yield "xos_job_value", {**labels, "name": name}, metric.last
 
 
+def file_samples(node: str, vo: str, report: Report | None) -> Iterable[Sample]:
+    """Return the figures of `xos fs health`; `report` is None if the mount gave none. Pure."""
+    labels = {"node": node, "vo": vo}
+    yield "xos_fs_up", labels, int(report is not None)
+    if report is None:
+        return
+    counts = msgspec.structs.asdict(report.files)
+    yield "xos_fs_problems", labels, len(report.problems)
+    yield "xos_fs_silent_metadata_servers", labels, len(report.silent)
+    yield "xos_fs_files", labels, counts.pop("all")
+    yield "xos_fs_snapshot_bytes", labels, report.snapshot_bytes
+    yield "xos_fs_volumes_without_backup", labels, report.volumes_without_backup
+    if report.oldest_backup_s is not None:
+        yield "xos_fs_oldest_backup_seconds", labels, report.oldest_backup_s
+    for trouble, count in counts.items():
+        yield "xos_fs_troubled_files", {**labels, "trouble": trouble}, count
+    for disk in report.disks:
+        of_disk = {**labels, "osd": disk.node}
+        yield "xos_fs_osd_size_bytes", of_disk, disk.total_bytes
+        yield "xos_fs_osd_free_bytes", of_disk, disk.free_bytes
+        yield "xos_fs_osd_damaged_blocks", of_disk, disk.damaged_blocks
+        if disk.unscrubbed_s is not None:
+            yield "xos_fs_osd_unscrubbed_seconds", of_disk, disk.unscrubbed_s
+
+
+async def _files_of(node: str, vo: str, mounts: Path) -> list[Sample]:
+    """Ask this node's mount process of a VO for the health of its files."""
+    report = None
+    try:
+        with contextlib.closing(await rpc.connect_unix(mounts / vo / "users.sock")) as peer:
+            report = msgspec.convert(await peer.call("health", {}, timeout_s=ANSWER_S + 1), Report)
+    except XosError as error:
+        log.debug("the mount of VO %s gives no figures: %s", vo, error)
+    return list(file_samples(node, vo, report))
+
+
 def _response(status: str, text: str) -> bytes:
     body = text.encode()
     head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain; version=0.0.4; charset=utf-8\r\nContent-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     return head.encode() + body
 
 
-async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> None:
-    """Serve until cancelled; returns at once if the owner wants none, or the address cannot be had."""
+async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples, mounts: Path) -> None:
+    """Serve until cancelled; returns at once if the owner wants none, or the address cannot be had. `mounts` has a folder for each VO."""
     room = asyncio.Semaphore(OPEN_MAX)
 
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -86,7 +145,8 @@ async def serve(config: NodeConfig, jobs: LocalJobs, samples: Samples) -> None:
             async with room, asyncio.timeout(REQUEST_S):
                 method, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b" ")
                 if (method, rest.partition(b" ")[0].partition(b"?")[0]) == (b"GET", b"/metrics"):
-                    writer.write(_response("200 OK", exposition(_samples(config, jobs, samples))))
+                    files = await asyncio.gather(*(_files_of(jobs.node, vo, mounts) for vo in config.vos))
+                    writer.write(_response("200 OK", exposition(itertools.chain(_samples(config, jobs, samples), *files))))
                 else:
                     writer.write(_response("404 Not Found", "there is only GET /metrics\n"))
                 await writer.drain()

@@ -355,7 +355,7 @@ class Xosd:
         self.spawn(self.jobs.sweep(), "sweep")
         self.spawn(self.jobs.spares.tidy(lambda: (self.policy.version(), wishes.is_paused(self.paths), sorted(self.leaving))), "spare sandboxes")
         self.spawn(self.samples.run(), "what jobs use")
-        self.spawn(metrics.serve(self.config, self.jobs, self.samples), "metrics")
+        self.spawn(metrics.serve(self.config, self.jobs, self.samples, self.paths.run / "fs"), "metrics")
         self.spawn(self.trees.run(), "jobs that start jobs")
         self.spawn(self.moves.run(), "checkpoints and moves")
         self.spawn(self.moves.handing.run(), "hand jobs over")
@@ -620,6 +620,7 @@ class Xosd:
             "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
             "services", "claim_service", "release_service",
             "attest_node", "standing_on", "set_standing_on",
+            "storage", "set_storage",
         )  # fmt: skip
         table = {f"cda.{name}": self._cda(name) for name in names}
         anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})

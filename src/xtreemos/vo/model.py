@@ -157,6 +157,17 @@ class Rules(Record, frozen=True, kw_only=True):
     text: str
 
 
+class StorageSettings(Record, frozen=True, kw_only=True):
+    """What administrators set for the files of the VO, key `storage.vo` in bucket `pub`.
+
+    `home_disks`: the query of `--disks` for homes and checkpoint volumes that have none of their own; empty: any machine.
+    `repair_bytes_s`: the average bandwidth of all repair together; 0: no limit.
+    """
+
+    home_disks: str = ""
+    repair_bytes_s: int = 0
+
+
 class JobSettings(Record, frozen=True, kw_only=True):
     """What administrators set for all jobs of the VO, key `settings.vo` in bucket `pub`.
 

@@ -30,6 +30,7 @@ from xtreemos.vo.model import (
     Session,
     SignedDocument,
     StandingOn,
+    StorageSettings,
     TokenRecord,
     TopicLinks,
     TopicsVoid,
@@ -188,6 +189,7 @@ class Registry:
         self.public_nodes = Shelf(pub, "node", PublicNode)
         self.rules = Shelf(pub, "rules", Rules)
         self.settings = Shelf(pub, "settings", JobSettings)
+        self.storage = Shelf(pub, "storage", StorageSettings)
         self.services = Shelf(pub, "service", Service)
         self.trust = Shelf(pub, "trust", SignedDocument)
         self._vo = vo

@@ -10,10 +10,11 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation import attested
 from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed
-from xtreemos.vo.model import JobSettings, Rules
+from xtreemos.vo.model import JobSettings, Rules, StorageSettings
 from xtreemos.vo.sessions import NoParams
 
 
@@ -29,6 +30,13 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
     lost_after_s: float | msgspec.UnsetType | None = msgspec.UNSET
     keep_s: float | msgspec.UnsetType | None = msgspec.UNSET
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
+
+
+class StorageParams(msgspec.Struct, forbid_unknown_fields=True):
+    """The settings that change, see `model.StorageSettings`."""
+
+    home_disks: str | msgspec.UnsetType = msgspec.UNSET
+    repair_bytes_s: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] | msgspec.UnsetType = msgspec.UNSET
 
 
 def table(desk: Desk) -> dict[str, Method]:
@@ -64,7 +72,21 @@ def table(desk: Desk) -> dict[str, Method]:
         await desk.registry.settings.put("vo", wanted)
         return msgspec.structs.asdict(wanted)
 
+    async def storage(_caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Answer the VO's settings for files."""
+        held = await desk.registry.storage.get("vo")
+        return msgspec.structs.asdict(held.record if held else StorageSettings())
+
+    async def set_storage(caller: Caller, params: StorageParams) -> dict[str, Any]:
+        """Take new settings for files; answers as `storage`. Raises BadQuery."""
+        wanted = StorageSettings(**await storage(caller, NoParams()) | msgspec.to_builtins(params))
+        wanted = msgspec.structs.replace(wanted, home_disks=attested.checked_disks(wanted.home_disks))
+        await desk.registry.storage.put("vo", wanted)
+        return msgspec.structs.asdict(wanted)
+
     return {
+        "storage": Method(kinds("user", "node", "local"), NoParams, storage, audited=False),
+        "set_storage": Method(kinds("user", "local"), StorageParams, set_storage, admin=True),
         "settings": Method(kinds("user", "node", "local"), NoParams, settings, audited=False),
         "set_settings": Method(kinds("user", "local"), SettingsParams, set_settings, admin=True),
         "rules": Method(kinds("user", "node", "local"), NoParams, rules, audited=False),

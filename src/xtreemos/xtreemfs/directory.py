@@ -19,6 +19,7 @@ import msgspec
 
 from xtreemos.errors import TryLater
 from xtreemos.foundation.files import write_atomically
+from xtreemos.vo.model import StorageSettings
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 
@@ -43,6 +44,7 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     """Other VO -> names of its volumes whose sharing this VO has accepted."""
     rules: str = ""
     """The VO's Cedar policies."""
+    storage: StorageSettings = StorageSettings()
     revoked: Mapping[str, bytes] = {}
     """Records of withdrawn credentials as the registry holds them (`vo.revocation`), by their keys."""
 
@@ -124,7 +126,7 @@ async def _locked(descriptor: int) -> None:
 
 
 class FolderDirectory:
-    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`. For one machine's processes of one user."""
+    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `storage.json`. For one machine's processes of one user."""
 
     def __init__(self, folder: Path, *, vo: str, node: str) -> None:
         self.vo = vo
@@ -186,6 +188,8 @@ class FolderDirectory:
             if name in {"members.json", "groups.json", "accepted.json"}:
                 table = msgspec.json.decode(text, type=dict[str, tuple[str, ...]])
                 state = msgspec.structs.replace(state, **{name.removesuffix(".json"): table})
+            elif name == "storage.json":
+                state = msgspec.structs.replace(state, storage=msgspec.json.decode(text, type=StorageSettings))
             else:
                 state = with_record(state, name.removesuffix(".json"), text)
         self._seen, self.state = tuple(rows), state

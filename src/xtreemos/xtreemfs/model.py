@@ -273,6 +273,8 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Where the further copies are if that can be: with other owners (and other sites), at other sites, or on any other node."""
     verify: bool = False
     """Every read is checked against checksums: no kernel reads an OSD's file directly."""
+    disks: str = ""
+    """A query that every machine with bytes of the volume must match (`xtreemfs.disks`). "": the VO's default for homes, else any."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= WIDTH_MAX:
@@ -415,6 +417,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Endpoints by which it is reached, if its node can only call out."""
     attested: Attested = Attested()
     """Site, owner and labels of its node, copied from the VO's registry and never from the OSD. Only these may decide where bytes are allowed."""
+    core: bool = False
+    """Its node is a core node, according to the VO's registry."""
     scrubbed_at: int = -1
     """When its last whole scrub ended, seconds since 1970. 0: none has; -1: its version does not say."""
     snapshot_bytes: int = -1

@@ -43,6 +43,17 @@ class SetCopies(Message, frozen=True, array_like=True):
     """"": as it was."""
 
 
+class SetDisks(Message, frozen=True, array_like=True):
+    """`mrc.setdisks` -> None: which machines may store the files of a volume, see `VolumePolicy.disks`. For its owner and administrators.
+
+    When it is answered, new files obey it. Existing files and snapshots move in the background.
+    """
+
+    who: Who
+    name: str
+    disks: str
+
+
 class Struck(Message, frozen=True, array_like=True):
     """`mrc.struck` -> map: OSD -> how many copies it has of files of this MRC that were struck out, 10,000 at most; those with none are left out."""
 

@@ -80,6 +80,8 @@ class OsdPull(Message, frozen=True, array_like=True):
     """It was made like the other in the round with this epoch: look only at what has changed since."""
     others: tuple[str, ...] = ()
     """Further OSDs with the same column, which are asked for the blocks that `source` cannot read."""
+    revive: bool = False
+    """The file is a removed one that a snapshot has. It is taken even if an earlier replica was deleted here."""
 
 
 class Pulled(Message, frozen=True, array_like=True):
@@ -172,6 +174,8 @@ class Lacking(Message, frozen=True, array_like=True):
     """Copies that are about to move to emptier object servers."""
     alone: int = 0
     """Files of which one copy can be read, and that get no other yet: its object server is silent, but may come back."""
+    failing: int = 0
+    """Those of `lacking` whose repair has failed again and again; `mrc.health` has the reasons."""
 
 
 def together(found: Iterable[Lacking]) -> Lacking:
@@ -188,4 +192,5 @@ def together(found: Iterable[Lacking]) -> Lacking:
         leaving=tuple((osd, sum(table[osd] for table in leaving)) for osd in sorted(known)),
         moving=sum(row.moving for row in rows),
         alone=sum(row.alone for row in rows),
+        failing=sum(row.failing for row in rows),
     )

@@ -32,12 +32,11 @@ def test_a_terminal_shows_what_is_checked_and_for_how_long_while_the_check_lets_
     assert capsys.readouterr().out == "a finding\n"
 
 
-def test_a_scrub_names_a_file_as_the_logs_do_and_as_find_wants_it(capsys):
+def test_a_scrub_names_a_file_as_the_logs_do(capsys):
     rows = [{"volume": "vol", "ino": 0x1E240000001A, "column": column, "block": 0, "count": column + 1} for column in range(2)]
     assert fs_check.tell_scrub({"node": "n1", "files": 1, "bytes": 1 << 20, "damaged": rows, "torn": [], "mended": []}) == 1
     said = capsys.readouterr().out
     assert "damaged: 3 blocks of inode 1e240000001a in volume vol" in said
-    assert f"-inum {0x1E240000001A})" in said
 
 
 @pytest.mark.parametrize("repair", [True, False])

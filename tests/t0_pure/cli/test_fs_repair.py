@@ -21,7 +21,7 @@ def test_missing_copies_are_told_with_the_time_left():
 def test_what_waits_for_room_and_what_moves_is_told():
     assert said(one_left=2, lacking=2, stuck=2, left_s=0) == [
         "2 files have one copy left",
-        "2 files have no object server to go to: there are too few with room",
+        "2 files have no object server to go to: there are too few with room among the disks of their volumes",
     ]
     assert said(to_move=1) == ["n2 is being emptied: 1 file has data there still"]
     assert lines([]) == []

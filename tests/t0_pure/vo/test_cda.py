@@ -12,6 +12,7 @@ from kits.vo import NOBODY, ROOT, World, proven
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.query import BadQuery
 from xtreemos.vo import ssh, tokens
 from xtreemos.vo.audit import verify_file
 from xtreemos.vo.credentials import SessionKeys
@@ -691,6 +692,21 @@ def test_administrators_write_the_rules_of_the_vo_and_everybody_reads_them(world
 
     assert run(scene()) == {"text": text}
     assert applied(State(), "rules.vo", world.pub.items["rules.vo"].value).rules == text
+
+
+def test_administrators_set_the_disks_of_homes_and_the_bandwidth_of_repair(world):
+    async def scene():
+        await world.member()
+        alice = world.caller(await world.login())
+        with pytest.raises(NotAllowed):
+            await world.cda.call("set_storage", alice, {"home_disks": "core"})
+        with pytest.raises(BadQuery, match="cannot be chosen by 'tags'"):
+            await world.cda.call("set_storage", ROOT, {"home_disks": "tags==mine"})
+        await world.cda.call("set_storage", ROOT, {"home_disks": " site==s1 "})
+        await world.cda.call("set_storage", ROOT, {"repair_bytes_s": 1000})
+        return await world.cda.call("storage", alice, {})
+
+    assert asyncio.run(scene()) == {"home_disks": "site==s1", "repair_bytes_s": 1000}
 
 
 def test_administrators_set_when_jobs_are_lost_and_how_often_they_are_saved(world):

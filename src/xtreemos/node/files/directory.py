@@ -20,7 +20,6 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import standing
@@ -29,7 +28,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
-KINDS = ("user", "revoked", "accepted", "rules", "mrc", "osd", "volume")
+KINDS = ("user", "revoked", "accepted", "rules", "storage", "mrc", "osd", "volume")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 QUIET_S = 30
@@ -77,7 +76,7 @@ class DirService:
         def send(key: str, value: bytes | None) -> None:
             if key.startswith("osd.") and value is not None:
                 with contextlib.suppress(msgspec.MsgspecError):  # the watcher reports a record that cannot be read
-                    value = with_attested(value, runtime.attested(key.partition(".")[2]))
+                    value = with_attested(value, runtime, key.partition(".")[2])
             call.send_event([key, value])
 
         runtime.watchers.add(tell)
@@ -166,11 +165,12 @@ def without_new_files(value: bytes) -> bytes:
     return msgspec.json.encode(msgspec.structs.replace(record, state="full")) if record.state == "online" else value
 
 
-def with_attested(value: bytes, attested: Attested) -> bytes:
+def with_attested(value: bytes, runtime: VoRuntime, node: str) -> bytes:
     """Return an OSD's record with its node's attested values. Where none was given, the owner's word stays as a hint for `--spread`."""
     record = msgspec.json.decode(value, type=OsdRecord)
+    attested, is_core = runtime.attested(node), node in runtime.nodes and runtime.nodes[node].core
     site, owner = attested.site or record.site, attested.owner or record.owner
-    return msgspec.json.encode(msgspec.structs.replace(record, site=site, owner=owner, attested=attested))
+    return msgspec.json.encode(msgspec.structs.replace(record, site=site, owner=owner, attested=attested, core=is_core))
 
 
 def names_of(public: Mapping[str, bytes]) -> list[str]:
@@ -254,7 +254,7 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
     bucket = await open_bucket(runtime.fabric, subjects.PUBLIC_BUCKET)
     if key.startswith("osd."):
         heard = msgspec.structs.replace(msgspec.json.decode(value, type=OsdRecord), beat_at=int(time.time()))
-        value = with_attested(msgspec.json.encode(heard), runtime.attested(heard.node))
+        value = with_attested(msgspec.json.encode(heard), runtime, heard.node)
     if not key.startswith("volume."):
         await bucket.put(key, value)
         return

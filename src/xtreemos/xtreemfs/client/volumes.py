@@ -21,10 +21,10 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall
-from xtreemos.xtreemfs import calls, protocol, protocol_snapshots
+from xtreemos.xtreemfs import calls, disks, health, protocol, protocol_snapshots
 from xtreemos.xtreemfs.client.access import Guard
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session import updates
@@ -35,7 +35,8 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities, OwnerRoot
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
-from xtreemos.xtreemfs.protocol_copies import SetCopies, Struck
+from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks, Struck
+from xtreemos.xtreemfs.protocol_health import AskHealth, Health
 from xtreemos.xtreemfs.protocol_repair import Lacking, Only, OnlyAt, Repairs, together
 from xtreemos.xtreemfs.standing import line_of
 from xtreemos.xtreemfs.ticket import peek_ticket
@@ -99,7 +100,7 @@ class VolumeService:
             "status": self._tell_status, "events": self._events, "share": self._share, "setahead": self._setahead, "shares": self._shares,
             "setverify": self._setverify,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
-            "ownonlyat": self._own_only_at,
+            "ownonlyat": self._own_only_at, "disks": self._disks, "health": self._health,
         }  # fmt: skip
         bounded = {name: self._bounded(handler) for name, handler in table.items()}
         self._server = await rpc.serve_unix(path, bounded, mode=0o666, strangers=True)
@@ -332,6 +333,33 @@ class VolumeService:
         message = partial(SetCopies, name=record.name, copies=copies, spread=spread)  # type: ignore[arg-type]  # it is one of these
         await self._ask(record.mrc, "mrc.setcopies", self._uid(call), message)
         return {}
+
+    async def _disks(self, call: ServerCall) -> Any:
+        """Say which machines may store a volume {name}, after setting its query {disks} if one is given.
+
+        Answers {volume, disks, is_default, copies, nodes, with_room}: the query in force, and the object servers that match it.
+        """
+        record, uid = self._record(str(call.params.get("name"))), self._uid(call)
+        if (wanted := call.params.get("disks")) is not None:
+            await self._ask(record.mrc, "mrc.setdisks", uid, partial(SetDisks, name=record.name, disks=str(wanted)))
+            record = msgspec.structs.replace(record, policy=msgspec.structs.replace(record.policy, disks=str(wanted).strip()))
+        return disks.describe(record, self._client.directory.state, self._client.directory.now())
+
+    async def _health(self, call: ServerCall) -> Any:
+        """Report on the files of the VO, with {paths} if that is true: `xtreemfs.health.Report` by its fields' names."""
+        uid, paths, answers = self._uid(call), bool(call.params.get("paths")), dict[str, Health]()
+
+        async def ask(mrc: str) -> None:
+            try:
+                async with asyncio.timeout(CALL_S if paths else health.ANSWER_S):
+                    answers[mrc] = calls.answer_of(await self._ask(mrc, "mrc.health", uid, lambda who: AskHealth(who, paths)), Health)
+            except (XosError, TimeoutError) as error:
+                if isinstance(error, RemoteError) and error.code == PermissionRefused.code:
+                    raise
+                log.debug("%s does not report on its files: %s", mrc, error)
+
+        await asyncio.gather(*map(ask, self._client.directory.state.mrcs))
+        return msgspec.to_builtins(health.report(self._client.directory.state, answers, self._client.directory.now()))
 
     async def _struck(self, call: ServerCall) -> Any:
         """Say how many copies each object server has that were struck out, as far as the metadata servers answer: {NODE: count}."""

@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.osd.model import DamageRow
 from xtreemos.xtreemfs.protocol import FenceRow, OsdDelete, OsdFence, OsdStatus, OsdWritten
 from xtreemos.xtreemfs.protocol_copies import Judged
-from xtreemos.xtreemfs.protocol_repair import OsdEmpty, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol_repair import Healed, OsdEmpty, OsdHeal, OsdPull, Pulled
 from xtreemos.xtreemfs.striping import OsdConnections
 
 CALL_S: Final = 10.0
@@ -78,6 +78,10 @@ class Osds:
     async def pull(self, osd: str, message: OsdPull) -> Pulled:
         """Have an OSD copy a part of a column from another one. XosError."""
         return calls.answer_of(await self._call(osd, "osd.pull", message, PULL_S), Pulled)
+
+    async def heal(self, osd: str, message: OsdHeal) -> Healed:
+        """Have an OSD check a part of a column, and replace its damaged blocks. XosError."""
+        return calls.answer_of(await self._call(osd, "osd.heal", message, PULL_S), Healed)
 
     async def damaged(self, osd: str) -> list[DamageRow]:
         """Return what of an OSD's columns did not fit its sums. XosError."""

@@ -49,6 +49,7 @@ from xtreemos.xtreemfs.mrc.methods.volumes import Admin
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.placements import Placements, through_node
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
+from xtreemos.xtreemfs.mrc.repair.health import Reporting
 from xtreemos.xtreemfs.mrc.repair.lost import Lost
 from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store
 from xtreemos.xtreemfs.mrc.store.journal import Journal
@@ -189,7 +190,7 @@ class Server:
         self.snapshots = Snapshots(self.core, self.admin)
         self.backups = Backups(self.core, self.admin, self._refuse)
         self.repairing = Repairing(self.core, osds)
-        self.lost = Lost(self.core, self._refuse)
+        self.lost = Lost(self.core, self.repairing, self._refuse)
         self.worker.begin(self.core, self.opening, self.locking)
         if not sessions:
             self.worker.look_at_orphans()
@@ -244,6 +245,7 @@ class Server:
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
+            Reporting(self.core, self.repairing).handlers(),
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}

@@ -275,6 +275,9 @@ class _Pull:
     async def _own(self) -> int:
         """Return how long the column is here."""
         if not self._m.at:
+            if self._m.revive:
+                with self._store.disk_errors.translated(self._key):
+                    await self._store.fences.revive(self._m.ino, Fence(self._m.epoch, self._m.version))
             await self._store.discard_broken(self._key, self._m.version, self._check)
         async with self._store.entry(self._key) as entry:
             self._is_there = entry.column is not None

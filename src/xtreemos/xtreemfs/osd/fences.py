@@ -14,10 +14,14 @@ from weakref import WeakValueDictionary
 from xtreemos.xtreemfs.capability import Fence
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import WIDTH_MAX
+from xtreemos.xtreemfs.osd.marks import gone_row
 from xtreemos.xtreemfs.osd.shelf import Shelf
 
 FENCES_MAX = 65536
 """Kept in memory; others are read from the disks again."""
+
+REVIVE_S = 30
+"""A metadata server has long given up a call that is so old."""
 
 Commit = Callable[[Shelf, dict[bytes, bytes | None]], Awaitable[None]]
 
@@ -86,6 +90,17 @@ class Fences:
             if error.errno != errno.EROFS:
                 raise
             raise FsError(errno.EROFS, "a disk of this OSD takes no writes, so nothing is deleted there", "ask again when it is mounted anew") from error
+
+    async def revive(self, ino: int, fence: Fence) -> None:
+        """Accept a deleted file again, behind a fence. FsError(EAGAIN): the deletion is not finished, or a repeated order may still come."""
+        if ino not in self._gone:
+            return
+        for shelf in self._shelves:
+            if shelf.marks.removal(ino) or self._now() - REVIVE_S < shelf.marks.gone_at(ino) <= self._now():
+                raise FsError(errno.EAGAIN, f"file {ino:x} was deleted here a moment ago")
+        for shelf in self._shelves:
+            await self._commit(shelf, {**shelf.fence_rows(ino, fence), gone_row(ino): None})
+        self._gone.discard(ino)
 
     def forget(self, inos: Iterable[int]) -> None:
         """Remember no more that files were deleted: nobody can have a capability of them."""

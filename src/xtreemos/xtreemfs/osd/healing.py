@@ -123,11 +123,19 @@ class Heal:
             return -1  # no snapshot reads this layer any more
         if layer.length < 0:
             raise FsError(errno.EIO, f"the length of column {key.column} of file {key.ino:x} in a snapshot is lost")
+        length = await store.length_then(key, snapshot)
         with store.disk_errors.translated(key):
             groups = [group for group in await store.thread(shelf.past.groups, key, m.layer) if group * PIECE_BYTES >= m.at]
         for group in groups[: STEP_BYTES // PIECE_BYTES]:
-            found = {block: await self._fetch(block, snapshot) for block in await store.bad_past(entry, m.layer, group)}
-            if good := {block: row[0] for block, row in found.items() if row is not None}:
+            good: dict[int, bytes] = {}
+            for block in await store.bad_past(entry, m.layer, group):
+                if (found := await self._fetch(block, snapshot) if block * SUM_BYTES < length else (b"", length, 0)) is None:
+                    continue
+                if found[1] == length:
+                    good[block] = found[0]
+                else:
+                    self._give_up("the other replica has another length in the snapshot")
+            if good:
                 await store.replace_past(entry, m.layer, good)
             await self._pace()
         rest = groups[STEP_BYTES // PIECE_BYTES :]

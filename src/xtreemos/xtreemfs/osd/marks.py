@@ -207,6 +207,11 @@ class Marks:
             number, column, snapshot = _LAYER.unpack(row[1:])
             yield Key(number, column), snapshot
 
+    def gone_at(self, ino: int) -> int:
+        """Return when a file was deleted, seconds since 1970; 0 if that is not noted."""
+        value = self.table.get(gone_row(ino))
+        return _INO.unpack(value)[0] if value is not None else 0
+
     def gone(self) -> Iterator[tuple[int, int]]:
         """Deleted files: (ino, seconds since 1970)."""
         for key, value in self.table.scan(b"t"):

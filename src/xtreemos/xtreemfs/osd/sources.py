@@ -34,7 +34,10 @@ class Sources:
             damage: FsError | None = None
             for node in [node for node in self._nodes if node not in without]:
                 try:
-                    return await self._ask_one(node, message, with_bytes=with_bytes)
+                    found, data = await self._ask_one(node, message, with_bytes=with_bytes)
+                    if not found.length and (damage is not None or message.standing):  # a column that is missing has no bytes
+                        raise FsError(errno.EIO, f"the replica on {node} is empty")
+                    return found, data
                 except FsError as error:
                     if error.errno == errno.EIO:
                         damage = damage or error

@@ -24,7 +24,7 @@ MRC = {"vo": "demo", "key": "mrc.n1", "value": msgspec.json.encode(MrcRecord(nod
 OSD = {"key": "osd.n2", "value": msgspec.json.encode(OsdRecord(node="n2", address=""))}
 NOTHING = Attested()
 AT_S2 = Attested(site="s2", owner="uni-b", labels=("cheap",))
-BOASTS = OsdRecord(node="n2", address="", site="s1", owner="uni-a", attested=Attested(site="s1", owner="uni-a", labels=("audited",)))
+BOASTS = OsdRecord(node="n2", address="", site="s1", owner="uni-a", core=True, attested=Attested(site="s1", owner="uni-a", labels=("audited",)))
 
 
 def written(monkeypatch, *nodes):
@@ -97,13 +97,14 @@ def test_a_disk_has_the_attested_values_of_the_registry_whatever_its_node_writes
     monkeypatch.setattr(directory, "open_bucket", bucket)
     ask_for("osd.n2", msgspec.json.encode(BOASTS), attested=attested)
     assert (rows["osd.n2"].attested, rows["osd.n2"].site, rows["osd.n2"].owner) == (attested, site, owner)
+    assert not rows["osd.n2"].core
 
 
 def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_no_new_record():
     async def scene():
         registry, events = {"n2": NOTHING}, asyncio.Queue()
         runtime = SimpleNamespace(synced=asyncio.Event(), watchers=set(), clock_record=b"", attested=registry.get)
-        runtime.public = {"osd.n2": msgspec.json.encode(BOASTS)}
+        runtime.public, runtime.nodes = {"osd.n2": msgspec.json.encode(BOASTS)}, {"n2": SimpleNamespace(core=False)}
         runtime.synced.set()
         call = SimpleNamespace(params={"vo": "demo"}, send_event=events.put_nowait, peer=SimpleNamespace(drain=runtime.synced.wait))
         watch = asyncio.create_task(directory.DirService({"demo": runtime}, "n1").local_methods()["dir.watch"](call))
@@ -125,7 +126,7 @@ def ask_for(key, value, *, serves=True, attested=NOTHING):
         if not serves:
             raise TimeoutError
 
-    runtime = SimpleNamespace(vo="demo", fabric=None, secrets=object(), nodes={"n2": None}, synced=asyncio.Event(), served_cda=served_cda)
+    runtime = SimpleNamespace(vo="demo", fabric=None, secrets=object(), nodes={"n2": SimpleNamespace(core=False)}, synced=asyncio.Event(), served_cda=served_cda)
     runtime.attested = lambda _node: attested
     runtime.synced.set()
     call = SimpleNamespace(caller=Caller("node", vo="demo", name="n2"), params={"key": key, "value": value})

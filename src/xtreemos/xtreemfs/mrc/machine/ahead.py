@@ -96,6 +96,11 @@ def find(state: State, session: str, ino: int) -> Block:
     raise FsError(errno.EINVAL, "that inode number is not reserved for this client")
 
 
+def newest(state: State, session: str, volume: int) -> Block | None:
+    """Return the block of a volume that a session got last, None if it has none."""
+    return next(reversed(_blocks(state, session, volume)), None)
+
+
 def reserved(state: State) -> Iterator[Block]:
     """Yield the blocks of all sessions: their files may have bytes at the OSDs before anything is known of them here."""
     for _key, value in state.scan_all(*schema.prefix_range(schema.RESERVED)):

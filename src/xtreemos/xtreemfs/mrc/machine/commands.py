@@ -402,19 +402,28 @@ class ReplaceKept(Command, frozen=True, array_like=True, tag=39):
     instead: tuple[str, ...] = ()
 
 
+class SetDisks(Command, frozen=True, array_like=True, tag=40):
+    """Which machines may store the files of a volume, see `VolumePolicy.disks`."""
+
+    volume: int
+    disks: str
+
+
 SHARED_TAGS: Final = 38
 """Commands with tags up to this number belong to `schema.SHARED`."""
 
 
 def needs_newest(command: Command) -> bool:
     """Tell whether a server of the format `schema.SHARED` would not understand a command, or would drop a part of it."""
+    if isinstance(command, MakeVolume):
+        return bool(command.record.policy.disks or command.record.policy.verify)
     return cast("int", command.__struct_config__.tag) > SHARED_TAGS
 
 
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | Ahead | Begin | Synced
-    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept
+    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

@@ -121,6 +121,11 @@ def newest_of(kv: Kv, ino: int) -> int:
     return 0
 
 
+def has(kv: Kv, snapshot: int, ino: int) -> bool:
+    """Tell whether a snapshot has an inode. FsError(ESTALE): there is no such snapshot."""
+    return Past(kv, ino >> NUMBER_BITS, snapshot).get(schema.inode_key(ino)) is not None
+
+
 def last_kept(kv: Kv, key: bytes) -> tuple[bytes, bytes] | None:
     """Return the place and the value of the newest state of a row that any snapshot has kept; None if none has kept a value."""
     volume = int.from_bytes(key[_VOLUME])

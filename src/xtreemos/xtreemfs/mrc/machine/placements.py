@@ -11,7 +11,6 @@ does not know the index has changed the store, the numbers differ, and `rebuild`
 from __future__ import annotations
 
 import functools
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from hashlib import blake2b
 from typing import Final, NamedTuple
@@ -25,6 +24,7 @@ from xtreemos.xtreemfs.mrc.machine.model import Cold, Inode
 from xtreemos.xtreemfs.mrc.machine.state import State
 
 HASH_BYTES: Final = 12
+_HEAD_BYTES: Final = 24
 REBUILD_STEP: Final = 100_000
 """Rows between two commits of a rebuild; uncommitted rows are in memory."""
 
@@ -53,6 +53,8 @@ class Placement(NamedTuple):
     layout: Layout
     """Only the OSDs of its replicas have a meaning."""
     files: int
+    removed_bytes: int = 0
+    """Disk space of one replica of those files that only snapshots have."""
 
     @property
     def osds(self) -> set[str]:
@@ -63,6 +65,7 @@ class Placement(NamedTuple):
 class _Entry(NamedTuple):
     key: bytes
     shape: bytes
+    removed_bytes: int = 0
 
 
 # -- reading -------------------------------------------------------------------------------------------------------------
@@ -79,11 +82,11 @@ def scan(kv: Kv) -> Iterator[Placement]:
     """Yield all placements that have files, by volume. The store may change between two of them."""
     for key, value in _tables(kv, schema.PLACEMENT):
         try:
-            wish, replicas = _to_shape(value[8:])
+            wish, replicas = _to_shape(value[_HEAD_BYTES:])
         except (msgspec.MsgspecError, ValueError):
             continue  # fsck reports the row; the other placements must not wait for that
         layout = Layout(0, 0, tuple(Replica(osds) for osds in replicas))
-        yield Placement(key[1:], schema.unpack32(key[1:5]), wish, layout, schema.unpack64(value[:8]))
+        yield Placement(key[1:], schema.unpack32(key[1:5]), wish, layout, *_totals(value))
 
 
 def files(kv: Kv, placement: Placement, after: int, limit: int) -> list[int]:
@@ -168,7 +171,8 @@ def is_right(kv: Kv) -> bool:
     """Tell whether the index says what the other tables say. It holds the whole index in memory, as fsck does with all tables."""
     entries = {ino: entry for ino in _with_layouts(kv) if (entry := _entry(kv, ino)) is not None}
     rows = {schema.PLACED + entry.key + schema.pack64(ino): b"" for ino, entry in entries.items()}
-    rows |= {schema.PLACEMENT + entry.key: schema.pack64(count) + entry.shape for entry, count in Counter(entries.values()).items()}
+    for entry in entries.values():
+        rows[schema.PLACEMENT + entry.key] = _counted(rows.get(schema.PLACEMENT + entry.key, b""), entry, 1)
     return rows == dict(_tables(kv, schema.PLACED, schema.PLACEMENT))
 
 
@@ -187,8 +191,12 @@ def _with_layouts(kv: Kv) -> Iterator[int]:
 def _entry(kv: Kv, ino: int) -> _Entry | None:
     """Return the placement of an inode. A row that cannot be read has none: fsck mends the row and has the index rebuilt."""
     try:
-        inode, cold, _is_live = _rows(kv, ino)
-        return _entry_of(volume_of(ino), _to_inode(inode).wish, cold) if inode is not None and cold is not None else None
+        row, cold, is_live = _rows(kv, ino)
+        if row is None or cold is None:
+            return None
+        inode = _to_inode(row)
+        entry = _entry_of(volume_of(ino), inode.wish, cold)
+        return entry if is_live or entry is None else entry._replace(removed_bytes=max(0, inode.blocks) * 512)
     except (msgspec.MsgspecError, ValueError):
         return None
 
@@ -216,8 +224,18 @@ def _remove(kv: Kv, ino: int, entry: _Entry | None) -> None:
 
 def _count(kv: Kv, entry: _Entry, change: int) -> None:
     key = schema.PLACEMENT + entry.key
-    count = int.from_bytes((kv.get(key) or b"")[:8]) + change
-    if count > 0:
-        kv.put(key, schema.pack64(count) + entry.shape)
+    if value := _counted(kv.get(key) or b"", entry, change):
+        kv.put(key, value)
     else:
         kv.delete(key)
+
+
+def _counted(value: bytes, entry: _Entry, change: int) -> bytes:
+    """Return a placement's row with one file more or less; b"" if no file is left."""
+    count, removed_bytes = _totals(value)
+    count, removed_bytes = count + change, max(0, removed_bytes + change * entry.removed_bytes)
+    return (count % (1 << 64)).to_bytes(8) + (removed_bytes % (1 << 128)).to_bytes(16) + entry.shape if count > 0 else b""
+
+
+def _totals(value: bytes) -> tuple[int, int]:
+    return int.from_bytes(value[:8]), int.from_bytes(value[8:_HEAD_BYTES])

@@ -31,7 +31,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `e` | session 32, id 4 | list of `ahead.Block` | blocks of inode numbers that the session gives by itself (`ahead`), the newest last |
 | `t` | session 32 | 8 (raw) | number of the last change that the session made asynchronously and that was done (but for names it made, which tell that themselves) |
 | `S` | OSD, 0, ino 8 | `Struck` | a copy there that was struck out: to be repaired or deleted when the OSD is back; the file's `Cold` says the same |
-| `P` | id 4, hash 12 | number of files 8 (raw), then replication factor and replicas | the index of files by machine: one row for each placement, see `placements` |
+| `P` | id 4, hash 12 | number of files 8, bytes of removed ones 16 (raw), then replication factor and replicas | the index of files by machine: one row for each placement, see `placements` |
 | `p` | id 4, hash 12, ino 8 | "" | the files of a placement, with removed ones that a snapshot has |
 | `m` | word | raw | `seq`: last command applied (8), `indexed`: last command that the index covers (8), `epoch`: epochs below this may have been given (8), `format`, `synced`: `Synced` by OSD, `eras`: list of `Era`, the newest last |
 """

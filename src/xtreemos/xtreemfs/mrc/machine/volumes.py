@@ -174,7 +174,12 @@ def backed_up(state: State, c: do.BackedUp) -> Volume:
     return row
 
 
-def _change_policy(state: State, volume: int, **fields: bool) -> Volume:
+def set_disks(state: State, c: do.SetDisks) -> Volume:
+    """See `commands.SetDisks`."""
+    return _change_policy(state, c.volume, disks=c.disks)
+
+
+def _change_policy(state: State, volume: int, **fields: bool | str) -> Volume:
     row = live(state, volume)
     policy = msgspec.structs.replace(row.record.policy, **fields)
     row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, policy=policy))

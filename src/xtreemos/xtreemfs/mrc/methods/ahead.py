@@ -82,7 +82,11 @@ class Making:
             if not self._is_allowed(client, folder):
                 return Plan((), lambda _given: pa.GoAhead())
             limited = machine_ahead.is_limited(core.state, volume)
-            blocks = self._reserve(client, core.node_of(call), volume, m.near, cred.uid) if m.numbers else ()
+            held = machine_ahead.newest(core.state, client, volume)
+            is_outdated = held is not None and any(core.is_barred(volume, layout) for layout in held.layouts)
+            blocks = self._reserve(client, core.node_of(call), volume, m.near, cred.uid) if m.numbers or is_outdated else ()
+            if is_outdated and not blocks:  # the client would go on with places that the volume no longer allows
+                return Plan((), lambda _given: pa.GoAhead())
             give, done = self._opening.give(client, allowed[m.dir]), machine_ahead.done(core.state, client)
             core.makers.allow(client, volume, actor)
             return Plan(

@@ -1,4 +1,4 @@
-"""Methods about the copies of files: `mrc.strike`, `mrc.relocate`, `mrc.setcopies`."""
+"""Methods about the copies of files: `mrc.strike`, `mrc.relocate`, `mrc.setcopies`, `mrc.setdisks`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Final
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.attested import checked_disks
 from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.errors import FsError, Untold
 from xtreemos.xtreemfs.model import COPIES_MAX, Layout, Level, volume_of
@@ -17,7 +18,7 @@ from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE, Volume
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.directory import Telling, told_or
 from xtreemos.xtreemfs.protocol import Grant, Who
-from xtreemos.xtreemfs.protocol_copies import Relocate, SetCopies, Strike, Struck, Wish
+from xtreemos.xtreemfs.protocol_copies import Relocate, SetCopies, SetDisks, Strike, Struck, Wish
 
 COUNTED: Final = 10_000
 
@@ -60,7 +61,13 @@ class Copies:
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.strike": self.strike, "mrc.setcopies": self.setcopies, "mrc.struck": self.struck, "mrc.wish": self.wish}
+        return {
+            "mrc.strike": self.strike,
+            "mrc.setcopies": self.setcopies,
+            "mrc.setdisks": self.setdisks,
+            "mrc.struck": self.struck,
+            "mrc.wish": self.wish,
+        }
 
     async def strike(self, call: ServerCall) -> tuple[Grant | int, ...]:
         """Only the client that holds the WRITE lease can say what a copy lacks. Nobody else has the file meanwhile, and the client that gets it next is told of the copies that are left."""
@@ -123,3 +130,13 @@ class Copies:
         await core.leasing.ordered(None)
         async with told_or(Untold(f"the copies of volume {m.name} are set")):
             await self._telling.change(row.record.id)
+
+    async def setdisks(self, call: ServerCall) -> None:
+        """For the volume's owner and administrators."""
+        core, m = self._core, message_of(call.params, SetDisks)
+        volume = self._owned(call, m.who, m.name).record.id
+        core.note_volume(core.execute(do.SetDisks(volume, checked_disks(m.disks))))
+        await core.recall_places(volume)
+        await core.leasing.ordered(None)
+        async with told_or(Untold(f"the disks of volume {m.name} are set")):
+            await self._telling.change(volume)

@@ -12,7 +12,7 @@ from struct import Struct
 from typing import Any, Final, TypeVar
 
 from xtreemos.fabric.rpc import Peer, ServerCall
-from xtreemos.xtreemfs import calls
+from xtreemos.xtreemfs import calls, disks
 from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError
@@ -116,9 +116,11 @@ class Core:
         self.executed = Executed()
         self._shunned: dict[str, float] = {}
         """OSDs that had copies struck out a moment ago, and until when new files are placed elsewhere if that can be."""
+        self._barred: tuple[object, dict[str, frozenset[str]]] = None, {}
+        """The directory's OSD records, and the machines among them that each query excludes."""
         self.makers = Makers()
         self.limited_since: dict[int, int] = {}
-        """Volume -> the last epoch that was given before it got a quota."""
+        """Volume -> the last epoch that was given before it got a quota, or lost an allowed machine."""
         self.rounds = Rounds()
         """Files of which a copy is being made."""
         self._openers: dict[str, dict[int, dict[int, int]]] = {}
@@ -302,9 +304,37 @@ class Core:
         return self.state.cold(ino).layout
 
     def note_made(self, inode: Inode, layout: Layout | None) -> None:
-        """A file is new. If its place was chosen while an OSD was shunned, or was not there yet, it gets its other copies soon."""
-        if layout is not None and len(layout.replicas) < min(wished(inode, self.volumes[inode.volume].policy), len(self.directory.state.osds)):
+        """A file is new. If its place was chosen while an OSD was shunned, or was not there yet, it gets its other copies soon.
+
+        It moves at once if its place was reserved before the volume's disks changed.
+        """
+        if layout is None:
+            return
+        allowed = len(self.directory.state.osds) - len(self.barred(inode.volume))
+        is_short = len(layout.replicas) < min(wished(inode, self.volumes[inode.volume].policy), allowed)
+        if is_short or self.is_barred(inode.volume, layout):
             self.rounds.lost((inode.ino,))
+
+    def barred(self, volume: int) -> frozenset[str]:
+        """Return the OSDs that may not store the files of a volume."""
+        state, record = self.directory.state, self.record_of(volume)
+        if record is None or not (text := disks.query_of(record, state)):
+            return frozenset()
+        if self._barred[0] is not state.osds:
+            self._barred = state.osds, {}
+        if text not in self._barred[1]:
+            self._barred[1][text] = disks.barred(text, state.osds)
+        return self._barred[1][text]
+
+    def is_barred(self, volume: int, layout: Layout) -> bool:
+        """Tell whether a layout has an OSD that may not store the files of a volume."""
+        barred = self.barred(volume)
+        return bool(barred) and any(osd in barred for replica in layout.replicas for osd in replica.osds)
+
+    async def recall_places(self, volume: int) -> None:
+        """End the use of places that were reserved for asynchronously made files: their clients have to ask again."""
+        self.limited_since[volume] = self.leasing.last_epoch
+        await self.withdraw_all(volume, folders_only=True)
 
     def read_directly(self, ino: int, layout: Layout) -> set[int]:
         """Return which copies of a file kernels read by themselves, on nodes that are heard of: that cannot be recalled, so these stay."""

@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.fabric.rpc import Method, Prompt, ServerCall
-from xtreemos.xtreemfs import calls
+from xtreemos.xtreemfs import calls, disks
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError
@@ -151,7 +151,8 @@ class Files(Changing):
         cred = core.cred(call, m.who, m.ino)
         volume = volume_of(m.ino)
         state = core.state
-        total, free = placing.room(core.directory.state.osds.values(), self._beats.silent(), core.volumes[volume].policy.copies)
+        allowed = [record for osd, record in core.directory.state.osds.items() if osd not in core.barred(volume)]
+        total, free = placing.room(allowed, self._beats.silent(), core.volumes[volume].policy.copies)
         rows, files = [(free, total)], [(_FILES_TOTAL - state.usage(volume, None).files, _FILES_TOTAL)]
         for whose in (None, cred.uid):
             limit, used = state.limits(volume, whose), state.usage(volume, whose).grown(m.untold, whose)
@@ -260,8 +261,14 @@ class Files(Changing):
         copies = (wish or policy.copies) if self._core.takes_copies.get(client) else 1
         if copies != policy.copies:
             policy = msgspec.structs.replace(policy, copies=copies)
-        good = [record for record in self._candidates if not self._core.is_shunned(record.node)]
-        return placing.choose(policy, good or self._candidates, near=near, turn=next(self._turns))
+        barred = self._core.barred(volume)
+        allowed = [record for record in self._candidates if record.node not in barred]
+        if barred and not allowed:
+            record = self._core.volumes[volume]
+            reason = f"no machine with room matches {disks.query_of(record, state)!r}, the disks of volume {record.name}"
+            raise FsError(errno.ENOSPC, reason, f"see `xos fs disks {record.name}`")
+        good = [record for record in allowed if not self._core.is_shunned(record.node)]
+        return placing.choose(policy, good or allowed, near=near, turn=next(self._turns))
 
     def link(self, call: ServerCall) -> None:
         """One more name."""

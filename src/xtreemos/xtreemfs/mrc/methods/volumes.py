@@ -13,6 +13,7 @@ import msgspec
 
 from xtreemos.errors import PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.attested import checked_disks
 from xtreemos.names import check_vo
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
@@ -378,6 +379,7 @@ def _policy(fields: dict[str, bool | int | str], osd_count: int) -> VolumePolicy
         policy = msgspec.convert(fields, VolumePolicy)
     except msgspec.ValidationError as error:
         raise UsageError(f"that is no policy: {error}") from error
+    policy = msgspec.structs.replace(policy, disks=checked_disks(policy.disks))
     if "copies" in fields or (policy.width > 1 and osd_count < policy.width * COPIES_OF_NEW):
         return policy
     return msgspec.structs.replace(policy, copies=COPIES_OF_NEW)

@@ -5,6 +5,7 @@ Fullness is the part of what an owner gives that is used. A copy moves only if i
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import Final, NamedTuple
 
 from xtreemos.xtreemfs.model import Layout
@@ -44,7 +45,13 @@ class Balance:
         record = self._records[osd]
         return (self._used[osd] + more_bytes) / (record.used_bytes + record.free_bytes)
 
-    def offer(self, ino: int, layout: Layout, size_bytes: int, spread: str) -> None:
+    def wants(self, layout: Layout, spread: str, barred: Container[str] = ()) -> bool:
+        """Tell whether it could help to move a small file that has these replicas."""
+        held = [osd for replica in layout.replicas for osd in replica.osds]
+        is_movable = len(self.moves) < MOVES_MAX and len(held) == len(layout.replicas) and self._records.keys() >= set(held)
+        return is_movable and any(self._target(source, held, 0, spread, barred) for source in held)
+
+    def offer(self, ino: int, layout: Layout, size_bytes: int, spread: str, barred: Container[str] = ()) -> None:
         """Plan to move a copy of a file that takes so much, if that helps; best not the first one, which is where the file was made.
 
         Striped files stay, and those of whose past only some copies know.
@@ -57,21 +64,21 @@ class Balance:
             return
         held, cost = [replica.osds[0] for replica in layout.replicas], size_bytes * self._planners
         for source in reversed(held) if self._records.keys() >= set(held) else ():
-            if target := self._target(source, held, cost, spread):
+            if target := self._target(source, held, cost, spread, barred):
                 self._used[source] -= cost
                 self._used[target] += cost
                 self._takers.sort(key=self._fullness)
                 self.moves.append(Move(ino, source, target))
                 return
 
-    def _target(self, source: str, held: list[str], cost: int, spread: str) -> str:
-        """Return the emptiest OSD that is empty enough, and as far from the other copies as the source is; "" if there is none."""
+    def _target(self, source: str, held: list[str], cost: int, spread: str, barred: Container[str]) -> str:
+        """Return the emptiest allowed OSD that is empty enough, and as far from the other copies as the source is; "" if there is none."""
         others = [self._records[osd] for osd in held if osd != source]
         for osd in self._takers:
             if self._fullness(source) - self._fullness(osd) <= GAP:
                 break
             record = self._records[osd]
-            fits = osd not in held and self._fullness(osd, cost) <= self._fullness(source, -cost)
+            fits = osd not in held and osd not in barred and self._fullness(osd, cost) <= self._fullness(source, -cost)
             if fits and record in placing.apart([record, self._records[source]], others, spread):
                 return osd
         return ""

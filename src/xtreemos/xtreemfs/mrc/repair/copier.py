@@ -1,7 +1,9 @@
-"""Makes one more copy of one file: an object server pulls it from another, and when nobody has written meanwhile it becomes a current one.
+"""Repairs one file: heals its damaged replicas, makes those that it lacks, and gives up those that have to go.
 
-The server that gets the copy compares what it has, piece by piece, and takes what differs. So a round after the first, or after years, costs little.
-While a small file is copied nobody begins to write it: that takes some hundredths of a second. A large one is copied beside its writers first.
+No replica is given up before those that remain are known to be good: they were just copied, or all their blocks were just checked.
+
+The server that gets a copy compares what it has, piece by piece, and takes what differs. So a round after the first, or after years,
+costs little. While a small file is copied nobody begins to write it. A large one is copied beside its writers first.
 """
 
 from __future__ import annotations
@@ -9,255 +11,305 @@ from __future__ import annotations
 import errno
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
-from enum import Enum
+from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
-from xtreemos.errors import RemoteError, XosError
+from xtreemos.errors import RemoteError, TryLater, XosError
+from xtreemos.fabric.rpc import NoSuchMethod
 from xtreemos.xtreemfs.errors import FsError, errno_of
 from xtreemos.xtreemfs.lease.table_model import Moved
-from xtreemos.xtreemfs.model import Capability, Layout, OsdRecord, Replica, SessionToken, volume_of
+from xtreemos.xtreemfs.model import NUMBER_BITS, Replica, make_ino, volume_of
 from xtreemos.xtreemfs.mrc import placing
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine.model import Inode
+from xtreemos.xtreemfs.mrc.machine import past, placements
+from xtreemos.xtreemfs.mrc.machine.placements import File
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds
 from xtreemos.xtreemfs.mrc.repair.balance import Move
 from xtreemos.xtreemfs.mrc.repair.rounds import Round
+from xtreemos.xtreemfs.mrc.repair.transfers import Copy, Transfers
 from xtreemos.xtreemfs.mrc.repair.wanted import Fleet, Lack, lack_of, wished
-from xtreemos.xtreemfs.protocol import Rights
-from xtreemos.xtreemfs.protocol_repair import COPIER, OsdPull, Pulled
+from xtreemos.xtreemfs.protocol_repair import STEP_BYTES
 
 log = logging.getLogger(__name__)
 
-RIGHTS_S: Final = 600
 HELD_S: Final = 3.0
-"""So long at most a client waits that wants to write a file that is being copied."""
+HELD_S_MAX: Final = 9.0
+"""A client that wants to write a file that is being copied waits HELD_S at most; longer after failed attempts, up to this."""
 HELD_BYTES: Final = 32 << 20
 """Files up to this are copied in one round, in which nobody writes."""
 GIVE_BACK_S: Final = 2.0
 ROUNDS: Final = 4
+TARGETS: Final = 3
+"""So many targets are tried for a replica before the file has to wait."""
+PAST_TRIES: Final = 2
+"""After so many failed attempts, between which damage is healed if it can be, a file gets a replica that lacks a snapshot."""
+_UNFIT: Final = frozenset({errno.EIO, errno.EROFS, errno.ENOSPC})
+"""An object server that answers so cannot heal its replica."""
 
 
-class Done(Enum):
-    """What came of a file."""
+class Busy(TryLater):
+    """A file's users keep it from being repaired just now. Nothing was changed."""
 
-    WELL = "it lacks nothing more that could be done now"
-    LATER = "it is being written, or a server did not answer"
-    STUCK = "no object server has room for it"
+    code = "repair-busy"
 
-
-@dataclass(slots=True)
-class Before:
-    """What the rounds of one file have done so far."""
-
-    failures: int = 0
-    epoch: int = 0
-    """Of the last one that went to its end; 0: none did."""
-    past: dict[int, tuple[int, ...]] = field(default_factory=dict)
-    """Columns -> the snapshots that their copies keep old bytes for."""
+    def __init__(self) -> None:
+        super().__init__("the file is being written, or a kernel reads the replica that has to go")
 
 
 class Copier:
-    """See the module. `fleet` gives the object servers of the moment."""
+    """Repairs files. `fleet` gives the object servers of the moment, as a volume sees them."""
 
-    def __init__(self, core: Core, osds: Osds, fleet: Callable[[], Fleet], left: Callable[[tuple[str, ...]], None]) -> None:
-        """`left`: is told when the copy of a file on these OSDs is current no more."""
-        self._core, self._osds, self._fleet, self._left = core, osds, fleet, left
+    def __init__(self, core: Core, osds: Osds, fleet: Callable[[int], Fleet]) -> None:
+        self._core, self._fleet = core, fleet
+        self._transfers = Transfers(core, osds)
         self._turn = 0
         self.made = 0
         """Copies, so far."""
 
-    async def mend(self, ino: int) -> Done:
-        """Make the copies that a file lacks, and give up those that have to go."""
-        while (found := self._look(ino)) is not None:
-            inode, layout, lack = found
-            if not lack.more:
-                if not await self._give_up(ino, layout, lack):
-                    return Done.LATER
-                continue
-            target = self._target(inode, layout, lack)
-            if target is None:
-                return Done.STUCK
-            if not await self._copy(inode, layout, lack, target):
-                return Done.LATER
-        return Done.WELL
+    def find(self, ino: int) -> File | None:
+        """Return a file of a volume that is served, live or kept by a snapshot."""
+        return placements.find(self._core.journal.store.kv, ino) if volume_of(ino) in self._core.volumes else None
+
+    def lack(self, file: File, unfit: Collection[str] = ()) -> Lack | None:
+        """Return what a file lacks, None if nothing. Replicas on `unfit` servers have to go."""
+        fleet, record = self._fleet(file.inode.volume), self._core.volumes[file.inode.volume]
+        return lack_of(file.layout, wished(file.inode, record.policy), fleet._replace(barred={*fleet.barred, *unfit}))
+
+    async def mend(self, ino: int, damaged: Collection[str] = (), tries: int = 0) -> None:
+        """Repair a file that has damage on the OSDs `damaged`, after `tries` failed attempts. XosError says why that failed."""
+        failures: dict[str, XosError] = {}
+        unfit: set[str] = set()
+        for osd in sorted(damaged):
+            try:
+                await self._heal(ino, osd, is_damaged=True)
+            except XosError as error:
+                failures[osd] = error
+                if isinstance(error, RemoteError) and (error.code == NoSuchMethod.code or errno_of(error) in _UNFIT):
+                    unfit.add(osd)
+        while (file := self.find(ino)) is not None and (lack := self.lack(file, unfit)) is not None:
+            if not file.is_live:
+                self._core.journal.require_newest()
+            try:
+                await (self._add(file, lack, tries) if lack.more else self._give_up(file, lack))
+            except XosError as error:
+                raise next(iter(failures.values()), error) from error
+        for osd, failure in failures.items():
+            if file is not None and any(osd in replica.osds for replica in file.layout.replicas):
+                raise failure
 
     async def move(self, move: Move) -> None:
-        """Move a copy, if the file is still as when that was planned: whole, and used by nobody whom it would disturb."""
-        core = self._core
-        inode, layout = core.state.find_inode(move.ino), core.state.cold(move.ino).layout
-        if inode is None or layout is None or self._look(move.ino) is not None or core.is_shunned(move.target):
+        """Move a copy, if the file is still as when that was planned: whole, and used by nobody whom it would disturb. XosError."""
+        core, file = self._core, self.find(move.ino)
+        if file is None or not file.is_live or self.lack(file) is not None or core.is_shunned(move.target):
             return
-        held = [osd for replica in layout.replicas for osd in replica.osds]
-        is_used = core.leasing.table.is_written(move.ino) or core.read_directly(move.ino, layout)
-        if move.source in held and move.target not in held and not is_used:
-            await self._copy(inode, layout, Lack(len(held), 0, (move.source,)), Replica((move.target,)))
+        held = [osd for replica in file.layout.replicas for osd in replica.osds]
+        is_used = core.leasing.table.is_written(move.ino) or core.read_directly(move.ino, file.layout)
+        if move.source in held and move.target not in {*held, *core.barred(file.inode.volume)} and not is_used:
+            await self._copy(file, Lack(len(held), 0, (move.source,)), Replica((move.target,)), 0)
 
-    def _look(self, ino: int) -> tuple[Inode, Layout, Lack] | None:
-        """Return a file and what it lacks now, None if nothing, or it is gone."""
-        state, record = self._core.state, self._core.volumes.get(volume_of(ino))
-        inode, layout = state.find_inode(ino), state.cold(ino).layout
-        if inode is None or layout is None or record is None:
-            return None
-        lack = lack_of(layout, wished(inode, record.policy), self._fleet())
-        return (inode, layout, lack) if lack is not None else None
+    async def give_up_missing(self, ino: int, osd: str) -> None:
+        """Give up a replica of which a column went with its disk, if there is another. XosError: not now."""
+        file = self.find(ino)
+        gone = next((replica for replica in file.layout.replicas if osd in replica.osds), None) if file is not None else None
+        if file is None or gone is None or len(file.layout.replicas) == 1:
+            return
+        if ino in self._core.rounds or not [replica for replica in self._readable(file) if replica != gone]:
+            raise Busy
+        await self._give_up(file, Lack(len(file.layout.replicas) - 1, 0, gone.osds), is_empty=len(gone.osds) == 1)
 
-    # -- where -----------------------------------------------------------------------------------------------------------
+    def _readable(self, file: File) -> list[Replica]:
+        """Return the replicas that can be read: first those with most snapshots, then those that have not failed lately."""
+        fleet = self._fleet(file.inode.volume)
+        heard = [replica for replica in file.layout.replicas if all(map(fleet.is_heard, replica.osds))]
+        return sorted(heard, key=lambda replica: (replica.past, any(map(self._core.is_shunned, replica.osds))))
 
-    def _target(self, inode: Inode, layout: Layout, lack: Lack) -> Replica | None:
-        """Choose where the copy goes: best where an old one is, of which most may still be right."""
-        core, fleet = self._core, self._fleet()
-        held = {osd for replica in layout.replicas for osd in replica.osds}
-        good = [
-            record for record in placing.candidates(fleet.records.values(), {*fleet.silent, *fleet.lost})
-            if record.node not in held and not core.is_shunned(record.node)
-        ]  # fmt: skip
-        if len(layout.replicas[0].osds) == 1:
-            old = core.state.cold(inode.ino).struck
-            good = [record for record in good if record.node in old] or good
-        others = [fleet.records[osd] for osd in held - set(lack.instead) if osd in fleet.records]
-        self._turn += 1
-        return placing.choose_more(core.volumes[inode.volume].policy, layout, good, others, self._turn)
+    # -- healing ---------------------------------------------------------------------------------------------------------
 
-    def _instead(self, ino: int, layout: Layout, lack: Lack) -> tuple[str, ...]:
-        """Return the OSDs whose copies can go now: none that a kernel reads by itself."""
-        kept = {osd for at in self._core.read_directly(ino, layout) for osd in layout.replicas[at].osds}
-        return tuple(osd for osd in lack.instead if osd not in kept)
+    async def _heal(self, ino: int, osd: str, *, is_damaged: bool = False) -> None:
+        """Have all blocks of a file on one OSD checked, and the damaged ones replaced. XosError: some are not good afterwards."""
+        if (file := self.find(ino)) is None:
+            return
+        for replica in (replica for replica in file.layout.replicas if osd in replica.osds):
+            sources, column = [other for other in self._readable(file) if other != replica], replica.osds.index(osd)
+            if is_damaged and not sources:
+                raise FsError(errno.EIO, f"the replica on {osd} is damaged, and no other one is reachable")
+            is_written = self._core.leasing.table.is_written(ino)
+            found = await self._transfers.heal(file, replica, column, sources)
+            if found.bad and is_written:  # beside a writer only blocks that fit their checksums were taken
+                await self._ask_back(ino, ())
+                found = await self._transfers.heal(file, replica, column, sources)
+            if found.bad:
+                raise FsError(errno.EIO, f"{found.bad} damaged blocks on {osd} cannot be healed: {found.reason}")
 
-    async def give_up_damaged(self, ino: int, osd: str) -> bool:
-        """Strike out a copy with damaged blocks, if there is another: then it is made anew of that. Return whether nothing more can be done."""
-        layout = self._core.state.cold(ino).layout
-        if layout is None or self._core.state.find_inode(ino) is None or not any(osd in replica.osds for replica in layout.replicas):
-            return True
-        others = [replica for replica in layout.replicas if osd not in replica.osds]
-        if not others:
-            return True
-        if ino in self._core.rounds or not all(map(self._fleet().is_heard, others[0].osds)):
-            return False
-        instead = tuple(one for replica in layout.replicas if osd in replica.osds for one in replica.osds)
-        return await self._give_up(ino, layout, Lack(len(others), 0, instead))
+    async def _verify(self, file: File, staying: Iterable[Replica]) -> None:
+        """Make sure that these replicas are good. An OSD of an older version cannot check one file: it must know of no damage."""
+        for osd in (osd for replica in staying for osd in replica.osds):
+            try:
+                await self._heal(file.inode.ino, osd)
+            except RemoteError as error:
+                record = self._core.directory.state.osds.get(osd)
+                if error.code != NoSuchMethod.code or record is None or record.damaged_blocks:
+                    raise
 
-    # -- getting it ------------------------------------------------------------------------------------------------------
+    # -- giving a replica up ---------------------------------------------------------------------------------------------
 
-    async def _give_up(self, ino: int, layout: Layout, lack: Lack) -> bool:
-        """There are enough copies without those that have to go. Return whether they are current no more."""
-        core = self._core
-        await self._ask_back(ino, lack)
-        instead = self._instead(ino, layout, lack)
-        if core.leasing.table.is_written(ino) or not instead or core.state.cold(ino).layout != layout:
-            return False
-        core.execute(do.Strike(instead, (ino,)))
-        self._left(instead)
-        core.leasing.feed(Moved((ino,)))
-        await core.leasing.ordered(None)
-        return True
+    def _instead(self, file: File, lack: Lack, new: tuple[Replica, ...] = ()) -> tuple[str, ...]:
+        """Return the OSDs whose replicas can go now: none that a kernel reads by itself, or that alone has a snapshot."""
+        replicas, readable = file.layout.replicas, self._readable(file)
+        kept = [replicas[at] for at in self._core.read_directly(file.inode.ino, file.layout)]
+        staying = [*new, *(replica for replica in replicas if not set(replica.osds) & set(lack.instead))]
+        oldest = min((replica.past for replica in staying), default=0)
+        kept += [replica for replica in readable if self._has_snapshot(file, replica.past, oldest)]
+        return tuple(osd for osd in lack.instead if not any(osd in replica.osds for replica in kept))
 
-    async def _ask_back(self, ino: int, lack: Lack) -> None:
+    def _has_snapshot(self, file: File, after: int, until: int) -> bool:
+        """Tell whether a snapshot with a number in this range has the file."""
+        kv, volume, ino = self._core.journal.store.kv, file.inode.volume, file.inode.ino
+        numbers = (row.number for row in past.of_volume(kv, volume) if after < row.number <= until and not row.going)
+        return any(past.has(kv, number, ino) for number in numbers)
+
+    async def _give_up(self, file: File, lack: Lack, *, is_empty: bool = False) -> None:
+        """Give up replicas that are not needed; `is_empty`: they have nothing to lose. XosError: not now."""
+        core, ino = self._core, file.inode.ino
+        if not is_empty:
+            await self._verify(file, [replica for replica in file.layout.replicas if not set(replica.osds) & set(lack.instead)])
+        await self._ask_back(ino, lack.instead)
+        if core.leasing.table.is_written(ino) or (now := self.find(ino)) is None or now.layout != file.layout:
+            raise Busy
+        if not (instead := lack.instead if is_empty and not core.read_directly(ino, file.layout) else self._instead(now, lack)):
+            if core.read_directly(ino, file.layout):
+                raise Busy
+            raise FsError(errno.EIO, f"only the replica on {' '.join(lack.instead)} has the file as a snapshot shows it")
+        core.execute(do.Strike(instead, (ino,)) if now.is_live else do.ReplaceKept(ino, file.layout.version, (), 0, instead))
+        await self._announce(ino)
+
+    async def _ask_back(self, ino: int, going: Collection[str]) -> None:
         """Recall a file from its writer. A writer that is away keeps it, unless its machine seems to be lost with a copy."""
         core, table = self._core, self._core.leasing.table
         if table.is_written(ino):
-            await core.leasing.withdraw([ino], GIVE_BACK_S, needed=bool(set(lack.instead) & set(self._fleet().lost)))
+            await core.leasing.withdraw([ino], GIVE_BACK_S, needed=bool(set(going) & set(self._fleet(volume_of(ino)).lost)))
         writers = core.state.writers_of(ino)
         if writers and not table.is_written(ino) and core.state.find_inode(ino) is not None:
-            # At once: after a restart of ours a client that writes no more would be in the way of those who read, and of what they are about to write.
+            # At once: after a restart of ours a client that writes no more would be in the way of readers, and of their next writes.
             core.execute(do.WritersDone(tuple((ino, client) for client in writers)))
 
-    async def _copy(self, inode: Inode, layout: Layout, lack: Lack, target: Replica) -> bool:
-        """Copy it until nobody has written meanwhile; return whether there is one copy more."""
-        ino, is_small, took_s = inode.ino, inode.size <= HELD_BYTES, HELD_S
-        sources, before = self._sources(layout), Before()
+    async def _announce(self, ino: int) -> None:
+        """Tell the readers of a file, and those of its snapshots, that its layout has changed; return when that is durable."""
+        record = self._core.volumes.get(volume_of(ino))
+        shown = (make_ino(row.id, ino & (1 << NUMBER_BITS) - 1) for row in (record.snapshots if record else ()))
+        self._core.leasing.feed(Moved((ino, *shown)))
+        await self._core.leasing.ordered(None)
+
+    # -- making a replica ------------------------------------------------------------------------------------------------
+
+    async def _add(self, file: File, lack: Lack, tries: int) -> None:
+        """Make one more replica, on the first of some targets that takes it. XosError: none did."""
+        failure: XosError = FsError(errno.ENOSPC, "no object server that the volume allows has room for another replica")
+        tried: set[str] = set()
+        for _attempt in range(TARGETS):
+            if (target := self._target(file, lack, tried)) is None:
+                break
+            try:
+                await self._copy(file, lack, target, tries)
+            except Busy:
+                raise
+            except XosError as error:
+                log.info("inode %x cannot be copied to %s yet: %s", file.inode.ino, " ".join(target.osds), error.line())
+                failure = error
+                tried.add(target.osds[self._turn % len(target.osds)])
+            else:
+                return
+        raise failure
+
+    def _target(self, file: File, lack: Lack, tried: Collection[str]) -> Replica | None:
+        """Choose where the copy goes: best where an old one is, of which most may still be right."""
+        core, ino, layout = self._core, file.inode.ino, file.layout
+        if (record := core.volumes.get(file.inode.volume)) is None:
+            return None
+        fleet, held = self._fleet(record.id), {osd for replica in layout.replicas for osd in replica.osds}
+        excluded = {*fleet.silent, *fleet.lost, *fleet.barred, *held, *tried, *core.state.garbage(ino)}
+        good = [one for one in placing.candidates(fleet.records.values(), excluded) if not core.is_shunned(one.node)]
+        if len(layout.replicas[0].osds) == 1:
+            old = core.state.cold(ino).struck
+            good = [one for one in good if one.node in old] or good
+        others = [fleet.records[osd] for osd in held - set(lack.instead) if osd in fleet.records]
+        self._turn += 1
+        return placing.choose_more(record.policy, layout, good, others, self._turn)
+
+    async def _copy(self, file: File, lack: Lack, target: Replica, tries: int) -> None:
+        """Copy a file to one target, from each source in turn until that succeeds. XosError."""
+        core, sources, throttle = self._core, self._readable(file), self._transfers.throttle
+        record = core.volumes[file.inode.volume]
+        may_lose_past = tries >= PAST_TRIES and bool(lack.more) and len(sources) < wished(file.inode, record.policy)
+        estimate = min(file.inode.size, file.inode.blocks * 512, STEP_BYTES)
+        await throttle.wait(estimate)
+        try:
+            for at in range(len(sources)):
+                copy = Copy(file, (*sources[at:], *sources[:at]), target, may_lose_past)
+                try:
+                    await self._rounds(copy, lack, min(HELD_S_MAX, HELD_S * (1 + tries)))
+                except XosError as error:
+                    is_silent = not isinstance(error, RemoteError | FsError | Busy)
+                    if is_silent:
+                        core.shun(target.osds)
+                    elif errno_of(error) in {errno.ETIMEDOUT, errno.EHOSTUNREACH}:
+                        core.shun(sources[at].osds)
+                    if is_silent or isinstance(error, Busy) or at == len(sources) - 1:
+                        if not is_silent and self._is_stray(copy):
+                            await self._transfers.discard(copy)
+                        raise
+                else:
+                    return
+            raise FsError(errno.EIO, "no replica of the file is reachable")
+        finally:
+            throttle.charge(-estimate)
+
+    def _is_stray(self, copy: Copy) -> bool:
+        """Tell whether nothing records the bytes on the target of a failed copy, so that nothing else would ever remove them."""
+        ino = copy.file.inode.ino
+        file = self.find(ino)
+        held = {osd for replica in file.layout.replicas for osd in replica.osds} if file is not None else set()
+        return not any(osd in held or self._core.state.is_struck(osd, ino) for osd in copy.target.osds)
+
+    async def _rounds(self, copy: Copy, lack: Lack, held_s: float) -> None:
+        """Copy until nobody has written meanwhile, and record the new replica. Busy, or XosError of an object server."""
+        core, ino, took_s = self._core, copy.file.inode.ino, held_s
         for number in range(ROUNDS):
-            is_last = is_small or took_s < HELD_S
-            found = self._core.rounds.begin(ino, HELD_S if is_last else 0.0)
-            began_s = time.monotonic()
+            is_last = copy.file.inode.size <= HELD_BYTES or took_s < held_s or number == ROUNDS - 1
+            found, began_s = core.rounds.begin(ino, held_s if is_last else 0.0), time.monotonic()
             try:
                 if is_last or number:
-                    await self._ask_back(ino, lack)
-                is_alone = not self._core.leasing.table.is_written(ino)
+                    await self._ask_back(ino, lack.instead)
+                is_alone = not core.leasing.table.is_written(ino)
                 if is_last and not is_alone:
-                    return False
+                    raise Busy
                 found.start(is_alone=is_alone)
-                past = await self._pull(inode, layout, sources[before.failures % len(sources)], target, before)
-                if self._note(ino, layout, lack, target, past, found):
-                    await self._core.leasing.ordered(None)
-                    return True
-            except XosError as error:
-                if not isinstance(error, RemoteError):
-                    self._core.shun(target.osds)  # it does not answer
-                elif errno_of(error) in {errno.ETIMEDOUT, errno.EHOSTUNREACH}:
-                    self._core.shun(sources[before.failures % len(sources)].osds)
-                before = Before(before.failures + 1)
-                log.info("inode %x cannot be copied to %s yet: %s", ino, " ".join(target.osds), error.line())
-                if before.failures >= len(sources):  # else it may be the other one's fault
-                    return False
+                await self._transfers.pull(copy, is_alone=is_alone, is_held=is_last)
+                if self._note(copy, lack, found):
+                    self.made += 1
+                    await self._announce(ino)
+                    return
             finally:
-                self._core.rounds.end(ino, found)
+                core.rounds.end(ino, found)
             took_s = time.monotonic() - began_s
-        return False
+        raise Busy
 
-    def _sources(self, layout: Layout) -> Sequence[Replica]:
-        fleet = self._fleet()
-        heard = [replica for replica in layout.replicas if all(map(fleet.is_heard, replica.osds))]
-        return sorted(heard, key=lambda replica: any(map(self._core.is_shunned, replica.osds)))
+    def _note(self, copy: Copy, lack: Lack, found: Round) -> bool:
+        """Let the new copy be a current one, unless the file was written. Nothing else happens between the look and the change.
 
-    async def _pull(self, inode: Inode, layout: Layout, source: Replica, target: Replica, before: Before) -> int:
-        """Have a copy made of another, with its past; return up to which snapshot only older copies know what the file was. XosError."""
-        past, epoch = source.past, self._core.leasing.new_epoch()
-        await self._core.leasing.ordered(None)  # what the epoch is larger than
-
-        async def make(column: int, snapshot: int = 0, keep: int = 0, since: int = 0) -> Pulled:
-            at = 0
-            here = target.osds[column]
-            while True:
-                rights = self._rights(inode, layout, here)
-                found = await self._osds.pull(here, OsdPull(
-                    source.osds[column], rights, inode.ino, column, layout.version + 1, epoch, at, inode.size > 0, snapshot, keep, since,
-                ))  # fmt: skip
-                if found.at <= 0:
-                    return found
-                at = found.at
-
-        for column in range(len(target.osds)):
-            found = await make(column, keep=max(before.past.get(column, ()), default=0), since=before.epoch)
-            if found.at == 0:
-                keep = 0
-                for number in found.past:
-                    await make(column, snapshot=number, keep=keep)
-                    keep = number
-                before.past[column] = found.past
-                found = await make(column, keep=keep)
-            past = max(past, *({*found.past} - {*before.past.get(column, ())}), 0)
-        before.epoch = epoch
-        return past
-
-    def _rights(self, inode: Inode, layout: Layout, node: str) -> Rights:
-        """Return what an OSD shows to another one to read a file."""
-        core, now_s = self._core, int(self._core.directory.now())
-        osds: Mapping[str, OsdRecord] = core.directory.state.osds
-        capability = Capability(
-            vo=core.vo, mrc=core.group, client=COPIER, node=node, ino=inode.ino, mode="r", epoch=0, layout_version=layout.version,
-            quota_bytes=0, expires_at=now_s + RIGHTS_S, since=placing.columns_since(layout, inode, now_s, osds),
-        )  # fmt: skip
-        session = SessionToken(core.vo, core.group, COPIER, node, (now_s + RIGHTS_S) * 1000)
-        return Rights(core.signer.capability(capability), core.signer.session(session))
-
-    def _note(self, ino: int, layout: Layout, lack: Lack, target: Replica, past: int, found: Round) -> bool:
-        """Let the new copy be a current one, if the file is what it was. Nothing else happens between the look and the change."""
-        core = self._core
-        if not found.is_still or core.leasing.table.is_written(ino) or core.state.cold(ino).layout != layout:
+        Raises:
+            Busy: the layout or the allowed disks have changed, or the copy lacks a snapshot that it has to have.
+        """
+        core, ino, layout, osds = self._core, copy.file.inode.ino, copy.file.layout, copy.target.osds
+        if (now := self.find(ino)) is None or now.layout != layout or core.barred(now.inode.volume) & set(osds):
+            raise Busy
+        if not found.is_still or core.leasing.table.is_written(ino):
             return False
-        if past and not lack.more:  # it only moves: that is not worth what snapshots have of it
-            return False
-        instead = self._instead(ino, layout, lack)
-        try:
-            made = core.execute(do.Copied(ino, layout.version, target.osds, past, instead), volume_of(ino))
-        except FsError as error:
-            log.info("a copy of inode %x is not noted: %s", ino, error.line())
-            return False
-        if made is not None:
-            self.made += 1
-            self._left(instead)
-        core.leasing.feed(Moved((ino,)))
-        return made is not None
+        if not copy.may_lose_past and self._has_snapshot(now, min(source.past for source in copy.sources), copy.past):
+            raise Busy
+        instead = self._instead(now, lack, (Replica(osds, past=copy.past),))
+        command = do.Copied if now.is_live else do.ReplaceKept
+        if core.execute(command(ino, layout.version, osds, copy.past, instead), volume_of(ino)) is None:
+            raise Busy
+        return True

@@ -1,6 +1,6 @@
-"""Looks for files that lack copies, and has them made, a few at a time; when none lacks any, copies move to emptier servers.
+"""Finds the files that need repair and has them repaired, a few at a time; when none does, copies move to emptier servers.
 
-One per MRC; whatever it knows it finds again after a start.
+One per MRC; whatever it knows it finds again after a start. It judges the placements of the index, and never walks all files.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from typing import Final
 
 from xtreemos.errors import XosError
@@ -16,38 +16,44 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.directory import State
-from xtreemos.xtreemfs.model import Layout, volume_of
+from xtreemos.xtreemfs.model import Layout, VolumeRecord, volume_of
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import schema
+from xtreemos.xtreemfs.mrc.machine import placements
+from xtreemos.xtreemfs.mrc.machine.placements import Placement
 from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.osds import Osds, Patience
 from xtreemos.xtreemfs.mrc.placing import Beats
+from xtreemos.xtreemfs.mrc.repair.backlog import Backlog
 from xtreemos.xtreemfs.mrc.repair.balance import Balance, Move
-from xtreemos.xtreemfs.mrc.repair.copier import Copier, Done
+from xtreemos.xtreemfs.mrc.repair.copier import Busy, Copier
+from xtreemos.xtreemfs.mrc.repair.damaged import Damaged
 from xtreemos.xtreemfs.mrc.repair.missing import Missing
-from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, Fleet, Row, Wanted, is_alone, lack_of, wished
+from xtreemos.xtreemfs.mrc.repair.survey import Survey
+from xtreemos.xtreemfs.mrc.repair.wanted import FILE_COST_BYTES, Fleet, Row, Wanted, wished
 from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 
 log = logging.getLogger(__name__)
 
 LOST_S: Final = 300.0
-"""An object server that was silent for so long may never come back: its files get other copies. Files that were written meanwhile get them at once."""
+"""An object server that was silent for so long may never come back: its files get other copies. Written files get them at once."""
 TICK_S: Final = 1.0
 AT_ONCE: Final = 8
 """Files that are copied at the same time."""
+WINDOW: Final = 1024
+"""Files that are read from the index ahead of their repair."""
+SURVEY_S: Final = 30.0
+"""While nothing lacks a replica and no machine changes, the placements are judged so often."""
+SURVEY_REST: Final = 10
+QUICK_SURVEY_S: Final = 0.05
+"""A survey that took longer is used again for SURVEY_REST times its duration."""
 LOOK_S: Final = 300.0
-LOOK_PART: Final = 100
-"""All files are looked at after so many seconds, or so many times what that takes."""
-LEAVING_LOOK_S: Final = 10.0
-"""The same while an object server is being emptied: a caller that waits for that wants to know."""
-REST_PART: Final = 10
-"""When there is another object server, or one less, they are looked at sooner."""
+"""Copies that went with their disks, and moves for balance, are looked for so often, and when the machines change."""
+BALANCE_FILES: Final = 100_000
+"""One plan for balance looks at so many files at most."""
 STEP: Final = 128
 REST: Final = 4
 """So much longer than a step of that lasts others are served."""
 EMPTY_BATCH: Final = 128
-LATER_S: Final = 5.0
-LATER_S_MAX: Final = 600.0
 SETTLED_S: Final = 600.0
 """A file that was changed within so long is not moved for balance."""
 MOVED_S: Final = 60.0
@@ -55,41 +61,36 @@ MOVED_S: Final = 60.0
 
 
 class Repairing:
-    """See the module."""
+    """The repair of all files of one metadata server."""
 
     def __init__(self, core: Core, osds: Osds) -> None:
         self._core, self._osds = core, osds
         self._beats = Beats()
-        self._copier = Copier(core, osds, self._fleet_now, self._note_left)
+        self._copier = Copier(core, osds, self.fleet)
         self._wanted = Wanted()
+        self.backlog = Backlog(lambda placement, after, limit: placements.files(core.journal.store.kv, placement, after, limit))
+        self.damaged = Damaged(osds, self._is_at)
         self._running: dict[int, Row] = {}
-        """Files that are being copied."""
-        self._later: dict[int, tuple[float, float]] = {}
-        """Files that could not be copied -> when they are looked at again, and how long that was after the last time."""
-        self._stuck: dict[int, Row] = {}
-        """Files for which no object server has room."""
-        self._alone = 0
-        """Files whose other copies were silent at the last look."""
+        """Files that are being repaired."""
+        self._survey, self._surveying = Survey(), asyncio.Lock()
+        self._leaving: dict[str, int] = {}
+        """OSDs that were being emptied at the last survey -> how many files were there."""
+        self._survey_at_s = self._survey_good_until_s = 0.0
         self._moves: list[Move] = []
         """For balance, one at a time; the next one last."""
         self._is_moving = False
         self._moved = 0
         """The file that moves just now."""
-        self._leaving: dict[str, int] = {}
-        """OSDs that are being emptied -> how many files are there still."""
-        self._damage: dict[str, int] = {}
-        """OSD -> how many damaged blocks it had when all was done that could be."""
-        self._looked: tuple[object, ...] = ()
-        """What the last look at all files has found them by."""
+        self._known: tuple[object, ...] = ()
+        """The machines and policies at the last turn."""
+        self._barred: dict[int, frozenset[str]] = {}
         self._look_at_s = 0.0
         self._looking = False
-        self._rest_until_s = 0.0
         self._missing = Missing(osds)
         self._tasks = Tasks()
         self._patience = Patience()
         self._emptying: set[str] = set()
-        self._mending: set[str] = set()
-        self._done_bytes = 0
+        self._done_bytes = self._done_files = 0
         self._began_s = 0.0
         core.directory.on_change(self._note_beats)
 
@@ -103,12 +104,14 @@ class Repairing:
         if state.osds:
             self._beats.note(state.osds.values(), time.monotonic())
 
-    def _note_left(self, osds: tuple[str, ...]) -> None:
-        for osd in self._leaving.keys() & set(osds):
-            self._leaving[osd] = max(0, self._leaving[osd] - 1)
+    def fleet(self, volume: int = 0) -> Fleet:
+        """Return the object servers as they are now, with those that a volume does not allow."""
+        core = self._core
+        return Fleet(core.directory.state.osds, self._beats.silent(), self._beats.silent(LOST_S), core.barred(volume))
 
-    def _fleet_now(self) -> Fleet:
-        return Fleet(self._core.directory.state.osds, self._beats.silent(), self._beats.silent(LOST_S))
+    def _is_at(self, ino: int, osd: str) -> bool:
+        file = self._copier.find(ino)
+        return file is not None and any(osd in replica.osds for replica in file.layout.replicas)
 
     # -- the clock -------------------------------------------------------------------------------------------------------
 
@@ -128,57 +131,161 @@ class Repairing:
             await self._tasks.close()
 
     def _turn(self) -> None:
-        fleet, now_s = self._fleet_now(), time.monotonic()
-        known = (
-            frozenset(fleet.silent), frozenset(fleet.lost), frozenset((osd, record.since) for osd, record in fleet.records.items() if fleet.counts(osd)),
-            frozenset(osd for osd, record in fleet.records.items() if fleet.is_heard(osd) and record.has_room),
-            tuple((volume.id, volume.policy.copies) for volume in self._core.volumes.values()),
-        )  # fmt: skip
-        if not self._looking and now_s >= (self._look_at_s if known == self._looked else self._rest_until_s):
-            if known != self._looked:
-                self._later.clear()
-            self._looking, self._looked = True, known
+        fleet, now_s = self.fleet(), time.monotonic()
+        self._notice_changes(fleet)
+        struck = self._core.rounds.take_struck()
+        if not self._surveying.locked() and (struck or self._survey.lacking or now_s >= self._survey_at_s):
+            self._tasks.start(self._plan(), "survey of replicas")
+        if not self._looking and now_s >= self._look_at_s:
+            self._looking, self._look_at_s = True, now_s + LOOK_S
             self._tasks.start(self._look(), "look for missing copies")
-        for ino in self._core.rounds.take_struck():
-            self._judge(ino, fleet)
-        for ino in [ino for ino, (at_s, _wait_s) in self._later.items() if at_s <= now_s and ino not in self._running]:
-            self._judge(ino, fleet)
+        for ino in (*struck, *self.backlog.due(now_s), *self.damaged.take_news()):
+            self._judge(ino)
         self._start()
         if self._moves and not self._is_moving:
             self._is_moving = True
             self._tasks.start(self._move_all(), "moves for balance")
-        for osd in fleet.records:
+        for osd, record in fleet.records.items():
             if fleet.is_heard(osd) and osd not in self._emptying and self._patience.ready(osd, now_s):
                 self._empty(osd)
-            if fleet.is_heard(osd) and fleet.records[osd].damaged_blocks != self._damage.get(osd, 0) and osd not in self._mending:
-                self._mending.add(osd)
-                self._tasks.start(self._mend_damage(osd, fleet.records[osd].damaged_blocks), f"damage on {osd}")
+            if fleet.is_heard(osd) and self.damaged.is_due(record, now_s):
+                self._tasks.start(self.damaged.ask(record), f"damage on {osd}")
+
+    def _notice_changes(self, fleet: Fleet) -> None:
+        """Plan anew when the machines or a volume's policy have changed."""
+        core = self._core
+        barred = {volume: core.barred(volume) for volume in core.volumes}
+        known = (
+            frozenset(fleet.silent),
+            frozenset(fleet.lost),
+            frozenset((osd, record.since) for osd, record in fleet.records.items() if fleet.counts(osd)),
+            frozenset(osd for osd, record in fleet.records.items() if fleet.is_heard(osd) and record.has_room),
+            tuple((volume.id, volume.policy.copies, barred[volume.id]) for volume in core.volumes.values()),
+        )
+        if known == self._known:
+            return
+        for volume, osds in barred.items():
+            if volume in self._barred and osds - self._barred[volume]:
+                self._tasks.start(core.recall_places(volume), f"recalling the places of volume {volume}")
+        self._known, self._barred, self._wanted = known, barred, Wanted()
+        self._survey_at_s = self._look_at_s = 0.0
+        self.backlog.hurry()
+        self.damaged.repeat()
+
+    # -- which files -----------------------------------------------------------------------------------------------------
+
+    async def placements(self) -> AsyncIterator[tuple[Placement, VolumeRecord]]:
+        """Yield the placements of all volumes that are served; others are served meanwhile."""
+        for count, placement in enumerate(placements.scan(self._core.journal.store.kv), 1):
+            if (record := self._core.volumes.get(placement.volume)) is not None:
+                yield placement, record
+            if count % STEP == 0:
+                await asyncio.sleep(0)
+
+    async def survey(self) -> Survey:
+        """Return what the files lack now; in a store with very many placements, what they lacked a moment ago."""
+        async with self._surveying:
+            began_s, core, found, fleet = time.monotonic(), self._core, Survey(), self.fleet()
+            if began_s < self._survey_good_until_s:
+                return self._survey
+            self._survey_at_s = began_s + SURVEY_S
+            shunned = {osd for osd in fleet.records if core.is_shunned(osd)}
+            async for placement, record in self.placements():
+                found.note(
+                    placement, placement.wish or record.policy.copies, fleet._replace(barred=core.barred(record.id)), shunned
+                )
+            if found.lacking and not self._survey.lacking:
+                log.info("%d files lack copies, %d of them have one left", found.lacking, found.one_left)
+            self._survey, self._leaving = found, {osd: found.at[osd] for osd, record in fleet.records.items() if record.leaving}
+            if (took_s := time.monotonic() - began_s) > QUICK_SURVEY_S and found.files > WINDOW:
+                self._survey_good_until_s = time.monotonic() + SURVEY_REST * took_s
+            return found
+
+    async def _plan(self) -> None:
+        self.backlog.plan((await self.survey()).work, time.monotonic())
+        self._start()
+
+    def _judge(self, ino: int) -> None:
+        """Put a file on the list if it needs repair."""
+        if ino in self._running or ino == self._moved:
+            self._core.rounds.lost((ino,))  # it is judged when that is over
+            return
+        file = self._copier.find(ino)
+        lack, is_damaged = self._copier.lack(file) if file is not None else None, bool(self.damaged.at(ino))
+        if file is None or (lack is None and not is_damaged):
+            self.backlog.forget(ino)
+        elif not self.backlog.is_waiting(ino, time.monotonic()):
+            self._wanted.note(Row(1 if lack is None or is_damaged else lack.left, file.inode.size, ino))
 
     def _start(self) -> None:
+        if len(self._wanted) < WINDOW // 2:
+            for ino in self.backlog.take(STEP, time.monotonic()):
+                self._judge(ino)
         while len(self._running) < AT_ONCE and (row := self._wanted.take()) is not None:
             if not self._began_s:
-                self._began_s, self._done_bytes = time.monotonic(), 0
+                self._began_s, self._done_bytes, self._done_files = time.monotonic(), 0, 0
             self._running[row.ino] = row
-            self._stuck.pop(row.ino, None)
             self._tasks.start(self._mend(row), f"copy of {row.ino:x}")
         if not self._running:
             self._began_s = 0.0
 
     async def _mend(self, row: Row) -> None:
-        ino, done = row.ino, Done.LATER
+        ino, damaged = row.ino, self.damaged.at(row.ino)
         try:
-            done = await self._copier.mend(ino)
+            await self._copier.mend(ino, damaged, self.backlog.tries(ino))
+        except XosError as error:
+            was_failing = ino in self.backlog.retries and self.backlog.retries[ino].is_failing
+            self.backlog.failed(ino, error.message, time.monotonic(), is_busy=isinstance(error, Busy))
+            if not was_failing:
+                log.info("inode %x cannot be repaired yet: %s", ino, error.line())
+        else:
+            self.backlog.forget(ino)
+            self.damaged.healed(ino, damaged)
         finally:
             del self._running[ino]
             self._done_bytes += row.size + FILE_COST_BYTES
-            if done is Done.WELL:
-                self._later.pop(ino, None)
-            else:
-                if done is Done.STUCK:  # the only server that could take it may just have been silent
-                    self._stuck[ino] = row
-                wait_s = min(LATER_S_MAX, 2 * self._later.get(ino, (0.0, LATER_S / 2))[1])
-                self._later[ino] = time.monotonic() + wait_s, wait_s
+            self._done_files += 1
         self._start()
+
+    # -- lost disks and balance ------------------------------------------------------------------------------------------
+
+    async def _look(self) -> None:
+        """Look at the files that may have lost a copy with a disk, and at those that could move to emptier servers."""
+        core, fleet, count, offered = self._core, self.fleet(), 0, 0
+        balance, self._moves = Balance(fleet, len(core.directory.state.mrcs)), []
+        settled_ns, step_s = time.time_ns() - int(SETTLED_S * 1e9), time.monotonic()
+        try:
+            async for placement, record in self.placements():
+                spread, barred = record.policy.spread, core.barred(record.id)
+                may_lack = self._missing.may_lack(placement.osds, record.created_at, fleet)
+                for ino in placements.all_files(core.journal.store.kv, placement):
+                    may_move = offered < BALANCE_FILES and balance.wants(placement.layout, spread, barred)
+                    if not (may_lack or may_move):
+                        break
+                    if (file := self._copier.find(ino)) is not None:
+                        self._missing.note(file.inode, file.layout, fleet)
+                        if may_move and file.is_live and file.inode.ctime_ns < settled_ns:
+                            balance.offer(ino, file.layout, file.inode.blocks * 512, spread, barred)
+                    count, offered = count + 1, offered + may_move
+                    if count % STEP == 0:
+                        await asyncio.sleep(REST * (time.monotonic() - step_s))
+                        await self._give_up_missing(fleet)
+                        step_s = time.monotonic()
+            await self._give_up_missing(fleet, all_told=True)
+        finally:
+            self._looking = False
+        self._moves = balance.moves[::-1]
+
+    async def _give_up_missing(self, fleet: Fleet, *, all_told: bool = False) -> None:
+        """Strike out copies that are gone with their disks."""
+        for osd, ino in await self._missing.ask(fleet, all_told=all_told):
+            try:
+                await self._copier.give_up_missing(ino, osd)
+            except XosError as error:
+                log.info("the lost replica of inode %x on %s is not given up yet: %s", ino, osd, error.line())
+                self._missing.again(osd)
+                self._look_at_s = min(self._look_at_s, time.monotonic() + MOVED_S)
+            self._survey_at_s = 0.0
 
     async def _move_all(self) -> None:
         """Move copies as long as nothing lacks one, with a rest after each."""
@@ -188,6 +295,8 @@ class Repairing:
                 self._moved = move.ino
                 try:
                     await self._copier.move(move)
+                except XosError as error:
+                    log.info("inode %x is not moved to %s: %s", move.ino, move.target, error.line())
                 finally:
                     self._moved = 0
                 if not self._moves:
@@ -195,85 +304,6 @@ class Repairing:
                 await asyncio.sleep(REST * (time.monotonic() - began_s))
         finally:
             self._is_moving = False
-
-    # -- which files -----------------------------------------------------------------------------------------------------
-
-    async def _look(self) -> None:
-        """Look at all files of all volumes, some at a time."""
-        began_s, fleet, count, alone = time.monotonic(), self._fleet_now(), 0, 0
-        self._look_at_s = began_s + LOOK_S
-        self._stuck.clear()
-        self._wanted.count_anew()
-        step_s = began_s
-        leaving = {osd: 0 for osd, record in fleet.records.items() if record.leaving}
-        balance, self._moves = Balance(fleet, len(self._core.directory.state.mrcs)), []
-        settled_ns = time.time_ns() - int(SETTLED_S * 1e9)
-        try:
-            for volume in list(self._core.volumes.values()):
-                for ino in self._files(volume.id):
-                    layout, inode = self._core.state.cold(ino).layout, self._core.state.find_inode(ino)
-                    if layout is not None and inode is not None:
-                        for osd in leaving.keys() & {osd for replica in layout.replicas for osd in replica.osds}:
-                            leaving[osd] += 1
-                        self._missing.note(inode, layout, fleet)
-                        self._judge(ino, fleet)
-                        alone += is_alone(layout, wished(inode, volume.policy), fleet)
-                        if inode.ctime_ns < settled_ns:
-                            balance.offer(ino, layout, inode.blocks * 512, volume.policy.spread)
-                    count += 1
-                    if count % STEP == 0:
-                        await asyncio.sleep(REST * (time.monotonic() - step_s))
-                        await self._give_up_missing(fleet)
-                        step_s = time.monotonic()
-            await self._give_up_missing(fleet, all_told=True)
-        finally:
-            self._looking = False
-        self._leaving, self._moves, self._alone = leaving, balance.moves[::-1], alone
-        took_s = time.monotonic() - began_s
-        self._look_at_s = time.monotonic() + max(LEAVING_LOOK_S if any(leaving.values()) else LOOK_S, LOOK_PART * took_s)
-        self._rest_until_s = time.monotonic() + REST_PART * took_s
-        if self._wanted:
-            log.info("%d files lack copies, %d of them have one left", len(self._wanted), self._wanted.one_left())
-
-    async def _give_up_missing(self, fleet: Fleet, *, all_told: bool = False) -> None:
-        """Strike out copies that are gone with their disks."""
-        for osd, ino in await self._missing.ask(fleet, all_told=all_told):
-            if not await self._copier.give_up_damaged(ino, osd):
-                self._missing.again(osd)
-
-    def _files(self, volume: int) -> Iterator[int]:
-        return (schema.ino_of(key) for key, _value in self._core.state.scan_all(*schema.volume_range(schema.COLD, volume)))
-
-    def _judge(self, ino: int, fleet: Fleet) -> None:
-        """Put a file on the list if it lacks a copy."""
-        state, record = self._core.state, self._core.volumes.get(volume_of(ino))
-        layout = state.cold(ino).layout
-        if ino in self._running:
-            return
-        if ino == self._moved:
-            self._core.rounds.lost((ino,))  # it is judged when that is over
-            return
-        inode, lack = state.find_inode(ino), None
-        if inode is not None and layout is not None and record is not None:
-            lack = lack_of(layout, wished(inode, record.policy), fleet)
-        if inode is None or lack is None:
-            self._later.pop(ino, None)
-            self._stuck.pop(ino, None)
-        elif self._later.get(ino, (0.0, 0.0))[0] <= time.monotonic():
-            self._stuck.pop(ino, None)
-            self._wanted.note(Row(lack.left, inode.size, ino))
-
-    async def _mend_damage(self, osd: str, blocks: int) -> None:
-        """Have copies with damaged blocks made anew, where there are others."""
-        try:
-            rows = await self._osds.damaged(osd)
-            inos = {row.ino for row in rows if row.kind == "damaged" and volume_of(row.ino) in self._core.volumes}
-            if all([await self._copier.give_up_damaged(ino, osd) for ino in inos]):
-                self._damage[osd] = blocks
-        except XosError as error:
-            log.info("what is damaged on %s is not known: %s", osd, error.line())
-        finally:
-            self._mending.discard(osd)
 
     # -- old copies ------------------------------------------------------------------------------------------------------
 
@@ -290,7 +320,12 @@ class Repairing:
                 after, files = rows[-1][0], []
                 for ino, row in rows:
                     layout = self._core.state.cold(ino).layout
-                    if layout is not None and ino not in self._running and ino != self._moved and not self._may_return(ino, layout, osd):
+                    if (
+                        layout is not None
+                        and ino not in self._running
+                        and ino != self._moved
+                        and not self._may_return(ino, layout, osd)
+                    ):
                         files.append((ino, row.width, layout.version))
                 if files:
                     await self._core.leasing.ordered(None)
@@ -308,7 +343,7 @@ class Repairing:
 
     def _may_return(self, ino: int, layout: Layout, osd: str) -> bool:
         """Whether a file lacks a copy, so that the old one there may become one again."""
-        record, inode, fleet = self._core.volumes.get(volume_of(ino)), self._core.state.find_inode(ino), self._fleet_now()
+        record, inode, fleet = self._core.volumes.get(volume_of(ino)), self._core.state.find_inode(ino), self.fleet(volume_of(ino))
         if record is None or inode is None:
             return True
         good = [replica for replica in layout.replicas if all(map(fleet.counts, replica.osds))]
@@ -316,13 +351,32 @@ class Repairing:
 
     # -- what people see -------------------------------------------------------------------------------------------------
 
-    async def _repairs(self, call: ServerCall) -> Lacking:
-        message_of(call.params, Repairs)
-        waiting, beside = len(self._wanted) + len(self._running), (*self._running.values(), *self._stuck.values())
-        left_s = -1 if waiting or self._later else 0
+    async def lacking(self) -> Lacking:
+        """Return how far repair is."""
+        survey, failing = await self.survey(), self.backlog.failing()
+        waiting = survey.lacking - survey.stuck
+        left_s = -1 if waiting else 0
         if waiting and self._began_s and self._done_bytes:
+            known = len(self._wanted) + len(self._running)
             cost = self._wanted.cost_bytes() + sum(row.size + FILE_COST_BYTES for row in self._running.values())
+            cost += max(0, waiting - known) * (cost + self._done_bytes) // (known + self._done_files)
             left_s = 1 + int(cost * (time.monotonic() - self._began_s) / self._done_bytes)
-        one_left = self._wanted.one_left() + sum(row.left <= 1 for row in beside)
-        stuck = len(self._stuck)
-        return Lacking(one_left, waiting + stuck, stuck, self._copier.made, left_s, tuple(self._leaving.items()), len(self._moves), self._alone)
+        return Lacking(
+            one_left=survey.one_left,
+            lacking=survey.lacking,
+            stuck=survey.stuck,
+            copied=self._copier.made,
+            left_s=left_s,
+            leaving=tuple(self._leaving.items()),
+            moving=len(self._moves),
+            alone=survey.alone,
+            failing=sum(map(self._lacks, failing)),
+        )
+
+    def _lacks(self, ino: int) -> bool:
+        return (file := self._copier.find(ino)) is not None and self._copier.lack(file) is not None
+
+    async def _repairs(self, call: ServerCall) -> Lacking:
+        """For every node of the VO: the answer has counts only."""
+        message_of(call.params, Repairs)
+        return await self.lacking()

@@ -6,6 +6,7 @@ The directory says since when a server's disks are what they are. It is asked on
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from typing import Final
 
 from xtreemos.errors import XosError
@@ -32,6 +33,15 @@ class Missing:
         self._unsure: set[str] = set()
         """OSDs of which not all is known this time."""
 
+    def may_lack(self, osds: Iterable[str], made_s: int, fleet: Fleet) -> bool:
+        """Tell whether files on these OSDs, in a volume that was made at `made_s`, may have to be asked for now."""
+        records = (record for osd in osds if (record := fleet.records.get(osd)) is not None)
+        doubted = {
+            record.node for record in records if self._sure.get(record.node) != record.since and is_before(made_s, record.since)
+        }
+        self._unsure |= {osd for osd in doubted if not fleet.is_heard(osd)}
+        return any(map(fleet.is_heard, doubted))
+
     def note(self, inode: Inode, layout: Layout, fleet: Fleet) -> None:
         """Look at a file: it may have to be asked for."""
         made_s = inode.btime_ns // 10**9
@@ -50,7 +60,9 @@ class Missing:
             try:
                 while rows and fleet.is_heard(osd):
                     told = await self._osds.fence(osd, tuple(rows[:BATCH]))
-                    found += [(osd, row.ino) for row, column in zip(rows, told, strict=False) if not column.length]
+                    if empty := [row.ino for row, column in zip(rows, told, strict=False) if not column.length]:
+                        damaged = {row.ino for row in await self._osds.damaged(osd) if row.kind == "damaged"}
+                        found += [(osd, ino) for ino in empty if ino not in damaged]  # a damaged column is healed in its place
                     del rows[: len(told)]
             except XosError as error:
                 log.info("whether %s has all its copies is not known yet: %s", osd, error.line())

@@ -67,6 +67,6 @@ class Rounds:
         return found
 
     def lost(self, inos: Iterable[int]) -> None:
-        """These files may lack a copy. What does not fit here is found by the next look at all files."""
+        """These files may lack a copy. What does not fit here is found by the next survey of the index."""
         if len(self.struck) < STRUCK_MAX:
             self.struck.update(inos)

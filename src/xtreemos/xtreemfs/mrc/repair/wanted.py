@@ -1,6 +1,6 @@
 """Which files lack copies, and which of them come first. Pure.
 
-Nothing of this is stored. A file's layout says where its copies are, its volume how many it should have, and the directory which object servers there are.
+No list of them is stored. A file's layout says where its copies are, its volume how many it should have, and the directory which object servers there are.
 So a server that starts anew finds the same list by looking, and a machine that never comes back asks nothing of anybody.
 """
 
@@ -15,7 +15,7 @@ from xtreemos.xtreemfs.model import COPIES_MAX, Layout, OsdRecord, VolumePolicy
 from xtreemos.xtreemfs.mrc.machine.model import Inode
 
 FILES_MAX: Final = 100_000
-"""In memory; the next look finds the others."""
+"""In memory; the passes over the index find the others."""
 FILE_COST_BYTES: Final = 512 << 10
 """To make a copy of an empty file takes as long as so many bytes."""
 
@@ -27,19 +27,21 @@ class Fleet(NamedTuple):
     silent: Collection[str] = ()
     lost: Collection[str] = ()
     """Silent for so long that their machines may never come back."""
+    barred: Collection[str] = ()
+    """Those that the volume in question does not allow."""
 
     def counts(self, osd: str) -> bool:
-        """Whether a copy there is one: it is there, or may be again soon."""
+        """Whether a copy there is one: it is allowed, and it is there or may be again soon."""
         record = self.records.get(osd)
-        return record is not None and osd not in self.lost and not record.leaving
+        return record is not None and osd not in self.lost and not record.leaving and osd not in self.barred
 
     def is_heard(self, osd: str) -> bool:
         """Whether a copy there can be read."""
         return osd in self.records and osd not in self.silent and osd not in self.lost
 
     def copies_max(self, width: int) -> int:
-        """Return how many copies a file of so many columns can have when all machines are on that stay in the VO."""
-        return max(1, sum(not record.leaving for record in self.records.values()) // width)
+        """Return how many copies a file of so many columns can have when all allowed machines are on that stay in the VO."""
+        return max(1, sum(not record.leaving and osd not in self.barred for osd, record in self.records.items()) // width)
 
 
 class Lack(NamedTuple):
@@ -94,21 +96,13 @@ class Wanted:
     _rows: dict[int, Row] = field(default_factory=dict)
     _heap: list[Row] = field(default_factory=list)
     """The same, the first one first; also what does not hold any more."""
-    beyond: int = 0
-    """Files that did not fit."""
-
-    def count_anew(self) -> None:
-        """All files are looked at again: those that did not fit will be noted once more."""
-        self.beyond = 0
 
     def __len__(self) -> int:
-        return len(self._rows) + self.beyond
+        return len(self._rows)
 
     def note(self, row: Row) -> None:
         """A file lacks a copy; said again, this holds."""
-        if row.ino not in self._rows and len(self._rows) >= FILES_MAX:
-            self.beyond += 1
-        elif self._rows.get(row.ino) != row:
+        if (row.ino in self._rows or len(self._rows) < FILES_MAX) and self._rows.get(row.ino) != row:
             self._rows[row.ino] = row
             heapq.heappush(self._heap, row)
 
@@ -119,10 +113,6 @@ class Wanted:
             if self._rows.get(row.ino) == row:
                 return self._rows.pop(row.ino)
         return None
-
-    def one_left(self) -> int:
-        """Return how many have one copy left that should have more."""
-        return sum(row.left <= 1 for row in self._rows.values())
 
     def cost_bytes(self) -> int:
         """Return how much work they are, all together."""

@@ -65,6 +65,6 @@ def test_files_with_fewest_copies_come_first_then_small_ones():
                 taken = wanted.take()
                 assert taken == min(rows.values())
                 del rows[taken.ino]
-        assert (len(wanted), wanted.one_left()) == (len(rows), sum(row.left == 1 for row in rows.values()))
+        assert len(wanted) == len(rows)
         assert list(itertools.takewhile(bool, iter(wanted.take, None))) == sorted(rows.values())
         assert wanted.take() is None

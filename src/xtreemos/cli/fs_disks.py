@@ -1,0 +1,85 @@
+"""`xos fs disks`: which machines may store the files of a volume."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Annotated, Any, Final
+
+import typer
+
+from xtreemos.cli import context
+from xtreemos.cli import fs_text as text
+from xtreemos.cli.fs_options import Json, Vo, ask
+from xtreemos.errors import UsageError
+
+app = typer.Typer()
+
+HELP: Final = "Only machines that match may store its files: a query about node, core, site, owner and labels, such as 'site==s1'."
+
+
+@app.command()
+def disks(
+    volume: Annotated[str | None, typer.Argument(metavar="[VOLUME]", help="Name or path of a volume.")] = None,
+    query: Annotated[
+        str | None,
+        typer.Argument(metavar="[QUERY]", help=f"Set it. {HELP} `any` allows all machines; `default` removes the query."),
+    ] = None,
+    homes: Annotated[
+        str | None,
+        typer.Option(metavar="QUERY", help="Set the VO's default for homes and checkpoints (administrators); `any` removes it."),
+    ] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set (its owner or an administrator) which machines may store the files of a volume.
+
+    New files obey a change at once. Existing files and snapshots move in the background. Without VOLUME it shows the VO's default for homes.
+    """
+
+    async def work() -> None:
+        if volume is None:
+            default = (await storage_settings(vo, {} if homes is None else {"home_disks": checked(homes)}))["home_disks"]
+            words = f"machines with {default}" if default not in ("", "any") else "any machine"
+            text.show({"home_disks": default}, as_json, f"by default, homes and checkpoints may be stored on {words}")
+            return
+        if homes is not None:
+            raise UsageError("--homes sets the default of the VO, and takes no volume")
+        found = await ask(vo, "disks", name=volume, **({} if query is None else {"disks": checked(query)}))
+        text.show(found, as_json, describe(found))
+        for line in warnings(found):
+            text.note(line)
+
+    context.run(work())
+
+
+def checked(query: str) -> str:
+    """Return a query as the servers take it. UsageError: it is empty or malformed, or names what the VO does not attest."""
+    from xtreemos.foundation.attested import checked_disks
+
+    if not query.strip():
+        raise UsageError("the query for disks is empty", "write `any` to allow all machines")
+    return "" if query.strip() == "default" else checked_disks(query)
+
+
+def describe(found: Mapping[str, Any]) -> str:
+    """Return the answer of the mount's `disks` for people."""
+    if not found["disks"]:
+        return f"volume {found['volume']} may be stored on any machine"
+    whose = " (the VO's default)" if found["is_default"] else ""
+    return f"volume {found['volume']} may be stored on machines with {found['disks']}{whose}: {', '.join(found['nodes']) or 'none'}"
+
+
+def warnings(found: Mapping[str, Any]) -> list[str]:
+    """Return what the owner of a volume has to know about too few allowed machines."""
+    if found["disks"] and not found["with_room"]:
+        then = "new files fail with 'No space left on device', and existing files stay where they are"
+        return [f"no machine with {found['disks']} is up and has room: {then}"]
+    if found["disks"] and len(found["nodes"]) < found["copies"]:
+        return [f"too few machines match for {found['copies']} replicas: files have {len(found['nodes'])}"]
+    return []
+
+
+async def storage_settings(vo: str | None, changes: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the VO's settings for files, after these changes."""
+    method = "set_storage" if changes else "storage"
+    return dict(await context.agent_call("cda", {"method": method, "params": dict(changes)}, vo=vo))

@@ -1,0 +1,109 @@
+"""The health of a VO's files: one report for `xos fs health` and for `/metrics`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+from xtreemos.xtreemfs.directory import State
+from xtreemos.xtreemfs.model import OsdRecord
+from xtreemos.xtreemfs.protocol_health import REASONS_MAX, FileCounts, Health
+
+ANSWER_S: Final = 3.0
+"""A metadata server that takes longer to give its counts is reported as silent."""
+NEARLY_FULL: Final = 0.9
+SCRUB_LATE_S: Final = 14 * 86_400
+"""A scrub begins a week after the last one, and takes half a week at most."""
+_FILE_PROBLEMS: Final = {
+    "unreachable": "no reachable replica",
+    "short": "too few reachable replicas",
+    "damaged": "a damaged replica",
+    "outside": "a replica outside the disks of the volume",
+    "stuck": "no allowed machine with room for another replica",
+    "failing": "a repair that keeps failing",
+}
+
+
+class Disk(msgspec.Struct, frozen=True, kw_only=True):
+    """One object server. None stands for a figure that its version does not report."""
+
+    node: str
+    state: str
+    total_bytes: int
+    free_bytes: int
+    damaged_blocks: int
+    snapshot_bytes: int | None
+    """Old blocks of overwritten files."""
+    scrubbed_at: int | None
+    """Seconds since 1970; 0 if no scrub has ended."""
+    unscrubbed_s: int | None
+    """Time since the last scrub, or since the server's store was made."""
+
+
+class Report(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that monitoring needs. The files are healthy if there are no `problems`."""
+
+    problems: tuple[str, ...]
+    files: FileCounts
+    snapshot_bytes: int
+    """Disk space that only snapshots hold: removed files and old blocks, in all replicas."""
+    volumes_without_backup: int
+    oldest_backup_s: int | None
+    """Of all volumes that have a complete backup, the largest age of the newest one; None if no volume has one."""
+    reasons: tuple[str, ...]
+    disks: tuple[Disk, ...]
+    silent: tuple[str, ...]
+    """Metadata servers that gave no answer: their files are not counted."""
+    paths: tuple[tuple[str, str], ...]
+
+
+def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
+    """Combine the directory's records with the answers of the metadata servers."""
+    rows = list(answers.values())
+    files = FileCounts(**{name: sum(getattr(row.files, name) for row in rows) for name in FileCounts.__struct_fields__})
+    disks = tuple(_disk(state.osds[node], now_s) for node in sorted(state.osds))
+    silent = tuple(sorted(state.mrcs.keys() - answers.keys()))
+    problems = [f"the metadata server of {mrc} does not report: its files are not counted" for mrc in silent]
+    for name, words in _FILE_PROBLEMS.items():
+        if count := getattr(files, name):
+            problems.append(f"{count:,} {'file has' if count == 1 else 'files have'} {words}")
+    backups = [record.backed_up_at for record in state.volumes.values() if not record.removed]
+    return Report(
+        problems=(*problems, *(line for disk in disks for line in _disk_problems(disk))),
+        files=files,
+        snapshot_bytes=sum(row.removed_bytes for row in rows) + sum(disk.snapshot_bytes or 0 for disk in disks),
+        volumes_without_backup=backups.count(0),
+        oldest_backup_s=max((max(0, int(now_s) - at) for at in backups if at), default=None),
+        reasons=tuple(reason for row in rows for reason in row.reasons)[:REASONS_MAX],
+        disks=disks,
+        silent=silent,
+        paths=tuple(sorted(path for row in rows for path in row.paths)),
+    )
+
+
+def _disk(record: OsdRecord, now_s: float) -> Disk:
+    says = record.scrubbed_at >= 0
+    return Disk(
+        node=record.node,
+        state=record.state_at(now_s),
+        total_bytes=record.total_bytes,
+        free_bytes=record.free_bytes,
+        damaged_blocks=record.damaged_blocks,
+        snapshot_bytes=record.snapshot_bytes if record.snapshot_bytes >= 0 else None,
+        scrubbed_at=record.scrubbed_at if says else None,
+        unscrubbed_s=max(0, int(now_s) - max(record.scrubbed_at, record.since)) if says else None,
+    )
+
+
+def _disk_problems(disk: Disk) -> list[str]:
+    """Return what is wrong with an object server. One that is down or leaving matters by its files alone."""
+    if disk.state in {"silent", "away", "leaving"}:
+        return []
+    found = [f"a disk of {disk.node} is failing or missing"] if disk.state == "failing" else []
+    if disk.free_bytes < (1 - NEARLY_FULL) * disk.total_bytes:
+        found.append(f"the disks of {disk.node} are {100 - 100 * disk.free_bytes // disk.total_bytes}% full")
+    if (disk.unscrubbed_s or 0) > SCRUB_LATE_S:
+        found.append(f"no scrub of {disk.node} has ended in the last {SCRUB_LATE_S // 86_400} days")
+    return found

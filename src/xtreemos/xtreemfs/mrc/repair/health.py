@@ -1,0 +1,71 @@
+"""`mrc.health`: how many files of this metadata server need attention, and on request which."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Container
+
+from xtreemos.errors import PermissionRefused
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.xtreemfs.calls import message_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, volume_of
+from xtreemos.xtreemfs.mrc.machine import placements
+from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.repair.driver import Repairing
+from xtreemos.xtreemfs.mrc.repair.paths import paths_of
+from xtreemos.xtreemfs.mrc.repair.survey import trouble_of
+from xtreemos.xtreemfs.protocol_health import REASONS_MAX, AskHealth, FileCounts, Health
+from xtreemos.xtreemfs.protocol_repair import NAMED_MAX
+
+
+class Reporting:
+    """Serves `mrc.health` from what repair knows."""
+
+    def __init__(self, core: Core, repairing: Repairing) -> None:
+        self._core, self._repairing = core, repairing
+
+    def handlers(self) -> dict[str, Handler]:
+        """Return method -> handler."""
+        return {"mrc.health": self._health}
+
+    async def _health(self, call: ServerCall) -> Health:
+        """For every node of the VO; paths for a member, see `AskHealth`."""
+        core, repairing, m = self._core, self._repairing, message_of(call.params, AskHealth)
+        paths: list[tuple[str, str]] = []
+        if m.paths:
+            actor = core.actors.get(call.peer, m.who)
+            if not actor.user or actor.guest_of:
+                raise PermissionRefused("paths are shown to members of the VO only", "log in first")
+            scope = None if actor.is_admin else core.actors.scope(call.peer, actor)
+            shown = (record for record in core.volumes.values() if actor.is_admin or record.owner == actor.user)
+            paths = await self._paths({record.id for record in shown if scope is None or record.name in scope})
+        survey, failing = await repairing.survey(), repairing.backlog.failing()
+        files = FileCounts(
+            all=survey.files,
+            unreachable=survey.unreachable,
+            short=survey.short,
+            damaged=len(repairing.damaged.files()),
+            outside=survey.outside,
+            stuck=survey.stuck,
+            failing=len(failing),
+        )
+        reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
+        found = Health(files=files, removed_bytes=min(survey.removed_bytes, FILE_BYTES_MAX), reasons=reasons, paths=tuple(paths))
+        return await core.leasing.ordered(found, call)
+
+    async def _paths(self, volumes: Container[int]) -> list[tuple[str, str]]:
+        """Return files of these volumes with what is wrong with them; failing and damaged files have priority."""
+        core, repairing, kv = self._core, self._repairing, self._core.journal.store.kv
+        known = dict.fromkeys(repairing.damaged.files(), "a replica is damaged")
+        known |= {ino: f"repair fails: {reason}" for ino, reason in repairing.backlog.failing().items()}
+        troubles = dict(itertools.islice((row for row in known.items() if volume_of(row[0]) in volumes), NAMED_MAX))
+        async for placement, record in repairing.placements():
+            if record.id in volumes and len(troubles) < NAMED_MAX:
+                words = trouble_of(placement.layout, placement.wish or record.policy.copies, repairing.fleet(record.id))
+                for ino in placements.files(kv, placement, 0, NAMED_MAX - len(troubles)) if words else ():
+                    troubles.setdefault(ino, words)
+        found = []
+        for volume, inos in itertools.groupby(sorted(troubles), volume_of):
+            if (held := core.volumes.get(volume)) is not None:
+                found += [(path, troubles[ino]) for ino, path in (await paths_of(kv, held, set(inos), NAMED_MAX)).items()]
+        return found

@@ -1,0 +1,139 @@
+"""The orders to object servers that move the bytes of one file: copying a replica, and healing one in place."""
+
+from __future__ import annotations
+
+import errno
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from xtreemos.errors import RemoteError, XosError
+from xtreemos.xtreemfs.errors import errno_of
+from xtreemos.xtreemfs.model import Capability, Replica, SessionToken
+from xtreemos.xtreemfs.mrc import placing
+from xtreemos.xtreemfs.mrc.machine.placements import File
+from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.osds import Osds
+from xtreemos.xtreemfs.mrc.repair.throttle import Throttle
+from xtreemos.xtreemfs.protocol import Rights
+from xtreemos.xtreemfs.protocol_repair import COPIER, Healed, OsdHeal, OsdPull, Pulled
+
+log = logging.getLogger(__name__)
+
+RIGHTS_S: Final = 600
+
+
+@dataclass(slots=True)
+class Copy:
+    """One new replica, and what the rounds of its copying have done so far."""
+
+    file: File
+    sources: Sequence[Replica]
+    """The first one is copied; the others supply the blocks that it cannot read."""
+    target: Replica
+    may_lose_past: bool
+    """The file is short of replicas, so a replica without a damaged snapshot is better than none."""
+    epoch: int = 0
+    """Of the last round that went to its end; 0: none did."""
+    layers: dict[int, tuple[int, ...]] = field(default_factory=dict)
+    """Columns -> the snapshots that their copies keep old bytes for."""
+    past: int = 0
+    """See `Replica.past`."""
+
+
+class Transfers:
+    """Sends the orders, within the VO's limit for the bandwidth of repair. The metadata servers share that limit equally."""
+
+    def __init__(self, core: Core, osds: Osds) -> None:
+        self._core, self._osds = core, osds
+        self.throttle = Throttle(lambda: core.directory.state.storage.repair_bytes_s / max(1, len(core.directory.state.mrcs)))
+
+    async def pull(self, copy: Copy, *, is_alone: bool, is_held: bool) -> None:
+        """Make one round of a copy, with its snapshots. `is_alone`: nobody writes the file; `is_held`: writers wait. XosError."""
+        epoch = self._core.leasing.new_epoch()
+        await self._core.leasing.ordered(None)  # what the epoch is larger than
+        file, (source, *rest) = copy.file, copy.sources
+        others = [replica for replica in rest if replica.past <= source.past]
+
+        async def make(column: int, snapshot: int = 0, keep: int = 0, since: int = 0) -> Pulled:
+            here, at = copy.target.osds[column], 0
+            # Beside a writer the replicas differ for moments, and only the first source notes what has changed since this round.
+            more = tuple(replica.osds[column] for replica in others) if is_alone or snapshot else ()
+            while True:
+                order = OsdPull(
+                    source.osds[column], self._rights(file, here), file.inode.ino, column, file.layout.version + 1, epoch
+                )
+                fields = {"at": at, "make": file.inode.size > 0, "snapshot": snapshot, "keep": keep, "since": since, "others": more}
+                found = await self._osds.pull(here, msgspec.structs.replace(order, revive=not file.is_live, **fields))
+                self.throttle.charge(found.sent)
+                if found.at <= 0:
+                    return found
+                at = found.at
+                if not is_held:
+                    await self.throttle.wait()
+
+        for column in range(len(copy.target.osds)):
+            found = await make(column, keep=max(copy.layers.get(column, ()), default=0), since=copy.epoch)
+            if found.at == 0:
+                keep = 0
+                for number in found.past:
+                    try:
+                        await make(column, snapshot=number, keep=keep)
+                    except RemoteError as error:
+                        if errno_of(error) != errno.EIO or not copy.may_lose_past:
+                            raise
+                        log.info("a new replica of inode %x lacks a damaged snapshot: %s", file.inode.ino, error.line())
+                        copy.past = max(copy.past, number)
+                    keep = number
+                copy.layers[column] = found.past
+                found = await make(column, keep=keep)
+            copy.past = max(copy.past, source.past, *({*found.past} - {*copy.layers.get(column, ())}))
+        copy.epoch = epoch
+
+    async def heal(self, file: File, replica: Replica, column: int, sources: Sequence[Replica]) -> Healed:
+        """Have one column of a replica checked and healed; return the last answer. XosError."""
+        core, ino, here = self._core, file.inode.ino, replica.osds[column]
+        epoch = 0 if core.leasing.table.is_written(ino) else core.leasing.new_epoch()
+        await core.leasing.ordered(None)
+        record = core.volumes.get(file.inode.volume)
+        snapshots = tuple(row.number for row in (record.snapshots if record else ()) if row.number > replica.past)
+        rows, found = tuple((source.osds[column], source.past) for source in sources), Healed(0, 0, 0, 0)
+        while found.layer >= 0:
+            order = OsdHeal(rows, self._rights(file, here), ino, column, file.layout.version, epoch, snapshots)
+            step = await self._osds.heal(here, msgspec.structs.replace(order, layer=found.layer, at=found.at, bad=found.bad))
+            found = msgspec.structs.replace(step, reason=found.reason or step.reason)
+            if step.sent:
+                self.throttle.charge(step.sent)
+                await self.throttle.wait()
+        return found
+
+    async def discard(self, copy: Copy) -> None:
+        """Remove what a failed copy has left on its target, as far as the target answers."""
+        file = copy.file
+        for osd in copy.target.osds:
+            try:
+                await self._osds.empty(osd, ((file.inode.ino, len(copy.target.osds), file.layout.version + 1),))
+            except XosError as error:
+                log.info("a part of a replica of inode %x may be left on %s: %s", file.inode.ino, osd, error.line())
+
+    def _rights(self, file: File, node: str) -> Rights:
+        """Return what an OSD shows to another one to read a file."""
+        core, now_s = self._core, int(self._core.directory.now())
+        capability = Capability(
+            vo=core.vo,
+            mrc=core.group,
+            client=COPIER,
+            node=node,
+            ino=file.inode.ino,
+            mode="r",
+            epoch=0,
+            layout_version=file.layout.version,
+            quota_bytes=0,
+            expires_at=now_s + RIGHTS_S,
+            since=placing.columns_since(file.layout, file.inode, now_s, core.directory.state.osds),
+        )
+        session = SessionToken(core.vo, core.group, COPIER, node, (now_s + RIGHTS_S) * 1000)
+        return Rights(core.signer.capability(capability), core.signer.session(session))

@@ -1,0 +1,48 @@
+"""Messages about the health of files. Wire shapes only."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from xtreemos.xtreemfs.protocol import Message, Who
+
+REASONS_MAX: Final = 5
+
+
+class AskHealth(Message, frozen=True, array_like=True):
+    """`mrc.health` -> `Health`. Every node may ask for the counts. `paths` are given to an administrator for all volumes, and to another member for the member's own."""
+
+    who: Who
+    paths: bool = False
+
+
+class FileCounts(msgspec.Struct, frozen=True, kw_only=True):
+    """Numbers of files, including removed files that a snapshot has."""
+
+    all: int = 0
+    unreachable: int = 0
+    """No replica is on a machine that is up."""
+    short: int = 0
+    """Fewer replicas are reachable than the file should have and the allowed machines could hold."""
+    damaged: int = 0
+    """A replica has blocks that fail their checksums."""
+    outside: int = 0
+    """A replica is on a machine that the volume's `--disks` excludes."""
+    stuck: int = 0
+    """No allowed machine has room for a replica that is needed."""
+    failing: int = 0
+    """Repair was tried several times and has failed."""
+
+
+class Health(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer of one metadata server."""
+
+    files: FileCounts = FileCounts()
+    removed_bytes: int = 0
+    """Disk space of all replicas of removed files that only snapshots have."""
+    reasons: tuple[str, ...] = ()
+    """Why repairs fail, REASONS_MAX at most."""
+    paths: tuple[tuple[str, str], ...] = ()
+    """Rows (VOLUME/FOLDER/NAME, what is wrong with the file), `protocol_repair.NAMED_MAX` at most."""

@@ -1,0 +1,111 @@
+"""Which machines a volume allows, and what counts as a problem of a VO's files."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from xtreemos.cli import fs_health
+from xtreemos.foundation.attested import Attested
+from xtreemos.node import metrics
+from xtreemos.vo.model import StorageSettings
+from xtreemos.xtreemfs import disks, health
+from xtreemos.xtreemfs.directory import State
+from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.protocol_health import FileCounts, Health
+
+NOW = 2_000_000_000
+OSDS = {
+    "a": OsdRecord(node="a", address="", core=True, attested=Attested(site="s1", owner="uni", labels=("audited",))),
+    "b": OsdRecord(node="b", address="", attested=Attested(site="s2")),
+    "c": OsdRecord(node="c", address="", site="s1", owner="uni"),
+}
+
+
+@pytest.mark.parametrize(
+    ("query", "barred"),
+    [
+        ("", ""),
+        ("site==s1", "bc"),
+        ("site!=s1", "ac"),
+        ("owner==uni", "bc"),
+        ("labels==audited", "bc"),
+        ("core", "bc"),
+        ("node==c", "ab"),
+        ("cpus>1", "abc"),
+        ("site==", "abc"),
+    ],
+)
+def test_disks_are_judged_by_attested_values_and_a_query_that_cannot_be_judged_allows_none(query, barred):
+    assert disks.barred(query, OSDS) == set(barred)
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "own", "query"),
+    [
+        ("home-alice", "home", "", "site==s1"),
+        ("checkpoints-alice", "shared", "", "site==s1"),
+        ("home-alice", "home", "core", "core"),
+        ("home-alice", "home", "any", ""),
+        ("data", "shared", "", ""),
+    ],
+)
+def test_homes_and_checkpoints_without_a_query_follow_the_default_of_the_vo(name, kind, own, query):
+    volume = VolumeRecord(name=name, id=1, mrc="a", owner="alice", kind=kind, policy=VolumePolicy(disks=own))
+    assert disks.query_of(volume, State(storage=StorageSettings(home_disks="site==s1"))) == query
+
+
+def report(answers, **changes):
+    osd = OsdRecord(node="a", address="", total_bytes=1 << 40, free_bytes=1 << 39, beat_at=NOW, since=NOW - 99, scrubbed_at=0)
+    mrcs = {"a": MrcRecord(node="a", address="", keys=())}
+    return health.report(State(mrcs=mrcs, osds={"a": msgspec.structs.replace(osd, **changes)}), answers, NOW)
+
+
+@pytest.mark.parametrize(
+    ("changes", "problems"),
+    [
+        ({}, ()),
+        ({"free_bytes": 1 << 36}, ("the disks of a are 94% full",)),
+        ({"state": "failing"}, ("a disk of a is failing or missing",)),
+        ({"since": 1}, ("no scrub of a has ended in the last 14 days",)),
+        ({"since": 1, "scrubbed_at": NOW - 86_400}, ()),
+        ({"since": 1, "scrubbed_at": -1}, ()),
+        ({"since": 1, "beat_at": 0}, ()),
+    ],
+)
+def test_problems_of_disks(changes, problems):
+    assert report({"a": Health()}, **changes).problems == problems
+
+
+def test_the_age_of_backups_is_that_of_the_least_recent_volume():
+    times = {"a": NOW - 10, "b": NOW - 500, "c": 0}
+    volumes = {name: VolumeRecord(name=name, id=1, mrc="a", owner="alice", backed_up_at=at) for name, at in times.items()}
+    found = health.report(State(volumes=volumes), {}, NOW)
+    assert (found.oldest_backup_s, found.volumes_without_backup) == (500, 1)
+
+
+def test_a_silent_metadata_server_is_a_problem():
+    assert report({}).problems == ("the metadata server of a does not report: its files are not counted",)
+
+
+def test_the_screen_and_the_metrics_have_the_same_figures():
+    found = report({"a": Health(files=FileCounts(all=1200, short=2, failing=1), removed_bytes=1 << 20, reasons=("a reason",))})
+    assert fs_health.screen(found, with_paths=False).splitlines()[:5] == [
+        "2 problems:",
+        "  2 files have too few reachable replicas",
+        "  1 file has a repair that keeps failing",
+        "repairs fail with:",
+        "  a reason",
+    ]
+    text = metrics.exposition(metrics.file_samples("n1", "demo", found))
+    assert 'xos_fs_troubled_files{node="n1",vo="demo",trouble="short"} 2\n' in text
+    assert 'xos_fs_problems{node="n1",vo="demo"} 2\n' in text
+    assert 'xos_fs_up{node="n1",vo="demo"} 0\n' in metrics.exposition(metrics.file_samples("n1", "demo", None))
+
+
+def test_the_example_alert_rules_name_figures_that_exist():
+    page = (Path(__file__).parents[3] / "docs/run/storage.md").read_text()
+    assert set() < set(re.findall(r"xos_fs_\w+", page)) <= metrics.FAMILIES.keys()
