@@ -21,6 +21,7 @@ from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
+from xtreemos.node import start
 from xtreemos.node.address import moving, reaching
 from xtreemos.node.address.calling import Calling
 from xtreemos.node.address.moving import Moving
@@ -174,6 +175,7 @@ class Admin:
             raise UsageError(f"VO {vo} exists already", "see `xos vo list`")
         attested = checked(msgspec.convert(call.params.get("attested", {}), Attested))
         founding = found_vo(vo, int(time.time()), fabric_ca=node.grid.fabric_ca_pem)
+        start.check_no_namesake(node.paths, vo, founding.secrets.root_sha256)
         folder = node.vo_folder(vo)
         save(folder, founding.secrets)
         root = save(folder, founding.root)

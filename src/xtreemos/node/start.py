@@ -40,11 +40,12 @@ from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_j
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
-from xtreemos.node.vo.runtime import operator_jwt, save_credential
+from xtreemos.node.vo.runtime import load_credential, operator_jwt, save_credential
 from xtreemos.vo.client import CdaClient, Issued, fetch_trust
 from xtreemos.vo.document import Trust
+from xtreemos.vo.errors import BadKeyFile
 from xtreemos.vo.founding import GridSecrets, VoSecrets, found_grid, has_grid_keys, issue_server, load_grid, new_server_key, save
-from xtreemos.vo.grid import GridFile, VoEntry, save_grid, with_entry
+from xtreemos.vo.grid import ONE_PER_NAME, GridFile, VoEntry, check_name_free, check_root, save_grid, with_entry
 from xtreemos.vo.grid import load_grid as load_grid_file
 from xtreemos.vo.tokens import Token, parse_token, sign_consent
 
@@ -299,6 +300,7 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     check_node(name)
     if token.kind != "join":
         raise UsageError("this token invites a person", f"accept it with: xos vo accept {'TOKEN'}")
+    check_no_namesake(paths, token.vo, token.ca)
     if is_node(paths):
         config = load_node(paths)
         if config.name != name and name != socket.gethostname().partition(".")[0].lower():
@@ -320,6 +322,15 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
         say("the grid has three core nodes now; step 1 of 2: their servers start anew, as one cluster")
     asyncio.run(tell_joined(paths, token.vo, core=placed or grows))
     return {**status, "core": status["core"] or grows, "joined": token.vo}
+
+
+def check_no_namesake(paths: NodePaths, vo: str, root_sha256: bytes) -> None:
+    """Raise OtherVo if this machine knows or serves a VO of that name with another root. Call it before anything is written or spent."""
+    if paths.grid_json.exists():
+        check_name_free(load_grid_file(paths.dir), vo, root_sha256)
+    if is_node(paths) and vo in load_node(paths).vos:  # the grid file may have been lost
+        with contextlib.suppress(BadKeyFile):  # damaged credentials are replaced by joining again
+            check_root(vo, load_credential(paths.private / "vo" / vo).trust.root_sha256, root_sha256, ONE_PER_NAME)
 
 
 async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig, gives: Gives, core: bool) -> tuple[bool, bool]:
@@ -395,6 +406,11 @@ def accept_invitation(directory: Path, text: str, password: str) -> dict[str, An
 
 
 async def _accept(directory: Path, token: Token, password: str) -> dict[str, Any]:
+    known = load_grid_file(directory) if (directory / "grid.json").exists() else GridFile()
+    target = directory if os.access(directory, os.W_OK) or (not directory.exists() and os.geteuid() == 0) else user_dir()
+    own = load_grid_file(target) if (target / "grid.json").exists() else known
+    for grid in (known, own):  # before the token is spent
+        check_name_free(grid, token.vo, token.ca, "keep the new one in a folder of its own: mkdir FOLDER; xos --grid FOLDER vo accept TOKEN")
     trust, _answer = await fetch_trust(token)
     client = CdaClient(trust, list(token.endpoints))
     answer: dict[str, Any] = await client.call("accept", {"id": token.id, "secret": token.secret, "password": password})
@@ -403,9 +419,7 @@ async def _accept(directory: Path, token: Token, password: str) -> dict[str, Any
         told = await peer.call("grid.facts", timeout_s=10)
     finally:
         peer.close()
-    known = load_grid_file(directory) if (directory / "grid.json").exists() else GridFile()
     if token.vo not in known.vos:
-        target = directory if os.access(directory, os.W_OK) or (not directory.exists() and os.geteuid() == 0) else user_dir()
         save_grid(target, with_entry(load_grid_file(target) if (target / "grid.json").exists() else known, _entry(trust, told)))
     return answer
 

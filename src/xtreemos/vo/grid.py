@@ -16,6 +16,10 @@ from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
+ONE_PER_NAME = (
+    "a machine keeps one VO of each name, also after leaving it: one of the two VOs needs another name or another machine"
+)
+
 
 class NoGrid(NotFound):
     """This folder holds no grid; the text says how to get one."""
@@ -27,6 +31,12 @@ class OtherGrid(UsageError):
     """The session is of another grid than the one that `--grid` or XOS_GRID names; nothing was done."""
 
     code = "other-grid"
+
+
+class OtherVo(UsageError):
+    """This machine already knows another VO by that name, with another root key; nothing was changed."""
+
+    code = "other-vo"
 
 
 class VoEntry(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,9 +96,21 @@ def save_grid(directory: Path, grid: GridFile) -> None:
     write_atomically(directory / "grid.json", formats.to_json(grid), 0o644)
 
 
+def check_root(vo: str, known: bytes, offered: bytes, hint: str) -> None:
+    """Raise OtherVo unless two fingerprints of a VO's root are the same. Credentials, files and accounts are kept by the VO's name alone."""
+    if known != offered:
+        raise OtherVo(f"another VO named {vo} is known here (root key {known.hex()[:8]}, not {offered.hex()[:8]})", hint)
+
+
+def check_name_free(grid: GridFile, vo: str, root_sha256: bytes, hint: str = ONE_PER_NAME) -> None:
+    """Raise OtherVo if `grid` has a VO of this name with another root."""
+    if vo in grid.vos:
+        check_root(vo, grid.vos[vo].root_sha256, root_sha256, hint)
+
+
 def with_entry(grid: GridFile, entry: VoEntry) -> GridFile:
-    """Return `grid` with one VO added or renewed; the first one becomes the default."""
-    check_vo(entry.vo)
+    """Return `grid` with one VO added or renewed; the first one becomes the default. Raises OtherVo."""
+    check_name_free(grid, check_vo(entry.vo), entry.root_sha256)
     vos = {**grid.vos, entry.vo: entry}
     return msgspec.structs.replace(grid, vos=vos, default_vo=grid.default_vo or entry.vo)
 

@@ -17,7 +17,7 @@ from xtreemos.aem.agent.session import Session
 from xtreemos.errors import XosError
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.vo.grid import load_grid, save_grid
+from xtreemos.vo.grid import check_name_free, load_grid, save_grid
 
 log = logging.getLogger(__name__)
 
@@ -38,7 +38,9 @@ async def follow(session: Session, fabric: Fabric, grid: Path) -> None:
 def go_by_file(session: Session, fabric: Fabric, grid: Path) -> None:
     """Look for the core nodes where the grid file says."""
     try:
-        entry = load_grid(grid).entry(session.entry.vo)
+        known = load_grid(grid)
+        check_name_free(known, session.entry.vo, session.entry.root_sha256)
+        entry = known.entry(session.entry.vo)
     except (XosError, OSError) as error:  # this machine has left the VO, or the file cannot be read now
         log.info("where the VO's core nodes are is not known anew: %s", error)
         return
@@ -51,6 +53,7 @@ async def _renew_file(session: Session, grid: Path) -> None:
     try:
         told = await session.cda.ask("grid.facts")
         known = load_grid(grid)
+        check_name_free(known, session.entry.vo, session.entry.root_sha256)
         endpoints, fabric = ([str(one) for one in told[key]] for key in ("endpoints", "fabric"))
         entry = msgspec.structs.replace(known.entry(session.entry.vo), endpoints=endpoints, fabric=fabric)
         if entry != known.vos[entry.vo]:

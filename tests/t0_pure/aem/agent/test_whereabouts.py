@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from kits.virtualtime import run_virtual
@@ -62,3 +63,11 @@ def test_a_session_that_is_cut_off_goes_by_what_the_grid_file_says_later(tmp_pat
     assert one.entry == load_grid(tmp_path).entry("demo")
     assert fabric.servers == tuple(one.entry.fabric)
     assert one.cda.endpoints == one.entry.endpoints
+
+
+def test_a_session_leaves_the_entry_of_a_namesake_of_its_vo_alone(tmp_path):
+    namesake = msgspec.structs.replace(entry("10.0.0.2"), root_sha256=b"another root")
+    save_grid(tmp_path, GridFile(vos={"demo": namesake}))
+    one = session(entry("10.0.0.9"))
+    run_virtual(follow(one, Fabric(0.0), tmp_path))
+    assert (load_grid(tmp_path).entry("demo"), one.entry) == (namesake, entry("10.0.0.1"))
