@@ -675,7 +675,7 @@ class Machine:
         job, target = self._jobs.get(str(params.get("job"))), self._nodes.get(str(params.get("target")))
         if job is None or job.row.state is not State.PLACED or job.row.node != params.get("node"):
             raise model.JobUnknown(f"job {str(params.get('job'))[:20]!r} is not placed on this node")
-        fits = target is not None and (job.need.where is None or self._matches(job.need.where, target.facts))
+        fits = target is not None and (job.need.where is None or target.fits(job.need.where, self._matches))
         self._access.moves(job, target.name if target is not None and fits else "", self._now_s)
         return {}
 

@@ -151,11 +151,13 @@ class NodeView:
             return False
         if (need.cpus or 0) > self.capacity.cpus or (need.memory_bytes or 0) > self.capacity.memory_bytes:
             return False
-        if need.where is None:
-            return True
-        if need.where not in self.matched:
-            self.matched[need.where] = matches(need.where, self.facts)
-        return self.matched[need.where] and self.allows(need.where)
+        return need.where is None or self.fits(need.where, matches)
+
+    def fits(self, where: str, matches: Matches) -> bool:
+        """Whether it matches a query, both by its own facts and by the registry."""
+        if where not in self.matched:
+            self.matched[where] = matches(where, self.facts)
+        return self.matched[where] and self.allows(where)
 
     def has_room(self, need: Need) -> bool:
         return (

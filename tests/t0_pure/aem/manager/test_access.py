@@ -149,6 +149,10 @@ def test_the_target_of_a_move_has_the_files_from_the_word_of_the_jobs_node_until
     assert grid.announce("n2", node="n2").error["code"] == "no-such-job"
     grid.announce("n3")
     assert grid.nodes() == {"n1"}, "n3 does not match the job's --on"
+    grid.excluded.add(("n2", "near"))
+    grid.announce("n2")
+    assert grid.nodes() == {"n1"}, "n2 matches only by its own word"
+    grid.excluded.clear()
     assert grid.announce("n2").error is None
     assert grid.nodes() == {"n1", "n2"}
     grid.announce("")
