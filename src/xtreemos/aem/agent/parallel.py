@@ -112,6 +112,8 @@ class ParallelRun:
         self._living: set[int] = set()
         self._is_placed = asyncio.Event()
         self._events: asyncio.Queue[RunEvent] = asyncio.Queue(EVENTS_MAX)
+        self._reason: dict[str, Any] | None = None
+        """The exit record of the first part whose end ends the job."""
         self._outcome: dict[str, Any] | None = None
         self._beside = Tasks()
         self._starting = self._beside.start(self._start(), f"start {spec.job}")
@@ -183,14 +185,16 @@ class ParallelRun:
 
     async def _part_ended(self, index: int, run: RemoteRun, record: dict[str, Any]) -> None:
         has_failed = record.get("code") != 0
+        ends_job = (has_failed or not self._each) if not index else has_failed and not self._lose_part
+        if ends_job and self._reason is None:  # before anything is awaited: the other parts may end well meanwhile
+            self._reason = record
         if self._outcome is None and index and has_failed:
             how = f"signal {record['signal']}" if record.get("signal") else f"exit code {record.get('code')}"
             await self._events.put(Message(f"xos: part p{index} on node {run.node} has ended with {how}; the job {'goes on' if self._lose_part else 'ends'}"))
         if self._outcome is None and has_failed:  # its node may be unable to say so
             await self._tell_gone(index)
-        ends_job = (has_failed or not self._each) if not index else has_failed and not self._lose_part
         if ends_job or not self._living:
-            await self._end(record if ends_job else {"code": 0}, signal.SIGTERM)
+            await self._end({"code": 0} if self._reason is None else self._reason, signal.SIGTERM)
 
     async def _tell_gone(self, index: int) -> None:
         roster = self._roster().without(index).to_wire()
