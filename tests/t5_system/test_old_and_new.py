@@ -124,6 +124,18 @@ def _check_services(old: Grid, new: Grid) -> None:
     assert new.out(f"set n2 n3\n{SERVICE}", node="n3") == "n2\nn2\n"
 
 
+def _check_attested(old: Grid, new: Grid) -> None:
+    """n1 and n3 are upgraded, and n2 is not. Only the log-in on n3 began after its machine's upgrade."""
+    assert "ATTESTED" not in new.out("xos nodes", node="n3")
+    new.out("xos vo resource set n1 --site s1 && xos vo resource set n2 --site s1", node="n3")
+
+    def matching() -> list[str]:
+        return [row["node"] for row in json.loads(new.out("xos nodes --json --where 'site!=s2'", node="n3"))]
+
+    until(lambda: matching() == ["n1"], "only the upgraded node with a site matches")
+    assert old.out("job=$(xos sub -n --on site==s1 -- hostname); xos wait $job; xos logs $job", node="n2") == "n1\n"
+
+
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     new = Grid(old.name)
@@ -153,6 +165,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     _check_status(new, "n1", {"n2": False})
+    _check_attested(old, new)
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
     follower = new.out(f"xos sub --after {running}:any -- test -e go", node="n3").strip()
