@@ -17,6 +17,7 @@ from xtreemos.foundation.reaping import ended_children
 Ready = Callable[[int], object]
 READ = select.EPOLLIN
 WRITE = select.EPOLLOUT
+WAIT_S_MAX = 3600.0  # epoll refuses a timeout of 25 days
 GONE = select.EPOLLERR | select.EPOLLHUP
 
 
@@ -96,7 +97,7 @@ class Loop:
             _guarded(callback)
 
     def _wait_s(self) -> float:
-        return max(0.0, self._timers[0][0] - time.monotonic()) if self._timers else -1
+        return min(max(0.0, self._timers[0][0] - time.monotonic()), WAIT_S_MAX) if self._timers else -1
 
     def _on_wakeup(self, _events: int) -> None:
         numbers = os.read(self._wakeup, 4096)
