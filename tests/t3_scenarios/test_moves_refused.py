@@ -11,7 +11,7 @@ import pytest
 from kits.nodejobs import USER, VO, NodeKit
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager.signed import Submission
-from xtreemos.errors import PermissionRefused, UsageError, XosError
+from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.criu.fitness import this_machine
 from xtreemos.foundation.criu.wire import BadImage
@@ -137,6 +137,13 @@ def test_a_detached_job_is_taken_only_with_its_submission_and_from_the_node_wher
     core = SimpleNamespace(verify_submission=lambda record: Submission(signed, expects(USER)[0], record), ask_core=ask_core)
     calls = sends("n2", claimed), sends("n3", claimed, submission=b"signed"), sends("n2", claimed, submission=b"signed")
     assert moves(kit, *calls, runtime=core) == ([NO_CONSENT, NO_CONSENT, UsageError.code], [signed])
+
+
+def test_one_job_gets_one_waiting_copy_on_a_node(kit):
+    trust.set_trusted(kit.paths, ["all"])
+    kit.jobd.known[f"{JOB}.1"]["state"] = "held"
+    kit.jobd.known[f"{JOB}.1"]["meta"]["arrives"] = "earlier"
+    assert moves(kit, sends("n2")) == ([TryLater.code], [])
 
 
 def test_an_image_names_no_file_outside_its_folder(kit):

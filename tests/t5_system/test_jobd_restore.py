@@ -41,12 +41,13 @@ def client(kit):
     it.close()
 
 
-def save(kit, client, before, after="", **params):
+def save(kit, client, before, after="", *, then=lambda: None, **params):
     """Run a Python program up to the end of `before`, save it and kill it; return the folder of its images."""
     ready = kit.home / "ready"
     ready.unlink(missing_ok=True)
     job = kit.start(client, [PY, "-c", f"import os, socket, sys, time\n{before}{WAIT}{after}"], **params)
     until(ready.exists, "the program is ready")
+    then()
     images = kit.jobs / job / "images"
     images.mkdir()
     channel = client.open("hold", {"job": job, "images": str(images), "uid": UID})
@@ -217,17 +218,16 @@ def pair(family, host):
         one = socket.create_connection(server.getsockname()[:2])
         return one, server.accept()[0]
 full, half, half6 = pair(socket.AF_INET, '127.0.0.1'), pair(socket.AF_INET, '127.0.0.1'), pair(socket.AF_INET6, '::1')
+sent = 700_000  # more than a user may give a socket's buffer
+full[0].sendall(bytes(sent))
 full[0].setblocking(False)
-sent = 0
-while count := __import__('ctypes').CDLL(None).send(full[0].fileno(), bytes(65536), 65536, 0) + 1:
-    sent += count - 1
 for one, _other in (half, half6):
     one.sendall(b'last'); one.shutdown(socket.SHUT_WR)
 """
 CONNECTIONS_USED = r"""
-print(sent > 1 << 20, full[1].getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR), full[1].getsockopt(socket.SOL_TCP, 19))
+print(full[1].getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR), full[1].getsockopt(socket.SOL_TCP, 19))
 print(os.get_blocking(full[0].fileno()), os.get_blocking(full[1].fileno()))
-full[0].close(); full[1].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 22)
+full[0].close()
 print(len(full[1].makefile('rb').read()) == sent)
 for one, other in (half, half6):
     other.sendall(b'answer')
@@ -237,7 +237,7 @@ for one, other in (half, half6):
 
 def test_tcp_connections_come_back_with_their_queues_also_half_closed(kit, client):
     said = finish(client, restore(kit, client, save(kit, client, CONNECTIONS, CONNECTIONS_USED)))
-    assert said.splitlines() == ["True 1 0", "False True", "True", *["b'last' b'' b'answer'"] * 2]
+    assert said.splitlines() == ["1 0", "False True", "True", *["b'last' b'' b'answer'"] * 2]
 
 
 def test_jobd_repairs_only_tcp_sockets_of_the_jobs_network_and_sets_no_other_option(kit, client):
@@ -281,6 +281,28 @@ def test_forged_streams_are_refused_or_cut_and_do_not_hold_jobd_up(kit, client):
     job = restore(kit, client, images, stdio="pty")
     client.call("go", {"job": job})
     assert collect(client, client.open("attach", {"job": job})).exit["code"] == 0
+
+
+def test_a_restore_that_waits_for_a_file_can_be_killed(kit, client):
+    images = save(kit, client, "file = open('slow', 'w')")
+    (kit.home / "slow").unlink()
+    os.mkfifo(kit.home / "slow", 0o666)
+    (kit.home / "slow").chmod(0o666)
+    job, folder = kit.prepare(["false"])
+    bundle.write_restore_config(Path(folder), images, drop_connections=False)
+    channel = client.open("restore", {"job": job, "bundle": folder, "restore": {"images": str(images), "uid": UID}})
+    client.call("signal", {"job": job, "signal": 9})
+    with pytest.raises(RemoteError, match="killed during its restore"):
+        list(client.frames(channel))
+
+
+def test_a_job_comes_back_after_its_library_was_upgraded_under_it(kit, client):
+    closed = kit.home / "software"
+    closed.mkdir()
+    shutil.copy("/bin/true", closed / "library")
+    before = "import mmap\nfile = open('software/library'); mapped = mmap.mmap(file.fileno(), 4, mmap.MAP_PRIVATE, mmap.PROT_READ | mmap.PROT_EXEC)"
+    images = save(kit, client, before, "print(mapped[:], os.listdir('/tmp'))", then=(closed / "library").unlink)
+    assert finish(client, restore(kit, client, images)) == f"b'\\x7fELF' ['{kit.folder.name}']\n"
 
 
 def test_a_signal_right_after_a_restore_reaches_the_program(kit, client):

@@ -237,4 +237,6 @@ def _restarted(saved: JobSpec, checkpoint: str, node: str | None, hello: Hello) 
         tty=Winsize(hello.tty.rows, hello.tty.cols) if saved.tty and hello.tty else saved.tty,
         submitted_at=time.time(),
         files=b"",
+        count=1,  # the node that saved the job wrote its description, and neither an array nor a job beside another can be saved
+        into="",
     )

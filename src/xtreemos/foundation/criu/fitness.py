@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import platform
 import re
+import stat
 import subprocess
 from pathlib import Path
 
@@ -94,6 +95,8 @@ def trouble() -> str:
         return "its crun or CRIU is too old"
     if tools.native(XSAVE) is None or tools.native(bundle.PRELOAD) is None:
         return "its native programs are not built"
+    if closed := [path for path in (*bundle.find_programs().mounts.values(), Path(bundle.__file__)) if not path.stat().st_mode & stat.S_IROTH]:
+        return f"users cannot read {closed[0]}"
     if PTRACE_SCOPE.exists() and int(PTRACE_SCOPE.read_text()) > 1:
         return "its setting kernel.yama.ptrace_scope lets no user restore a program"
     return ""

@@ -8,7 +8,7 @@ Source: the field numbers are those of `images/*.proto` in CRIU's source.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from xtreemos.foundation.criu import wire
 from xtreemos.foundation.criu.wire import SIZED, VARINT, BadImage, Change, Field
@@ -25,6 +25,7 @@ _TASK, _THREAD = 3, 5  # core_entry
 _RLIMITS, _TASK_CGROUPS = 8, 9  # task_core_entry
 _CREDENTIALS, _FILTER_MODE, _FILTER, _THREAD_CGROUPS = 10, 11, 12, 16  # thread_core_entry
 _GROUPS, _LABELS = 14, (15, 16, 17)  # creds_entry
+_NAME, _GHOST = 6, 1  # of reg_file_entry; a remap_type
 _MOUNT_IDS = (((3,), 7), ((16,), 17), ((13, 5, 7), 5))  # file_entry: of a file, a Unix socket and an inotify watch
 
 
@@ -54,9 +55,26 @@ def inventory(image: bytes, ids_of_init: bytes) -> bytes:
     return wire.rewrite(image, wire.below((3,), lambda fields: [*_without(*INHERITED)(fields), *ids]))
 
 
-def files(image: bytes) -> bytes:
-    """Return `files.img` with paths that are relative to the sandbox's root and to no saved mount."""
-    return wire.rewrite(image, _each(*(wire.below(path, _without(number)) for path, number in _MOUNT_IDS)))
+def files(image: bytes, deleted: Collection[int] = (), rename: Callable[[int, bytes], bytes] = lambda _id, name: name) -> bytes:
+    """Return `files.img` with paths that are relative to the sandbox's root and to no saved mount.
+
+    CRIU creates a deleted file again under its name for a moment. `rename(id, name)` gives that name, for the ids in `deleted`.
+    """
+
+    def renamed(fields: list[Field]) -> list[Field]:
+        number = wire.integer(fields, 1)
+        if number is None or number not in deleted:
+            return fields
+        return [*_without(_NAME)(fields), (_NAME, SIZED, rename(number, wire.string(fields, _NAME)))]
+
+    return wire.rewrite(
+        image, _each(wire.below((3,), renamed), *(wire.below(path, _without(number)) for path, number in _MOUNT_IDS))
+    )
+
+
+def deleted_files(remaps: bytes) -> set[int]:
+    """Return the ids of the files whose content is in the images, out of `remap-fpath.img`."""
+    return {wire.integer(one, 1) or 0 for one in wire.messages(remaps) if wire.integer(one, 3) == _GHOST}
 
 
 class Filters:

@@ -29,6 +29,13 @@ def _hard_limit(number: int) -> int:
     return resource.getrlimit(number)[1] & UNSIGNED
 
 
+def _writable_name(number: int, name: bytes) -> bytes:
+    """A library that was upgraded under the running job is a deleted file in a folder that the user cannot write to."""
+    if os.access(os.path.dirname(name), os.W_OK | os.X_OK):
+        return name
+    return b"/tmp/.xos-%s-%d-%s" % (os.urandom(4).hex().encode(), number, os.path.basename(name)[:100])
+
+
 def changed_images(folder: str, names: list[str]) -> dict[str, bytes]:
     """Return the images that differ from the saved ones, by name. Raises BadImage, OSError."""
     filters = images.Filters(_read(folder, "seccomp.img") if "seccomp.img" in names else b"", _read(folder, "core-1.img"))
@@ -37,8 +44,9 @@ def changed_images(folder: str, names: list[str]) -> dict[str, bytes]:
         for name in names
         if name.startswith("core-")
     }
+    deleted = images.deleted_files(_read(folder, "remap-fpath.img")) if "remap-fpath.img" in names else set()
     changed["inventory.img"] = images.inventory(_read(folder, "inventory.img"), _read(folder, "ids-1.img"))
-    changed["files.img"] = images.files(_read(folder, "files.img"))
+    changed["files.img"] = images.files(_read(folder, "files.img"), deleted, _writable_name)
     return changed | ({"seccomp.img": filters.image()} if "seccomp.img" in names else {})
 
 

@@ -422,6 +422,8 @@ class Job:
         """Send a signal to as much of the job as `reach` says; to all that is left of one whose program has ended."""
         if self.machine.state is State.HELD and number == signals.SIGKILL:
             self._cgroups.kill(self.group)  # init, too: it stands still
+        elif self._restorer and self.machine.state is State.STARTING and number == signals.SIGKILL:
+            self._restorer.fail("it was killed during its restore")
         self._apply(Ordered(number, reach))
 
     def _signal_program(self, number: int, *, group: bool) -> None:

@@ -20,6 +20,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
+import msgspec
+
 from xtreemos.foundation.jobd.model import (
     ENOENT,
     ExitRecord,
@@ -252,7 +254,8 @@ class JobMachine:
 
     def _on_restored(self, event: Restored, _now_s: float) -> Effects:
         self.state = State.HELD
-        self._past, self.stop_signal, self._said, self.left = event.past, event.past.stop_signal, event.past.ended, event.past.left
+        past = msgspec.structs.replace(event.past, ran_s=max(0.0, event.past.ran_s))  # another node has written it
+        self._past, self.stop_signal, self._said, self.left = past, event.past.stop_signal, event.past.ended, event.past.left
         return ()
 
     def _on_frozen(self, _event: Frozen, _now_s: float) -> Effects:

@@ -36,7 +36,9 @@ class Reach(StrEnum):
         return cls.GROUP if params.get("group") else cls.PROGRAM
 
 
-def signal_program(keeper: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool], restorer: int = 0) -> bool:
+def signal_program(
+    keeper: int, number: int, pids: Callable[[], Iterable[int]] | None, *, is_over: Callable[[], bool], restorer: int = 0
+) -> bool:
     """Send a signal to the program of `keeper`, or to those of `pids` that are in its process group.
 
     `is_over` reads all that the keeper said, and tells whether the program has ended. Returns False if so: nothing was sent then.

@@ -110,9 +110,11 @@ class Repairs:
             reuse = sock.getsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR)  # the end of the mode clears it
             sock.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 0)
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, reuse)
-        self.close()
-
-    def close(self) -> None:
-        """Let go of all sockets. One that is still in repair mode ends without a packet to its peer."""
         while self._sockets:
             self._sockets.popitem()[1].close()
+
+    def close(self) -> None:
+        """Let go of the sockets of a failed restore. One that is still in repair mode ends without a packet to its peer."""
+        while self._sockets:
+            with self._sockets.popitem()[1] as sock:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, bytes(8))  # the last close would wait

@@ -90,6 +90,8 @@ class Restorer:
         self._loop.register(self._listener.fileno(), READ, self._on_connect)
         self._loop.register(self._log.fileno(), READ, self._on_log)
         self._loop.on_child(init, self._on_init_ended)
+        if self._why:  # it failed before the sandbox had a process
+            self.fail(self._why)
 
     def close(self) -> None:
         """Take no more requests. May be called again."""
@@ -138,7 +140,7 @@ class Restorer:
         else:
             self._hang_up(line)
             if sender == self.pid and not self._is_done:
-                self._fail("")
+                self.fail("")
         for fd in fds:
             os.close(fd)
 
@@ -150,7 +152,8 @@ class Restorer:
             return error.errno or errno.EINVAL
         return 0
 
-    def _fail(self, why: str) -> None:
+    def fail(self, why: str) -> None:
+        """Kill all processes of the restore. Without `why` the reason is CRIU's."""
         self._why, self._is_done = why, True
         self._cgroups.kill(self._group)
 
@@ -162,7 +165,7 @@ class Restorer:
         try:
             child = os.fork()
         except OSError as error:
-            self._fail(f"the sandbox cannot be sealed: {error.strerror}")
+            self.fail(f"the sandbox cannot be sealed: {error.strerror}")
             return
         if not child:
             try:
@@ -171,10 +174,10 @@ class Restorer:
                 traceback.print_exc()
                 os._exit(1)
             os._exit(0)
-        self._loop.on_child(child, lambda status: self._fail("the sandbox cannot be sealed") if status else self._check())
+        self._loop.on_child(child, lambda status: self.fail("the sandbox cannot be sealed") if status else self._check())
 
     def _check(self) -> None:
-        if self._ended is None:
+        if self._ended is None or self._why:
             return
         assert self._repairs is not None
         pids = self._cgroups.pids(self._group)
@@ -183,12 +186,12 @@ class Restorer:
         if self.pid in pids or not self._cgroups.frozen(self._group):
             self._loop.call_later(LOOK_S, self._check)
         elif has_capability(self._group):
-            self._fail("the saved job asks for a capability")
+            self.fail("the saved job asks for a capability")
         else:
             try:
                 self._repairs.finish()
             except OSError as error:
-                self._fail(f"a connection cannot be restored: {error.strerror}")
+                self.fail(f"a connection cannot be restored: {error.strerror}")
             else:
                 self._end("")
 

@@ -108,6 +108,7 @@ class LocalJobs:
         self._changed = asyncio.Condition()
         self._alive = asyncio.Event()
         self._beside = Tasks()
+        self._restoring: set[str] = set()
         self._forgotten: list[str] = []
         self._forgetting: asyncio.Task[None] | None = None
         self._void: deque[tuple[str, str, str, int, int]] = deque(maxlen=VOID_MAX)
@@ -530,6 +531,7 @@ class LocalJobs:
     async def discard(self, running: Running) -> None:
         """Remove a restored job that has not run; its name is free then."""
         running.give_up()
+        await self.break_off_restore(running)
         await running.started.wait()
         if self.live.get(running.key) is running:
             await self.end(running)
@@ -544,6 +546,7 @@ class LocalJobs:
         """
         try:
             if restore is not None:  # takes as long as the job is large; jobd has a limit for that
+                self._restoring.add(running.key)
                 await (await self.jobd()).call("restore", {**params, "restore": restore})
             elif follow is not None:
                 running.swap_line(await self._lines.start({**params, **follow}, fds, START_S))
@@ -554,6 +557,8 @@ class LocalJobs:
         except Unreachable as error:
             log.warning("%s: %s; asking jobd what became of it", running.key, error)
             await self._find_out(running)
+        finally:
+            self._restoring.discard(running.key)
 
     async def _find_out(self, running: Running) -> None:
         """Jobd went away in the midst of a start: ask it, or its next life, which writes down what may have run before it runs."""
@@ -651,11 +656,20 @@ class LocalJobs:
 
     async def signal(self, running: Running, number: int, *, tree: bool = False) -> None:
         """Send a signal to a job's program, or with `tree` to all its processes, as SIGKILL always is; to one that is just starting, as soon as it runs."""
+        if number == signal.SIGKILL:
+            await self.break_off_restore(running)
         await running.started.wait()
         await (await self.jobd()).call("signal", {"job": running.key, "signal": number, "tree": tree}, timeout_s=10)
 
+    async def break_off_restore(self, running: Running) -> None:
+        """Make a restore fail that jobd is working on: it can wait for a file without end. A job that merely starts is not affected."""
+        if running.key in self._restoring:
+            with contextlib.suppress(RemoteError, Unreachable):  # the restore has ended, or jobd has
+                await (await self.jobd()).call("signal", {"job": running.key, "signal": signal.SIGKILL}, timeout_s=10)
+
     async def end(self, running: Running) -> None:
         """Hang a program up and kill it, as soon as it runs. Jobd may be away for a moment: it is asked until it answers."""
+        await self.break_off_restore(running)
         while running.exit is None:
             try:
                 await self.signal(running, signal.SIGHUP, tree=True)
@@ -764,7 +778,7 @@ class LocalJobs:
 def _ran_s(restore: Restore) -> float:
     """Return how long a saved job has run. Raises OSError, CannotRestore."""
     try:
-        return msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved).past.ran_s
+        return max(0.0, msgspec.msgpack.decode(Path(restore.images, SAVED_NAME).read_bytes(), type=Saved).past.ran_s)
     except msgspec.DecodeError as error:
         raise CannotRestore("the saved job does not say how long it has run") from error
 

@@ -13,13 +13,13 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.errors import PermissionRefused, TryLater, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.criu.wire import BadImage
-from xtreemos.foundation.frames import Kind
+from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.model import Restore
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.orphans import KEEP_ENDED_S
@@ -35,6 +35,16 @@ log = logging.getLogger(__name__)
 
 WAITS_S = KEEP_ENDED_S
 """So long a copy waits for its word: as long as the other node keeps the record that says where it is."""
+SAVING_S_MAX, SILENT_S_MAX = 1800.0, 120.0
+"""How long a sender may take to save its job, and how long it may then pause. The copy occupies a slot meanwhile."""
+
+
+async def _next_frame(call: ServerCall, within_s: float) -> Frame:
+    try:
+        async with asyncio.timeout(within_s):
+            return await call.receive()
+    except TimeoutError:
+        raise BadImage("the saved job breaks off") from None
 
 
 class Arriving:
@@ -58,6 +68,11 @@ class Arriving:
         if about.spec.vo != call.caller.vo or attempt < 2 or not word:
             raise PermissionRefused(f"{call.caller} cannot send attempt {attempt} of a job of VO {about.spec.vo}")
         about = await self._as_consented(call, about)
+        if any(
+            one.arrives and (one.vo, one.job) == (about.spec.vo, about.spec.job) and one.attempt != attempt
+            for one in self._jobs.live.values()
+        ):
+            raise TryLater(f"another copy of job {about.spec.job} waits on node {self._jobs.node}", "try again")
         refusal = self._jobs.refusal(about.spec) or (None if self._jobs.free else NodeFull(f"node {self._jobs.node} is full"))
         self._jobs.host.decided(about.spec, refusal)
         if refusal is not None:
@@ -70,7 +85,7 @@ class Arriving:
         except asyncio.CancelledError:
             if not restoring.is_set():  # else jobd has to come to an end first
                 copying.cancel()
-            self._beside.start(self._give_up(copying), f"give up {about.spec.job}")
+            self._beside.start(self._give_up(copying, f"{about.spec.job}.{attempt}", word), f"give up {about.spec.job}")
             raise
         return {"store": self._jobs.store.store_id}
 
@@ -87,7 +102,9 @@ class Arriving:
         spec = replace(consent.spec, node=None, seen=None, drop_connections=claimed.drop_connections)
         return replace(about, spec=spec, sid=consent.sid)
 
-    async def _give_up(self, copying: asyncio.Future[Running]) -> None:
+    async def _give_up(self, copying: asyncio.Future[Running], key: str, word: str) -> None:
+        if (running := self._jobs.live.get(key)) is not None and running.arrives == word:
+            await self._jobs.break_off_restore(running)
         await asyncio.wait([copying])
         if not copying.cancelled() and copying.exception() is None:
             await self._jobs.discard(copying.result())
@@ -104,7 +121,7 @@ class Arriving:
                 yield restore
 
     async def _receive(self, running: Running, call: ServerCall) -> Image:
-        said = (await call.receive()).body
+        said = (await _next_frame(call, SAVING_S_MAX)).body
         image = read_image(said if isinstance(said, bytes) else b"")
         unpacker = await asyncio.to_thread(members.Unpacker, self._saver.folder(running), image)
         left = image.size_bytes
@@ -112,7 +129,7 @@ class Arriving:
             parts: list[bytes] = []
             enough = max(0, left - members.PIECE_BYTES)
             while left > enough:
-                frame = await call.receive()
+                frame = await _next_frame(call, SILENT_S_MAX)
                 if frame.kind is not Kind.DATA:
                     raise BadImage("the saved job breaks off")
                 parts.append(frame.body)

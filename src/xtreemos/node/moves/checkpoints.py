@@ -155,6 +155,8 @@ class Checkpoints:
                 yield None
                 return
             label = self._verify(found[1], whose)
+            if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
+                raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
             image = await _blocking(found[0].get, label, self._saver.folder(running))
             if image.members:
                 _check_same_streams(image.spec, spec)

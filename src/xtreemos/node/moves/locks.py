@@ -19,6 +19,7 @@ import msgspec
 
 from xtreemos.foundation import portable
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.names import check_vo
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.volume import Whose, ask_mount, control_of
 from xtreemos.xtreemfs.client.jobs.heirs import WHOSE_AT, LocksStay, tag
@@ -88,7 +89,7 @@ class Locks:
             LocksStay: a server is too old. Unreachable.
         """
         for vo, lent in (msgspec.msgpack.decode(record, type=dict[str, Lent]) if record else {}).items():
-            await ask_mount(self._paths, vo, "fs.inherit", job=f"{job}.{attempt}", inos=lent.inos, lenders=lent.lenders)
+            await ask_mount(self._paths, check_vo(vo), "fs.inherit", job=f"{job}.{attempt}", inos=lent.inos, lenders=lent.lenders)
 
     async def settle(self, whose: Whose, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
         """The restore is over, well or not: the job's locks are as anybody's. Unreachable: then it must not run."""

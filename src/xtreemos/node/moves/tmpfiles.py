@@ -12,6 +12,7 @@ import contextlib
 import copy
 import json
 import os
+import resource
 import stat
 import sys
 import tarfile
@@ -19,6 +20,7 @@ from typing import Any
 
 PLACES = {"tmp": "/tmp", "var-tmp": "/var/tmp"}  # noqa: S108  # folders of the disk, and where programs see them
 BYTES_MAX = 1 << 30
+CPU_S_MAX = 600
 OWN = "XTREEMOS.own"
 OPEN = "open"
 COMING = "/.xos-coming-"
@@ -110,6 +112,8 @@ def main() -> None:
     with open(int(told), encoding="ascii") as file:
         facts: dict[str, Any] = json.load(file)
     tarfile.pwd = tarfile.grp = None  # type: ignore[attr-defined]  # names would be looked up by libraries out of the user's disk
+    resource.setrlimit(resource.RLIMIT_AS, (BYTES_MAX, BYTES_MAX))  # an archive may be forged, and this process is in no job's group
+    resource.setrlimit(resource.RLIMIT_CPU, (CPU_S_MAX, CPU_S_MAX))
     os.chroot(disk)
     os.chdir("/")
     os.setgroups([])

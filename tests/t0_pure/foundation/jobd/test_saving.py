@@ -33,3 +33,8 @@ def test_a_copy_does_nothing_until_it_is_started_and_has_only_the_time_that_was_
     machine.on(SaidEnded(0, None, False, 2.0, 0.0, 0), 210.0)
     machine.on(m.ContainerEnded(0, 0), 210.0)
     assert (machine.exit.started_at, machine.exit.user_s) == (160.0, 32.0)
+
+
+def test_a_forged_past_does_not_lengthen_the_time_limit():
+    machine = after(m.Restored(Past(ran_s=-1e9)), wall_s=60.0)
+    assert m.Arm(60.0, m.WallTimeOver()) in machine.on(m.Started(), 1000.0)

@@ -149,7 +149,11 @@ def test_an_actor_whose_ticket_is_good_all_the_same_stays():
 
 def test_only_a_core_node_acts_without_a_ticket():
     table = Table()
-    for caller in (Caller("node", "demo", "n2"), Caller("user", "demo", "eve", roles=frozenset({"core"})), Caller("local", uid=1000)):
+    for caller in (
+        Caller("node", "demo", "n2"),
+        Caller("user", "demo", "eve", roles=frozenset({"core"})),
+        Caller("local", uid=1000),
+    ):
         with pytest.raises(TicketRefused, match="only a core node"):
             table.actors.act(Peer(caller), "n2", protocol.Act(CORE_TICKET))
     assert len(table.audited) == 3
