@@ -99,11 +99,10 @@ class Door:
 
     async def _join(self, sock: socket.socket) -> None:
         loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+        protocol = asyncio.StreamReaderProtocol(reader)  # with TLS, uvloop returns a protocol of its own
         try:
             keep_alive(sock)
-            transport, protocol = await loop.connect_accepted_socket(
-                lambda: asyncio.StreamReaderProtocol(reader), sock, ssl=self._context(), ssl_handshake_timeout=HANDSHAKE_S
-            )
+            transport, _ = await loop.connect_accepted_socket(lambda: protocol, sock, ssl=self._context(), ssl_handshake_timeout=HANDSHAKE_S)
         except OSError as error:
             log.debug("no TLS with a client of %s: %r", self._exposed.service, error)
             sock.close()

@@ -1,0 +1,40 @@
+"""The TLS listener of an exposed service, on the event loop that the daemon uses."""
+
+import asyncio
+import socket
+import ssl
+import subprocess
+from types import SimpleNamespace
+
+import uvloop
+
+from xtreemos.node.config import Exposed
+from xtreemos.node.services.exposing import Door
+
+PIECES = [b"head\n", bytes(1 << 20), b"tail\n"]
+
+
+async def answer(wire, _name):
+    for piece in PIECES:
+        await wire.write(piece)
+    wire.end()
+
+
+def read_all(sock, chain):
+    with (
+        ssl.create_default_context(cafile=chain).wrap_socket(sock, server_hostname="localhost") as line,
+        line.makefile("rb") as file,
+    ):
+        return file.read()
+
+
+def test_an_answer_in_several_pieces_arrives_whole(tmp_path):
+    make = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=localhost -keyout key -out chain"
+    subprocess.run(make.split(), cwd=tmp_path, check=True, capture_output=True)
+    exposed = Exposed(service="wiki", user="alice@demo", port=8443, certificate=str(tmp_path / "chain"), key=str(tmp_path / "key"))
+    door, (ours, theirs) = Door(exposed, {}, lambda _vo: SimpleNamespace(join=answer)), socket.socketpair()
+
+    async def ask():
+        return (await asyncio.gather(door._join(ours), asyncio.to_thread(read_all, theirs, tmp_path / "chain")))[1]
+
+    assert uvloop.run(ask()) == b"".join(PIECES)
