@@ -84,6 +84,14 @@ def test_every_row_is_well_formed_and_every_method_has_a_caller_who_gets_past_it
     assert len({(server, row.method) for server, row in rows}) == len(rows)
 
 
+def test_an_administrators_job_may_do_what_a_members_may():
+    """The table is about a member's property, so the member's own job and another member stand for what a job may do to anybody's."""
+    tables = [table for server, table in methods.TABLES.items() if "adminjob" in methods.callers_of(server)]
+    cells = {row.method: dict(zip(methods.CALLERS, row.cells.split(), strict=True)) for table in tables for row in table}
+    assert [method for method, of in cells.items() if of["admin"] == "+" != of["other"]], "a log-in may do more"
+    assert not [method for method, of in cells.items() if of["adminjob"] == "+" and {of["job"], of["other"]} != {"+"}]
+
+
 def test_methods_are_found_however_a_table_is_written():
     source = """
 def methods(self) -> dict[str, Handler]:

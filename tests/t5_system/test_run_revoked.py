@@ -75,6 +75,18 @@ def test_jobs_that_wait_on_a_node_do_not_start_for_a_suspended_user(grid, bob):
     until(lambda: why in grid.out("xos ps -a --json"), "those that waited for a node have ended, and administrators see why", ENDS_S)
 
 
+def test_a_service_and_a_waiting_job_of_a_revoked_session_end_for_good(grid, bob):
+    """Else they would run again once the VO has forgotten the revocation."""
+
+    def states():
+        return [row["state"] for row in json.loads(grid.out("xos ps -a --json")) if row["job"] in jobs]
+
+    jobs = grid.out("xos sub --node n2 --always -- sleep 1000; xos sub --on 'tags==t5-never' -- true", user="bob").split()
+    until(lambda: sorted(states()) == ["queued", "running"], "one runs and one waits")
+    grid.out(f"xos vo revoke {json.loads(grid.out('xos whoami --json', user='bob'))['sid']}")
+    until(lambda: states() == ["ended"] * 2, "both have ended", ENDS_S)
+
+
 def test_a_job_that_waits_for_a_node_survives_log_out(grid, bob):
     tags = grid.file("n2", "/var/lib/xtreemos/node/tags")
     seconds = next(lengths)

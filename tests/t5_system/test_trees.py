@@ -111,6 +111,15 @@ def test_a_child_has_its_parents_limits_at_most(grid):
     assert "node==n1" in said[2]
 
 
+def test_three_generations_pass_the_checks_of_the_limits_that_they_inherit(grid):
+    limits = "--time 10m --cpus 1 --memory 200M --on 'cpus>=1 or gpus'"
+    grid.out(
+        "cat >detached.sh", stdin=b"job=$(xos sub -n --time 1h -- xos run -n --on memory -- echo deep); xos wait; xos logs $job"
+    )
+    assert grid.out(f"xos run -n {limits} -- sh detached.sh") == "deep\n"
+    assert grid.out(f"job=$(xos sub -n {limits} -- xos run -n -- sh detached.sh); xos wait $job; xos logs $job") == "deep\n"
+
+
 def test_each_task_of_an_array_is_the_parent_of_its_own_children(grid):
     jobs = grid.out("xos sub --count 2 --node n2 -- sh -c 'xos sub -n -- sleep 100$XOS_INDEX >/dev/null; xos ps --json'").split()
     for index, job in enumerate(jobs):
