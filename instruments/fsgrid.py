@@ -45,6 +45,8 @@ class Process:
 
     def __init__(self, words: list[str], log: Path, *, ready: str = "") -> None:
         self.words = words
+        self.python = sys.executable
+        """That of another checkout runs the process in another version."""
         self.log = log
         self._ready = ready
         self.keeper: Keeper | None = None
@@ -63,7 +65,7 @@ class Process:
             self._popen.stdout.close()
         with self.log.open("ab") as log:
             self._popen = subprocess.Popen(
-                [sys.executable, "-m", *self.words],
+                [self.python, "-m", *self.words],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -232,7 +234,7 @@ class FsGrid:
         """Where the first MRC listens."""
         return self.folder / "mrc-n1.socket"
 
-    def add_copies(self, group: str, *nodes: str) -> list[Process]:
+    def add_copies(self, group: str, *nodes: str, python: str = sys.executable) -> list[Process]:
         """Have servers on other nodes that keep a copy of the names of node `group`, and may take its place. They end with the others."""
         made = []
         for node in nodes:
@@ -240,6 +242,7 @@ class FsGrid:
             words = ["xtreemos.xtreemfs.mrc", "--vo", VO, "--node", node, "--group", group, "--folder", str(folder),
                      "--directory", str(self.directory), "--socket", f"{folder}.socket"]  # fmt: skip
             made.append(Process(words, folder.with_suffix(".log")))
+            made[-1].python = python
             made[-1].start()
         self.copies += made
         return made

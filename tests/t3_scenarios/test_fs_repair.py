@@ -13,6 +13,7 @@ import pytest
 
 from instruments.fsgrid import USER, FsGrid, ask, wait_for
 from kits.fsgrid import on_mounts, sync_mount
+from kits.released import NEWEST, checkout
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.model import VolumePolicy
@@ -296,17 +297,40 @@ def test_a_new_server_is_filled_from_fuller_ones():
         assert [name for name, data in contents.items() if (reader.path / name).read_bytes() != data] == []
 
 
-def test_damage_is_mended_from_the_good_copy():
+def damage(grid, node, ino, at):
+    """Overwrite some bytes of a synced replica on its disk; return its file."""
+    (column,) = columns(grid, node, ino)
+    wait_for(lambda: ask(grid.osd_socket(node), "osd.status", calls.params(OsdStatus()))["dirty_columns"] == 0, "clean marks")
+    with column.open("r+b") as file:
+        file.seek(at)
+        file.write(b"damage")
+    return column
+
+
+def test_two_replicas_that_are_damaged_in_different_blocks_become_two_good_ones():
     with hasty(osds=2) as grid:
         contents = write(grid.paths[0], 3)
         ino = (grid.paths[0] / "large").stat().st_ino
-        (column,) = columns(grid, "n2", ino)
-        wait_for(lambda: ask(grid.osd_socket("n2"), "osd.status", calls.params(OsdStatus()))["dirty_columns"] == 0, "clean marks")
-        with column.open("r+b") as file:
-            file.seek(1 << 20)
-            file.write(b"damage")
+        both = damage(grid, "n1", ino, 100), damage(grid, "n2", ino, 900_000)
+        assert (ask_scrub(grid, "n1"), ask_scrub(grid, "n2")) == (1, 1)
+        wait_for(lambda: all(column.read_bytes() == contents["large"] for column in both), "good copies", COPIED_S)
+        check_each_copy(grid, contents, *grid.osds)
+        snapshot(grid, "s")
+        with (grid.paths[0] / ".snapshots/s/holes").open("rb") as file:
+            assert os.lseek(file.fileno(), 0, os.SEEK_DATA) == 40 << 20, "a snapshot shows the holes of its files"
+
+
+@pytest.mark.soak
+def test_a_damaged_replica_on_a_server_of_the_last_release_is_made_anew():
+    with FsGrid(osds=2, mounts=1, policy=TWO) as grid:
+        grid.osds[1].kill()
+        grid.osds[1].python = str(checkout(NEWEST) / ".venv/bin/python")
+        grid.osds[1].start()
+        contents = write(grid.paths[0], 3)
+        wait_copied(grid, contents)
+        column = damage(grid, "n2", (grid.paths[0] / "large").stat().st_ino, 1 << 20)
         assert ask_scrub(grid, "n2") == 1
-        wait_for(lambda: column.read_bytes() == contents["large"], "a good copy", COPIED_S)
+        wait_for(lambda: column.exists() and column.read_bytes() == contents["large"], "a good copy", COPIED_S)
         wait_copied(grid, contents)
         check_each_copy(grid, contents, *grid.osds)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
+import sys
 import threading
 import time
 from pathlib import Path
@@ -13,10 +14,12 @@ import msgspec
 import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
+from kits.released import NEWEST, checkout
 from xtreemos.errors import XosError
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.model import MrcRecord, VolumePolicy
 from xtreemos.xtreemfs.protocol import CLAIMS_PIECE
+from xtreemos.xtreemfs.protocol_health import AskHealth
 
 pytestmark = pytest.mark.root
 
@@ -125,6 +128,31 @@ def test_a_server_that_was_frozen_answers_nobody_once_another_has_its_place():
         grid.mrc.start()  # as the supervisor does
         wait_for(lambda: follows(grid) not in (None, "n1"), "it follows")
         assert sorted(os.listdir(grid.paths[0])) == ["before", "meanwhile"]
+
+
+def test_servers_of_the_last_release_and_of_this_one_take_over_from_each_other():
+    def wait_standbys(primary):
+        wait_for(lambda: record(grid).node == primary and len(record(grid).standbys) == 2, f"two standbys of {primary}")
+
+    released = str(checkout(NEWEST) / ".venv/bin/python")
+    with FsGrid(mounts=1) as grid:
+        servers = dict(zip(("n2", "n3"), grid.add_copies("n1", "n2", "n3", python=released), strict=True))
+        wait_standbys("n1")
+        synced(grid.paths[0], "by-new")
+        grid.mrc.kill()
+        synced(grid.paths[0], "by-old")
+        old = record(grid).node
+        (upgraded,) = (server for node, server in servers.items() if node != old)
+        upgraded.kill()
+        upgraded.python = sys.executable
+        upgraded.start()
+        grid.mrc.start()
+        wait_standbys(old)
+        servers[old].kill()
+        synced(grid.paths[0], "by-new-again")
+        assert sorted(os.listdir(grid.add_mount().path)) == ["by-new", "by-new-again", "by-old"]
+        health = ask(Path(record(grid).socket), "mrc.health", calls.params(AskHealth(protocol.Who(0))))
+        assert health["files"]["all"] == 3, "the index has the file that the old version made"
 
 
 def test_names_survive_the_disk_of_their_server():

@@ -85,7 +85,7 @@ def damage(world, random, ino, osds):
             flip(*kept[osd][block])
 
 
-@pytest.mark.parametrize("seed", [1, 2, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 41))])
+@pytest.mark.parametrize("seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(3, 41))])
 def test_whenever_each_block_has_one_good_copy_a_file_ends_with_all_its_replicas(tmp_path, monkeypatch, seed):
     monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda there_s, made_s: there_s <= made_s)
     random, loses_disk = Random(seed), seed % 2

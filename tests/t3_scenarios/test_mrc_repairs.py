@@ -14,6 +14,8 @@ from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
 from xtreemos.xtreemfs.mrc.methods import core
 from xtreemos.xtreemfs.mrc.repair import copier
+from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
+from xtreemos.xtreemfs.mrc.repair.transfers import Transfers
 from xtreemos.xtreemfs.protocol_copies import SetCopies
 from xtreemos.xtreemfs.protocol_repair import Only, OnlyAt, OsdDrain
 
@@ -56,6 +58,30 @@ def test_a_file_that_is_written_all_the_time_gets_a_copy_with_every_byte(tmp_pat
             while left:
                 await world.change(ino, random.randrange(8 << 20), random.randbytes(random.choice([7, 4096, 100_000])))
                 left -= len(world.at(ino)) == 2
+            world.check()
+
+    with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_writers_are_held_longer_after_each_attempt_that_they_have_spoilt(tmp_path, monkeypatch):
+    """On a slow machine the last round outlasts the first hold, and the writer comes back before it has ended."""
+    monkeypatch.setattr(copier, "HELD_BYTES", 0)
+    holds, begin, pull = [], Rounds.begin, Transfers.pull
+    monkeypatch.setattr(Rounds, "begin", lambda rounds, ino, held_s: (holds.append(held_s), begin(rounds, ino, held_s))[1])
+
+    async def slow(transfers, copy, **how):
+        await pull(transfers, copy, **how)
+        if holds[-1] < copier.HELD_S_MAX:
+            transfers._core.rounds.wrote(copy.file.inode.ino)
+
+    monkeypatch.setattr(Transfers, "pull", slow)
+
+    async def use(osds):
+        async with World(osds).running() as world:
+            ino = await world.write("f", b"x" * 100)
+            await world.client.call("mrc.setcopies", SetCopies(world.client.who, "vol", 2))
+            await until(lambda: len(world.at(ino)) == 2)
+            assert sorted(set(holds)) == [0.0, copier.HELD_S, 2 * copier.HELD_S, copier.HELD_S_MAX]
             world.check()
 
     with_osds(tmp_path, use, "n1", "n2")

@@ -91,7 +91,10 @@ class Copier:
             if not file.is_live:
                 self._core.journal.require_newest()
             try:
-                await (self._add(file, lack, tries) if lack.more else self._give_up(file, lack))
+                if not lack.more:
+                    await self._give_up(file, lack)
+                elif not await self._add(file, lack, tries):
+                    break  # the survey counts the file as stuck, and has it repaired when a server has room
             except XosError as error:
                 raise next(iter(failures.values()), error) from error
         for osd, failure in failures.items():
@@ -203,9 +206,9 @@ class Copier:
 
     # -- making a replica ------------------------------------------------------------------------------------------------
 
-    async def _add(self, file: File, lack: Lack, tries: int) -> None:
-        """Make one more replica, on the first of some targets that takes it. XosError: none did."""
-        failure: XosError = FsError(errno.ENOSPC, "no object server that the volume allows has room for another replica")
+    async def _add(self, file: File, lack: Lack, tries: int) -> bool:
+        """Make one more replica, on the first of some targets that takes it; False if there is no target. XosError: none took it."""
+        failure: XosError | None = None
         tried: set[str] = set()
         for _attempt in range(TARGETS):
             if (target := self._target(file, lack, tried)) is None:
@@ -219,8 +222,10 @@ class Copier:
                 failure = error
                 tried.add(target.osds[self._turn % len(target.osds)])
             else:
-                return
-        raise failure
+                return True
+        if failure is not None:
+            raise failure
+        return False
 
     def _target(self, file: File, lack: Lack, tried: Collection[str]) -> Replica | None:
         """Choose where the copy goes: best where an old one is, of which most may still be right."""
