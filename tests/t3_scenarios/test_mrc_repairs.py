@@ -12,6 +12,7 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
+from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.methods import core
 from xtreemos.xtreemfs.mrc.repair import copier
 from xtreemos.xtreemfs.mrc.repair.rounds import Rounds
@@ -85,6 +86,18 @@ def test_writers_are_held_longer_after_each_attempt_that_they_have_spoilt(tmp_pa
             world.check()
 
     with_osds(tmp_path, use, "n1", "n2")
+
+
+def test_a_walk_over_a_machine_misses_no_file_that_gets_another_placement_meanwhile(tmp_path):
+    async def use(osds):
+        async with World(osds).running(copies=2) as world:
+            inos, core = {await world.write(f"f{number}", b"x") for number in range(12)}, world.server.core
+            walk = core.files_at(lambda placement: "n1" in placement.osds)
+            first = next(walk)
+            core.execute(do.Strike(("n2", "n3"), tuple(inos)))
+            assert {first, *walk} == inos
+
+    with_osds(tmp_path, use, "n1", "n2", "n3")
 
 
 def test_a_file_waits_for_a_server_that_was_silent_for_a_moment(tmp_path, monkeypatch):

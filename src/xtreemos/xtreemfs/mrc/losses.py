@@ -183,8 +183,7 @@ class Losses:
     async def _changed(self, osd: str, since: int, writing: Collection[int]) -> AsyncIterator[list[int]]:
         """Yield files with bytes on an OSD that were changed after a command, or are being written, some at a time; others are served meanwhile."""
         state, found = self._core.state, list[int]()
-        for count, (key, _value) in enumerate(state.scan_all(*schema.prefix_range(schema.INODE))):
-            ino = schema.ino_of(key)
+        for count, ino in enumerate(self._core.files_at(lambda placement: osd in placement.osds)):
             inode = state.find_inode(ino)
             if inode is not None and inode.is_file and (ino in writing or (inode.size and inode.version > since)):
                 layout = state.cold(ino).layout

@@ -7,7 +7,7 @@ import errno
 import itertools
 import math
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from struct import Struct
 from typing import Any, Final, TypeVar
 
@@ -24,7 +24,7 @@ from xtreemos.xtreemfs.mrc.actors import Actors
 from xtreemos.xtreemfs.mrc.executed import Executed
 from xtreemos.xtreemfs.mrc.leases import Leasing
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine import past, quota, replies, schema
+from xtreemos.xtreemfs.mrc.machine import past, placements, quota, replies, schema
 from xtreemos.xtreemfs.mrc.machine import rights as machine_rights
 from xtreemos.xtreemfs.mrc.machine.apply import Outcome
 from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode, Reply, Volume
@@ -118,6 +118,8 @@ class Core:
         """OSDs that had copies struck out a moment ago, and until when new files are placed elsewhere if that can be."""
         self._barred: tuple[object, dict[str, frozenset[str]]] = None, {}
         """The directory's OSD records, and the machines among them that each query excludes."""
+        self._walks: dict[object, set[int]] = {}
+        """For each `files_at` that is under way, the files whose placement has changed since it began."""
         self.makers = Makers()
         self.limited_since: dict[int, int] = {}
         """Volume -> the last epoch that was given before it got a quota, or lost an allowed machine."""
@@ -223,6 +225,9 @@ class Core:
         outcome = self.journal.execute(command)
         if isinstance(command, do.Strike):
             self.rounds.lost(command.inos)
+        if self._walks and isinstance(command, do.Strike | do.Copied | do.ReplaceKept | do.Wish):
+            for moved in self._walks.values():
+                moved.update(command.inos if isinstance(command, do.Strike) else (command.ino,))
         if outcome.changes:
             self._note(volume, self.journal.store.seq, outcome)
         return outcome.result
@@ -335,6 +340,17 @@ class Core:
         """End the use of places that were reserved for asynchronously made files: their clients have to ask again."""
         self.limited_since[volume] = self.leasing.last_epoch
         await self.withdraw_all(volume, folders_only=True)
+
+    def files_at(self, wanted: Callable[[placements.Placement], bool]) -> Iterator[int]:
+        """Yield the files of the wanted placements. The store may change meanwhile: a file that gets another placement comes at the end."""
+        kv, walk = self.journal.store.kv, object()
+        moved = self._walks[walk] = set()
+        try:
+            for placement in filter(wanted, placements.scan(kv)):
+                yield from placements.all_files(kv, placement)
+        finally:
+            del self._walks[walk]
+        yield from moved
 
     def read_directly(self, ino: int, layout: Layout) -> set[int]:
         """Return which copies of a file kernels read by themselves, on nodes that are heard of: that cannot be recalled, so these stay."""

@@ -250,31 +250,49 @@ class Repairing:
     # -- lost disks and balance ------------------------------------------------------------------------------------------
 
     async def _look(self) -> None:
-        """Look at the files that may have lost a copy with a disk, and at those that could move to emptier servers."""
-        core, fleet, count, offered = self._core, self.fleet(), 0, 0
-        balance, self._moves = Balance(fleet, len(core.directory.state.mrcs)), []
-        settled_ns, step_s = time.time_ns() - int(SETTLED_S * 1e9), time.monotonic()
         try:
-            async for placement, record in self.placements():
-                spread, barred = record.policy.spread, core.barred(record.id)
-                may_lack = self._missing.may_lack(placement.osds, record.created_at, fleet)
-                for ino in placements.all_files(core.journal.store.kv, placement):
-                    may_move = offered < BALANCE_FILES and balance.wants(placement.layout, spread, barred)
-                    if not (may_lack or may_move):
-                        break
-                    if (file := self._copier.find(ino)) is not None:
-                        self._missing.note(file.inode, file.layout, fleet)
-                        if may_move and file.is_live and file.inode.ctime_ns < settled_ns:
-                            balance.offer(ino, file.layout, file.inode.blocks * 512, spread, barred)
-                    count, offered = count + 1, offered + may_move
-                    if count % STEP == 0:
-                        await asyncio.sleep(REST * (time.monotonic() - step_s))
-                        await self._give_up_missing(fleet)
-                        step_s = time.monotonic()
-            await self._give_up_missing(fleet, all_told=True)
+            self._moves = []
+            await self._look_for_missing(self.fleet())
+            self._moves = (await self._plan_balance(self.fleet()))[::-1]
         finally:
             self._looking = False
-        self._moves = balance.moves[::-1]
+
+    async def _look_for_missing(self, fleet: Fleet) -> None:
+        """Ask for the replicas that may have gone with the disks of a server whose store is younger than their volume."""
+        core, step_s = self._core, time.monotonic()
+
+        def may_lack(placement: Placement) -> bool:
+            record = core.volumes.get(placement.volume)
+            return record is not None and self._missing.may_lack(placement.osds, record.created_at, fleet)
+
+        for count, ino in enumerate(core.files_at(may_lack), 1):
+            if (file := self._copier.find(ino)) is not None:
+                self._missing.note(file.inode, file.layout, fleet)
+            if count % STEP == 0:
+                await asyncio.sleep(REST * (time.monotonic() - step_s))
+                await self._give_up_missing(fleet)
+                step_s = time.monotonic()
+        await self._give_up_missing(fleet, all_told=True)
+
+    async def _plan_balance(self, fleet: Fleet) -> list[Move]:
+        """Return moves from fuller servers to emptier ones. Only placements with a server that is too full are read."""
+        core, count = self._core, 0
+        balance = Balance(fleet, len(core.directory.state.mrcs))
+        settled_ns, step_s = time.time_ns() - int(SETTLED_S * 1e9), time.monotonic()
+        async for placement, record in self.placements():
+            spread, barred = record.policy.spread, core.barred(record.id)
+            for ino in (
+                placements.all_files(core.journal.store.kv, placement) if balance.wants(placement.layout, spread, barred) else ()
+            ):
+                if count >= BALANCE_FILES or not balance.wants(placement.layout, spread, barred):
+                    break
+                if (file := self._copier.find(ino)) is not None and file.is_live and file.inode.ctime_ns < settled_ns:
+                    balance.offer(ino, file.layout, file.inode.blocks * 512, spread, barred)
+                count += 1
+                if count % STEP == 0:
+                    await asyncio.sleep(REST * (time.monotonic() - step_s))
+                    step_s = time.monotonic()
+        return balance.moves
 
     async def _give_up_missing(self, fleet: Fleet, *, all_told: bool = False) -> None:
         """Strike out copies that are gone with their disks."""
