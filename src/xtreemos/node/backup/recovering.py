@@ -154,7 +154,8 @@ def _make_staging(top: int) -> None:
 
 def _stage(mount: Access, restic: Restic, backup: Backup, top: int, staging: int) -> str:
     """Restore the files, wait until they are on disk, and note where they are to go."""
-    restic.restore(backup.id, staging)
+    restic.restore(backup.id, staging, "target")  # newer versions replace a target that is a link, as a descriptor's path is
+    os.rename(f"target/{catalog.FILES}", catalog.FILES, src_dir_fd=staging, dst_dir_fd=staging)
     if lost := unwritten(mount.ask("fs.sync")):
         raise NotWritten(f"bytes of {lost} did not reach the object servers", "see `xos fs osds`, and repeat the command")
     taken = set(os.listdir(top)) - {STAGING}

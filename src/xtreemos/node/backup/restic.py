@@ -19,6 +19,8 @@ from xtreemos.node.backup.repository import Repository, require_roots
 
 INCOMPLETE_EXIT: Final = 3
 """Of `restic backup`: a snapshot was stored, but some files could not be read."""
+OPEN_S: Final = 90.0
+"""For the first contact with a repository. Since 0.17 restic retries a missing bucket or a dead server for 15 minutes."""
 SPARSE_SINCE: Final = (0, 15)
 _STDERR_BYTES: Final = 4096
 _LINES_SHOWN: Final = 3
@@ -68,13 +70,14 @@ class Restic:
     def snapshots(self, *, create: bool = False) -> list[Snapshot]:
         """List the snapshots; with `create`, make the repository if it does not exist. ResticFailed, NotFound, PermissionRefused."""
         self._check_folder(create=create)
-        ended = self._run(["snapshots", "--json", "--no-lock"])
-        if ended.code and create and "wrong password" not in ended.complaint:
-            made = self._run(["init"])  # which refuses a repository that exists
-            if not made.code:
+        if create:
+            made = self._run(["init"], limit_s=OPEN_S)
+            if "already" not in made.complaint:  # restic refuses to make a repository that exists
+                self._output(made)
                 return []
-            ended = ended if "already" in made.complaint else made
-        return msgspec.json.decode(self._output(ended), type=list[Snapshot] | None) or []
+        elif self._repository.folder is None:
+            self._output(self._run(["cat", "config", "--no-lock"], limit_s=OPEN_S))
+        return msgspec.json.decode(self._output(self._run(["snapshots", "--json", "--no-lock"])), type=list[Snapshot] | None) or []
 
     def _check_folder(self, *, create: bool) -> None:
         folder = self._repository.folder
@@ -107,10 +110,10 @@ class Restic:
         """Return the file that `put` has stored. ResticFailed."""
         return self._output(self._run(["dump", "--no-lock", snapshot, f"/{name}"]))
 
-    def restore(self, snapshot: str, folder_fd: int) -> None:
-        """Restore a snapshot into an open folder, whatever becomes of the folder's name meanwhile. ResticFailed."""
+    def restore(self, snapshot: str, folder_fd: int, name: str) -> None:
+        """Restore a snapshot as the folder `name` within an open folder, whatever becomes of that one's path. ResticFailed."""
         sparse = ["--sparse"] if self._version() >= SPARSE_SINCE else []
-        words = ["restore", "--no-lock", *sparse, "--target", f"/proc/self/fd/{folder_fd}", snapshot]
+        words = ["restore", "--no-lock", *sparse, "--target", f"/proc/self/fd/{folder_fd}/{name}", snapshot]
         self._output(self._run(words, fds=[folder_fd]))
 
     def _version(self) -> tuple[int, ...]:
@@ -128,7 +131,15 @@ class Restic:
             raise ResticFailed(f"{self._repository.location}: {ended.complaint or f'restic has ended with {ended.code}'}")
         return ended.stdout
 
-    def _run(self, words: Sequence[str], *, cwd: Path = Path("/"), data: bytes = b"", fds: Sequence[int] = ()) -> _Ended:
+    def _run(
+        self,
+        words: Sequence[str],
+        *,
+        cwd: Path = Path("/"),
+        data: bytes = b"",
+        fds: Sequence[int] = (),
+        limit_s: float | None = None,
+    ) -> _Ended:
         environment = {
             "PATH": tools.SYSTEM_PATH,
             "RESTIC_REPOSITORY": self._repository.location,
@@ -138,12 +149,24 @@ class Restic:
         }
         argv = [*tools.ending_with_us("INT"), self._program, *words]  # at SIGINT restic removes its lock
         with tempfile.TemporaryFile() as stderr:
-            ran = subprocess.run(
-                argv, input=data, stdout=subprocess.PIPE, stderr=stderr, env=environment, cwd=cwd, pass_fds=fds, check=False
-            )
+            try:
+                ran = subprocess.run(
+                    argv,
+                    input=data,
+                    stdout=subprocess.PIPE,
+                    stderr=stderr,
+                    env=environment,
+                    cwd=cwd,
+                    pass_fds=fds,
+                    timeout=limit_s,
+                    check=False,
+                )
+                code, stdout, late = ran.returncode, ran.stdout, ""
+            except subprocess.TimeoutExpired:
+                code, stdout, late = 1, b"", f"\nit could not be opened within {limit_s:g} s"
             stderr.seek(max(0, stderr.tell() - _STDERR_BYTES))
             said = self._repository.without_secrets(stderr.read().decode(errors="replace"))
-        return _Ended(ran.returncode, ran.stdout, complaint_of(said))
+        return _Ended(code, stdout, complaint_of(said + late))
 
 
 class _Unreadable(msgspec.Struct, frozen=True):
