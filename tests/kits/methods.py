@@ -400,6 +400,7 @@ OSD = (
     Row("osd.sync",             "C X C C C C C + C", lambda s: p.OsdSync(s.rights, 0)),
     Row("osd.fence",            "C X C C C C C K +", lambda s: p.OsdFence(s.file, 0, (0,))),
     Row("osd.delete",           "C X C C C C C K +", lambda s: p.OsdDelete(())),
+    Row("osd.oldblocks",        "C X C C C C C K +", lambda s: protocol_copies.OldBlocks()),
     Row("osd.judged",           "C X C C C C C K +", lambda s: protocol_copies.Judged("n1", "no boot")),
     Row("osd.empty",            "C X C C C C C K +", lambda s: protocol_repair.OsdEmpty(())),
     Row("osd.heal",             "C X C C C C C K +", lambda s: protocol_repair.OsdHeal((), s.rights, s.file, -1, 0, 0), then="EINVAL: no column"),

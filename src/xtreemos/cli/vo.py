@@ -13,7 +13,7 @@ import typer
 from xtreemos.aem.agent.default import default_vo, logged_in, set_default
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.options import duration_s
-from xtreemos.cli import context
+from xtreemos.cli import context, vo_quota
 from xtreemos.errors import NotFound, Unreachable, UsageError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.paths import agent_dir
@@ -22,6 +22,7 @@ from xtreemos.names import check_user, check_vo
 app = typer.Typer(help="Found a VO, invite its people and machines, look after it.", no_args_is_help=True)
 resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
 app.add_typer(resource, name="resource")
+app.add_typer(vo_quota.app)
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Vo = Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")]

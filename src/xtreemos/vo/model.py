@@ -166,6 +166,14 @@ class StorageSettings(Record, frozen=True, kw_only=True):
 
     home_disks: str = ""
     repair_bytes_s: int = 0
+    member_bytes: int = 0
+    """The quota of each member over all volumes that the member owns, snapshots included; 0: none."""
+    member_quotas: dict[str, int] = {}
+    """Members who have another quota than that; 0: none."""
+
+    def quota_of(self, user: str) -> int:
+        """Return a member's quota in bytes; 0: none."""
+        return self.member_quotas.get(user, self.member_bytes)
 
 
 class JobSettings(Record, frozen=True, kw_only=True):

@@ -11,9 +11,9 @@ import msgspec
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attested
-from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S
+from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, check_user
 from xtreemos.vo.desk import Desk, Method, kinds
-from xtreemos.vo.errors import NotAllowed
+from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import JobSettings, Rules, StorageSettings
 from xtreemos.vo.sessions import NoParams
 
@@ -32,11 +32,17 @@ class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
     catalogue: Annotated[str, msgspec.Meta(max_length=64 * 1024)] | msgspec.UnsetType = msgspec.UNSET
 
 
+QuotaBytes = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
+
 class StorageParams(msgspec.Struct, forbid_unknown_fields=True):
     """The settings that change, see `model.StorageSettings`."""
 
     home_disks: str | msgspec.UnsetType = msgspec.UNSET
     repair_bytes_s: Annotated[int, msgspec.Meta(ge=0, le=1 << 50)] | msgspec.UnsetType = msgspec.UNSET
+    member_bytes: QuotaBytes | msgspec.UnsetType = msgspec.UNSET
+    member_quotas: dict[str, QuotaBytes | None] = {}
+    """Only the members whose quotas change; nil: the default again."""
 
 
 def table(desk: Desk) -> dict[str, Method]:
@@ -79,7 +85,12 @@ def table(desk: Desk) -> dict[str, Method]:
 
     async def set_storage(caller: Caller, params: StorageParams) -> dict[str, Any]:
         """Take new settings for files; answers as `storage`. Raises BadQuery."""
-        wanted = StorageSettings(**await storage(caller, NoParams()) | msgspec.to_builtins(params))
+        held = await storage(caller, NoParams())
+        for user, quota in params.member_quotas.items():
+            if quota is not None and await desk.registry.users.get(check_user(user)) is None:
+                raise NoSuchMember(f"the VO has no member {user}", "`xos vo members` lists them")
+        quotas = {user: quota for user, quota in (held["member_quotas"] | params.member_quotas).items() if quota is not None}
+        wanted = StorageSettings(**held | msgspec.to_builtins(params) | {"member_quotas": quotas})
         wanted = msgspec.structs.replace(wanted, home_disks=attested.checked_disks(wanted.home_disks))
         await desk.registry.storage.put("vo", wanted)
         return msgspec.structs.asdict(wanted)

@@ -307,6 +307,22 @@ class SnapshotPlace(msgspec.Struct, frozen=True, array_like=True):
     id: int
 
 
+class Account(msgspec.Struct, frozen=True):
+    """What a volume counts against its owner's quota over all volumes, as its MRC has last published it."""
+
+    file_bytes: int = 0
+    """The lengths of its files."""
+    snapshot_bytes: int = 0
+    """What only its snapshots hold, in one replica."""
+    allowance: int = 1
+    """The owner's quota less everything else that counts: the lengths of its files may add up to this. At least 1."""
+
+    @property
+    def charged_bytes(self) -> int:
+        """All that counts."""
+        return self.file_bytes + self.snapshot_bytes
+
+
 class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """DIR: a volume, key `volume.NAME`. Its MRC writes it, nobody else."""
 
@@ -327,6 +343,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The largest number that a snapshot of it ever had. Object servers delete what was kept for those up to here that are not in `snapshots`."""
     backed_up_at: int = 0
     """The time of the state in its newest complete backup (`xos fs backup`), seconds since 1970; 0: it has none."""
+    account: Account | None = None
+    """None while its owner has no quota over all volumes."""
 
     def has(self, number: int) -> bool:
         """Whether this is the id of the volume, or of one of its snapshots."""

@@ -65,6 +65,10 @@ class Judged(Message, frozen=True, array_like=True):
     boot: str
 
 
+class OldBlocks(Message, frozen=True, array_like=True):
+    """`osd.oldblocks` (MRC) -> rows (volume id, bytes): the disk space of overwritten blocks that are kept for snapshots."""
+
+
 class Wish(Message, frozen=True, array_like=True):
     """`mrc.wish` -> int: how many copies of a file are wished for, or of what is made in a folder.
 

@@ -256,7 +256,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account}.
 
         `names`: what is to be said of the volume's metadata server.
         """
@@ -270,6 +270,7 @@ class VolumeService:
                 "created_at": record.created_at, "width": record.policy.width, "ahead": record.policy.ahead, "placement": record.policy.placement,
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
+                "account": msgspec.to_builtins(record.account),
             }
             for record in found if not record.removed
         ]  # fmt: skip

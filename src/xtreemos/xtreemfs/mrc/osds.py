@@ -13,7 +13,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import Layout
 from xtreemos.xtreemfs.osd.model import DamageRow
 from xtreemos.xtreemfs.protocol import FenceRow, OsdDelete, OsdFence, OsdStatus, OsdWritten
-from xtreemos.xtreemfs.protocol_copies import Judged
+from xtreemos.xtreemfs.protocol_copies import Judged, OldBlocks
 from xtreemos.xtreemfs.protocol_repair import Healed, OsdEmpty, OsdHeal, OsdPull, Pulled
 from xtreemos.xtreemfs.striping import OsdConnections
 
@@ -70,6 +70,11 @@ class Osds:
     async def judged(self, osd: str, mrc: str, boot: str) -> None:
         """Tell an OSD that `mrc` (as capabilities name it) knows what it lost before this boot. XosError."""
         await self._call(osd, "osd.judged", Judged(mrc, boot))
+
+    async def old_blocks(self, osd: str) -> dict[int, int]:
+        """Return, by volume, the bytes of overwritten blocks that an OSD keeps for snapshots. XosError."""
+        rows = calls.answer_of(await self._call(osd, "osd.oldblocks", OldBlocks()), tuple[tuple[int, int], ...])
+        return {volume: min(max(0, taken), 1 << 50) for volume, taken in rows}
 
     async def delete(self, osd: str, inos: tuple[int, ...], width: int) -> None:
         """Delete all columns of these files, none wider than `width`, on one OSD; RemoteError or Unreachable if that is not known to be done."""

@@ -27,6 +27,7 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Level, MrcRecord, Share, Standby
+from xtreemos.xtreemfs.mrc.accounts import Accounts
 from xtreemos.xtreemfs.mrc.actors import Actors, VerifyTicket
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.group.post import Post, read_note, standbys_of
@@ -188,6 +189,7 @@ class Server:
         self.admin = Admin(self.core, self.events, self._refuse, self.status, self.neighbours)
         self.copies = Copies(self.core, self.admin.telling, self.admin.owned)
         self.snapshots = Snapshots(self.core, self.admin)
+        self.accounts = Accounts(self.core, osds)
         self.backups = Backups(self.core, self.admin, self._refuse)
         self.repairing = Repairing(self.core, osds)
         self.lost = Lost(self.core, self.repairing, self._refuse)
@@ -354,6 +356,7 @@ class Server:
             tasks.create_task(self.worker.run(), name="worker")
             tasks.create_task(self.repairing.run(), name="repairing")
             tasks.create_task(self.snapshots.run(), name="snapshots")
+            tasks.create_task(self.accounts.run(), name="accounts")
             tasks.create_task(self.shipping.run(), name="shipping")
             tasks.create_task(self._telling(), name="telling")
             tasks.create_task(self._doors.follow_credential(), name="credential")

@@ -18,6 +18,7 @@ import itertools
 import struct
 import threading
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, Self
 
@@ -428,6 +429,13 @@ class Past:
         with self._lock:
             self._ends.pop(pack_name(volume << NUMBER_BITS), None)
         return True
+
+    def taken_by_volume(self) -> Counter[int]:
+        """Return what the past of each volume takes of the disk."""
+        found = Counter[int]()
+        for name, taken in self._disk.walk(FOLDER):
+            found[int(name.partition("/")[2][:6], 16)] += taken
+        return found
 
     def taken_bytes(self) -> int:
         """Return what all of it takes of the disk."""

@@ -10,6 +10,7 @@ import asyncio
 import errno
 import logging
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
@@ -145,6 +146,7 @@ class Service:
             "osd.fence": self._fence,
             "osd.delete": self._delete,
             "osd.judged": self._note_judged,
+            "osd.oldblocks": self._old_blocks,
             "osd.status": self._status,
         }
         return {name: self._guarded(name, handler) for name, handler in table.items()}
@@ -441,6 +443,13 @@ class Service:
         there_s = capability.since[column] if column < len(capability.since) else 0
         if self._judged.may_lack(capability.mrc, there_s, int(self._now())):
             raise FsError(errno.EBUSY, f"file {capability.ino:x} may lack bytes here since the power went", "ask another copy, or again")
+
+    async def _old_blocks(self, call: ServerCall) -> list[tuple[int, int]]:
+        self._only_mrc(call.caller)
+        found = Counter[int]()
+        for shelf in self._store.shelves:
+            found += await self._store.thread(shelf.past.taken_by_volume)
+        return list(found.items())
 
     async def _note_judged(self, call: ServerCall) -> None:
         message = message_of(call.params, OsdJudged)

@@ -10,7 +10,7 @@ from typing import Final, Literal, cast
 
 import msgspec
 
-from xtreemos.xtreemfs.model import Layout, Share, VolumeRecord
+from xtreemos.xtreemfs.model import Account, Layout, Share, VolumeRecord
 from xtreemos.xtreemfs.mrc.machine.model import Cred
 
 
@@ -290,6 +290,13 @@ class BackedUp(Command, frozen=True, array_like=True, tag=51):
     at: int
 
 
+class SetAccount(Command, frozen=True, array_like=True, tag=52):
+    """What a volume counts against its owner's quota, and what that quota leaves to it; None: the owner has none."""
+
+    volume: int
+    account: Account | None
+
+
 class Ahead(Command, frozen=True, array_like=True, tag=27):
     """Do a change that a session has made asynchronously as its `number`-th. Refused if it was done (`ahead.done`)."""
 
@@ -416,13 +423,13 @@ SHARED_TAGS: Final = 38
 def needs_newest(command: Command) -> bool:
     """Tell whether a server of the format `schema.SHARED` would not understand a command, or would drop a part of it."""
     if isinstance(command, MakeVolume):
-        return bool(command.record.policy.disks or command.record.policy.verify)
+        return bool(command.record.policy.disks or command.record.policy.verify or command.record.account)
     return cast("int", command.__struct_config__.tag) > SHARED_TAGS
 
 
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
-    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | Ahead | Begin | Synced
+    | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | SetAccount | Ahead | Begin | Synced
     | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks
 )  # fmt: skip
 

@@ -166,7 +166,10 @@ class State:
         if owner is not None:
             return self.usage(volume, owner, schema.LIMIT)
         row = self.find_volume(volume)
-        return Usage(row.quota_bytes, row.quota_files) if row else _NOTHING
+        if row is None:
+            return _NOTHING
+        account = row.record.account
+        return Usage(row.quota_bytes if account is None else min(row.quota_bytes or _ANY, account.allowance), row.quota_files)
 
     def room(self, volume: int, owner: int) -> Usage | None:
         """Return the bytes and files that quotas leave for files of `owner` (each may be negative), None if none is limited.

@@ -166,6 +166,14 @@ def set_verify(state: State, c: do.SetVerify) -> Volume:
     return _change_policy(state, c.volume, verify=c.on)
 
 
+def set_account(state: State, c: do.SetAccount) -> Volume:
+    """See `commands.SetAccount`. An allowance below what is there stops growth and takes nothing away."""
+    row = live(state, c.volume)
+    row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, account=c.account))
+    state.put_volume(row)
+    return row
+
+
 def backed_up(state: State, c: do.BackedUp) -> Volume:
     """See `commands.BackedUp`."""
     row = live(state, c.volume)

@@ -64,6 +64,9 @@ class Snapshots:
         record = self._admin.owned(call, m.who, m.volume, for_jobs=m.name.startswith(CHECKPOINT_SNAPSHOTS)).record
         if m.name and not NAME.fullmatch(m.name):
             raise UsageError(f"{m.name[:64]!r} is no name for a snapshot", "1 to 64 of letters, digits, . _ : + -, not beginning with . or -")
+        quota = self._core.directory.state.storage.quota_of(record.owner)
+        if 0 < quota < self._admin.charged(record.owner) and self._core.actors.get(call.peer, m.who).user:  # a backup has no user
+            raise FsError(errno.EDQUOT, f"{record.owner} is over the quota for all volumes", "remove snapshots or files: see `xos vo quota`")
         made, unheard = await self._make(record, m.name)
         async with told_or(Untold(f"snapshot {made.name} of volume {m.volume} is made")):
             await self._admin.telling.change(record.id)

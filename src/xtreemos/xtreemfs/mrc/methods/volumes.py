@@ -18,7 +18,8 @@ from xtreemos.names import check_vo
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
-from xtreemos.xtreemfs.model import COPIES_OF_NEW, Principal, Share, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.mrc import allowances
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
@@ -84,6 +85,9 @@ class Admin:
             now_s=int(time.time()),
             policy=_policy({"ahead": True, **m.policy}, len(self._core.directory.state.osds)),
         )
+        # Without an account the volume would have no bound until the next round of `Accounts`.
+        if quota := self._core.directory.state.storage.quota_of(actor.user):
+            record = msgspec.structs.replace(record, account=allowances.allowed(Account(), quota, self.charged(actor.user)))
         held = self._core.state.volume_id(name)
         if held is not None:
             row = self._core.state.find_volume(held)
@@ -94,6 +98,10 @@ class Admin:
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
+
+    def charged(self, owner: str) -> int:
+        """Return what a member's volumes count against the member's quota, as last published."""
+        return allowances.charged(owner, self._core.directory.state.volumes.values(), {})
 
     def _user(self, call: ServerCall, who: p.Who) -> Actor:
         actor = self._core.actors.get(call.peer, who)
