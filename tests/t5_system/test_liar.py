@@ -154,7 +154,8 @@ def test_the_proofs_that_a_node_is_given_open_only_what_their_purpose_needs(lab)
     assert found == OPENS
 
     liar.switch(reports_no_end=True, claims={filescope.FACT: None})
-    until(
-        lambda: opened(grid, "n2", [shown.signed["any node"]], job) == {"ticket": AS_ALICE},
-        "as docs/security.md admits, that ticket counts while a node poses as a released one",
-    )
+    running = grid.out("xos sub --node n2 -- sleep 1000").strip()
+    wait_running(grid, running, "n2")
+    of_running = show(grid, "n2", [proof for proof in of_alice(liar) if kind_of(proof) == "submission"], running).signed["any node"]
+    until(lambda: opened(grid, "n2", [of_running], running) == {"ticket": AS_ALICE}, "the liar passes for a released node")
+    assert opened(grid, "n2", [shown.signed["any node"]], job) == {"ticket": []}, "that revives no ticket of a killed job"

@@ -16,11 +16,15 @@ ASKED_MAX: Final = 200  # claims in one question: the answer must fit into one m
 
 
 class Claim(msgspec.Struct, frozen=True, array_like=True):
-    """A node shows a job's ticket of a user. `is_child`: the ticket is one for any node, as older nodes make for foreground children."""
+    """A node shows a job's ticket of a user.
+
+    `line` is set for the ticket for any node that older nodes need for foreground children: the jobs down to the one that has signed it, by its
+    certificate. It is empty if none of them is detached, or if an older core node has issued the certificate.
+    """
 
     user: str
     node: str
-    is_child: bool = False
+    line: tuple[str, ...] | None = None
 
 
 class Question(msgspec.Struct, frozen=True):

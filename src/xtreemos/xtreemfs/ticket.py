@@ -21,6 +21,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
+from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import Revoked
 from xtreemos.vo.limits import limits_of
@@ -39,6 +40,8 @@ JOB_LIFE_S = 100 * 365 * 86400
 NODE_LIFE_S = 600
 """Of the ticket for a node that runs a foreground program or an ssh session; the agent renews it meanwhile."""
 ADMIN_LIFE_S = 300
+FOREGROUND_TREE_S = 12 * 3600
+"""Of the ticket for any node that a foreground job makes for a child on an older node: as long as such nodes have a log-in's."""
 MEMBER = frozenset({"member"})
 
 FIRST_FIELDS = 6  # of a ticket: those that every version knows
@@ -155,13 +158,27 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         raise TicketRefused(f"the ticket of {caller} has expired", "run the program again, or log in again")
     if ticket.admin:
         return Holder(caller.name, caller.vo, caller.roles, expires_at, caller.sid, volumes=ticket.volumes)
-    claim = Claim(caller.name, node, is_child=ticket.job == caller.job) if ticket.job else None
+    if _is_of_foreground_tree(ticket, caller):
+        verify_chain(opened.chain, ticket.issued_at, True)  # it ends at the log-out
+    claim = Claim(caller.name, node, _line_of(caller) if ticket.job == caller.job else None) if ticket.job else None
     return Holder(
         caller.name, caller.vo, MEMBER, expires_at, caller.sid, ticket.job, filescope.for_node(caller.name, ticket.volumes), claim
     )
 
 
+def _line_of(signer: Caller) -> tuple[str, ...]:
+    limits = limits_of(signer)
+    return limits.line if limits is not None and signer.has_role(OUTLIVES) else ()
+
+
+def _is_of_foreground_tree(ticket: Ticket, signer: Caller) -> bool:
+    """Tell whether a ticket is one for a foreground child that descends from no detached job, so that no manager knows of its end."""
+    return bool(ticket.job) and ticket.job == signer.job and not signer.has_role(OUTLIVES)
+
+
 def _latest_end(ticket: Ticket, signer: Caller, signer_ends_at: int) -> int:
+    if _is_of_foreground_tree(ticket, signer):
+        return ticket.issued_at + FOREGROUND_TREE_S
     if ticket.job:  # the one that an older node makes for a foreground child has no placement to end with
         return ticket.issued_at + (JOB_S_MAX if ticket.job == signer.job else JOB_LIFE_S)
     return min(signer_ends_at, ticket.issued_at + ADMIN_LIFE_S) if ticket.admin else signer_ends_at

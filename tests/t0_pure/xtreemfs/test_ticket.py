@@ -10,10 +10,21 @@ from hypothesis import strategies as st
 from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.placed import Claim
+from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.errors import Revoked
+from xtreemos.vo.limits import Limits
 from xtreemos.vo.x509 import der, make_ca
 from xtreemos.xtreemfs.errors import TicketRefused
-from xtreemos.xtreemfs.ticket import ADMIN_LIFE_S, JOB_LIFE_S, RECORD_BYTES_MAX, Ticket, peek_ticket, sign_ticket, verify_ticket
+from xtreemos.xtreemfs.ticket import (
+    ADMIN_LIFE_S,
+    FOREGROUND_TREE_S,
+    JOB_LIFE_S,
+    RECORD_BYTES_MAX,
+    Ticket,
+    peek_ticket,
+    sign_ticket,
+    verify_ticket,
+)
 
 NOW = 1_700_000_000
 KEY = ec.generate_private_key(ec.SECP256R1())
@@ -78,10 +89,26 @@ def test_a_detached_jobs_ticket_is_a_claim_of_any_node_after_the_session_but_not
 def test_a_detached_jobs_ticket_outlasts_30_days_and_that_of_a_foreground_child_does_not():
     record, day_s = sign_ticket(JOB, CHAIN, KEY), 86400
     assert verify(record, now=NOW + 400 * day_s).claim == Claim("alice", "n2")
-    parent = signed_with("member", f"job:{JOB.job}")
-    assert verify(record, now=NOW + 30 * day_s - 1, by=parent).claim.is_child
+    line = ("jbbbbbbbbbbbb", JOB.job)
+    parent = signed_with("member", f"job:{JOB.job}", OUTLIVES, Limits(line=line).as_role())
+    assert verify(record, now=NOW + 30 * day_s - 1, by=parent).claim == Claim("alice", "n2", line)
     with pytest.raises(TicketRefused, match="has expired"):
         verify(record, now=NOW + 30 * day_s, by=parent)
+
+
+def test_the_ticket_that_a_foreground_job_makes_for_any_node_ends_after_12_hours_or_at_the_log_out():
+    record, parent = sign_ticket(JOB, CHAIN, KEY), signed_with("member", f"job:{JOB.job}", Limits(line=(JOB.job,)).as_role())
+    assert verify(record, now=NOW + FOREGROUND_TREE_S - 1, by=parent).claim == Claim("alice", "n2", ())
+    with pytest.raises(TicketRefused, match="has expired"):
+        verify(record, now=NOW + FOREGROUND_TREE_S, by=parent)
+
+    def logged_out(chain, at, session):
+        if session:
+            raise Revoked("logged out")
+        return parent(chain, at, session)
+
+    with pytest.raises(Revoked):
+        verify(record, by=logged_out)
 
 
 def signed_with(*roles):

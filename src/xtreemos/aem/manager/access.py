@@ -7,11 +7,13 @@ manager builds it again; it then lacks only announced moves and the jobs that ha
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Final
 
+from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.foundation import filescope
 from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Grant, Question
@@ -37,7 +39,11 @@ class _Access:
 class FileAccess:
     """Follows the jobs of one term of the manager."""
 
-    def __init__(self, now_s: float) -> None:
+    def __init__(self, now_s: float, row_of: Callable[[str], Row | None]) -> None:
+        """`row_of` finds a job that the manager knows, ended or not."""
+        self._row_of = row_of
+        self._ended_s: dict[str, float] = {}
+        """Job -> when its access ended, for the jobs that have left their nodes lately; the earliest to leave first."""
         self._began_s = now_s
         self._placed: dict[str, _Access] = {}
         """By job."""
@@ -79,6 +85,9 @@ class FileAccess:
         self._release(job, self._targets, now_s)
         if moved_to and access is not None:
             self._hold(job, self._placed, replace(access, node=moved_to))
+        elif access is not None:
+            self._ended_s.pop(job.row.job, None)
+            self._ended_s[job.row.job] = min(access.ends_s, now_s)
 
     def _end(self, job: Job, at_s: float) -> None:
         for table in (self._placed, self._targets):
@@ -99,6 +108,8 @@ class FileAccess:
 
     def forget_old(self, now_s: float) -> None:
         """Drop the jobs that left their nodes too long ago to count."""
+        for name in list(itertools.takewhile(lambda name: now_s > self._ended_s[name] + LATE_GRACE_S, self._ended_s)):
+            del self._ended_s[name]
         for key, held in list(self._held.items()):
             for name in [
                 name for name, access in held.items() if name.startswith("left ") and now_s > access.ends_s + LATE_GRACE_S
@@ -114,12 +125,25 @@ class FileAccess:
         return Answer([self._grant(claim, old, since_s) for claim in question.claims], now_s - self._began_s < GRACE_S)
 
     def _grant(self, claim: Claim, old: list[NodeView], since_s: float) -> Grant | None:
-        if claim.is_child:
-            return Grant(by_ticket=True) if old else None
+        if claim.line is not None:
+            return (
+                Grant(by_ticket=True) if old and (not claim.line or self._end_of_line(claim.user, claim.line) > since_s) else None
+            )
         # An older node does not announce its moves, so any node may be the target of one.
         nodes = [claim.node, *(node.name for node in old if node.facts.get("checkpoints"))]
         found = [one.volumes for node in nodes for one in self._held.get((claim.user, node), {}).values() if one.ends_s > since_s]
         return Grant(filescope.union(found)) if found else None
+
+    def _end_of_line(self, user: str, line: tuple[str, ...]) -> float:
+        """Return when the access of the last detached job in a line ends.
+
+        A node chooses the names of the foreground children that it vouches for, so a job counts only if its submission has the same ancestors.
+        """
+        for at, name in reversed(list(enumerate(line))):
+            row = self._row_of(name)
+            if row is not None and row.user == user and (not at or tuple(one.job for one in row.ancestors[-at:]) == line[:at]):
+                return self._placed[name].ends_s if name in self._placed else self._ended_s.get(name, -math.inf)
+        return -math.inf
 
 
 def _time_over_s(job: Job, start_s: float) -> float:

@@ -145,7 +145,7 @@ class Machine:
         self._spared: deque[str] = deque()  # due to be forgotten, and named by a job that lives
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._steps = Steps()
-        self._access = FileAccess(now_s)
+        self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._resting: dict[str, float] = {}  # jobs that are kept alive, and when they start again
         self._held: list[tuple[float, Asked]] = []
         self._waiters: dict[str, list[_Waiter]] = {}

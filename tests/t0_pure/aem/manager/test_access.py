@@ -4,6 +4,7 @@ import msgspec
 import pytest
 
 from kits.manager import Bench, accept, answer_of, job_name
+from xtreemos.aem.jobspec import Ancestor
 from xtreemos.aem.manager import access, model
 from xtreemos.aem.manager.model import Cause, Ended, MovedTo
 from xtreemos.foundation import filescope
@@ -181,7 +182,7 @@ def test_a_new_manager_knows_the_placed_and_the_killed_and_says_that_it_is_new()
 
 
 def test_what_older_nodes_need_counts_only_while_the_vo_has_one():
-    grid, child = Grid(), Claim("alice", "n2", is_child=True)
+    grid, child = Grid(), Claim("alice", "n2", (JOB,))
     grid.start()
     assert (grid.answer(child).grants, grid.nodes()) == ([None], {"n1"})
     grid.beat("n3", facts={"checkpoints": True})
@@ -190,3 +191,22 @@ def test_what_older_nodes_need_counts_only_while_the_vo_has_one():
     assert grid.nodes() == set(NODES), "n3 would not announce a move"
     grid.report("n3")
     assert (grid.answer(child).grants, grid.nodes()) == ([None], {"n1", "n3"})
+
+
+@pytest.mark.parametrize("end", [killed, timed_out, ended])
+def test_a_node_that_poses_as_an_older_one_does_not_revive_the_ticket_of_a_job_that_has_ended(end):
+    """Job 1 runs on n1. Job 2 is another job of its user, and job 3 its detached child; these two run on."""
+    grid, foreground = Grid(), job_name(9)
+    grid.start(wall_s=100)
+    grid.submit(2, node="n2", files=b"ticket")
+    grid.submit(3, node="n2", files=b"ticket", ancestors=(Ancestor(JOB, 1),))
+    lines = [(JOB,), (JOB, foreground), (JOB, job_name(2)), (JOB, job_name(3), foreground)]
+
+    def granted():
+        grid.beat("n3", facts={"tag": "old"})
+        return [grant is not None for grant in grid.answer(*(Claim("alice", "n3", line) for line in lines)).grants]
+
+    assert granted() == [True] * 4
+    end(grid)
+    assert granted() == [False, False, False, True]
+    assert grid.answer(Claim("bob", "n3", (job_name(2),)), Claim("alice", "n3", (foreground,))).grants == [None, None]
