@@ -142,9 +142,9 @@ install_crun() {
 
 # --- an S3 server for the tests of backups: Debian has none -----------------------------------------------------------------
 install_s3_server() {
-	[ -x build/tools/s3/bin/minio ] || stamped s3 failed || ! command -v micromamba >/dev/null && return
-	say "installing MinIO from conda-forge into build/tools/s3"
-	micromamba create -q -y -p "$PWD/build/tools/s3" -c conda-forge minio-server >build/s3.log 2>&1 </dev/null ||
+	[ -x build/s3/bin/minio ] || stamped s3 failed || ! command -v micromamba >/dev/null && return
+	say "installing MinIO from conda-forge into build/s3"
+	micromamba create -q -y -p "$PWD/build/s3" -c conda-forge minio-server >build/s3.log 2>&1 </dev/null ||
 		{ stamp s3 failed; say "the tests of backups to S3 are skipped (build/s3.log); remove build/stamps/s3 to try again"; }
 }
 
