@@ -134,7 +134,9 @@ def test_whenever_each_block_has_one_good_copy_a_file_ends_with_all_its_replicas
     with_osds(tmp_path, use, *NODES)
 
 
-def test_a_drain_makes_one_good_replica_of_two_that_have_unnoticed_damage(tmp_path):
+def test_a_drain_makes_one_good_replica_of_two_that_have_unnoticed_damage(tmp_path, monkeypatch):
+    monkeypatch.setattr(driver.Damaged, "is_due", lambda *_any: False)  # so that no source is healed first
+
     async def use(osds):
         async with World(osds).running(copies=2) as world:
             ino = await world.write("f", os.urandom(1_000_000))
