@@ -225,7 +225,7 @@ def verify_user_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Ca
         raise BadCredential("bad name", "reserved") from error
     if len(_alternatives(leaf)) != 1:
         raise BadCredential("bad name", "a session has one name only")
-    caller = Caller("user", vo=match[1], name=match[2], sid=match[3], serial=leaf.serial_number, roles=_roles(leaf))
+    caller = Caller("user", vo=match[1], name=match[2], sid=match[3], serial=leaf.serial_number, roles=roles_in(leaf))
     return caller, _seconds(leaf.not_valid_before_utc) + SKEW_S
 
 
@@ -244,7 +244,7 @@ def verify_node_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Ca
             continue
         if not isinstance(alternative, x509.DNSName) or alternative.value not in allowed:
             raise BadCredential("bad name", "a node's names are its own and the VO's")
-    caller = Caller("node", vo=match[1], name=match[2], serial=leaf.serial_number, roles=_roles(leaf))
+    caller = Caller("node", vo=match[1], name=match[2], serial=leaf.serial_number, roles=roles_in(leaf))
     return caller, _seconds(leaf.not_valid_before_utc) + SKEW_S
 
 
@@ -335,7 +335,8 @@ def _alternatives(leaf: x509.Certificate) -> list[x509.GeneralName]:
         return []
 
 
-def _roles(leaf: x509.Certificate) -> frozenset[str]:
+def roles_in(leaf: x509.Certificate) -> frozenset[str]:
+    """Read the roles in a certificate, without checking it. Raises BadCredential."""
     try:
         extension = leaf.extensions.get_extension_for_oid(ROLES_OID).value
     except x509.ExtensionNotFound:

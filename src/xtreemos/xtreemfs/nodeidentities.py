@@ -13,6 +13,7 @@ from __future__ import annotations
 import json
 import logging
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Literal
@@ -23,7 +24,7 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.names import check_user, check_vo
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.xtreemfs.model import NOBODY
-from xtreemos.xtreemfs.ticket import Ticket, peek_ticket, session_behind
+from xtreemos.xtreemfs.ticket import Ticket, is_for_children, peek_ticket, session_behind
 
 log = logging.getLogger(__name__)
 
@@ -74,11 +75,14 @@ class NodeIdentities:
         return ticket.user
 
     def _add(self, ticket: Ticket, record: bytes) -> None:
-        """Keep the newest of each session and purpose, and of each job, the longest-lived last; of too many those that are over go first."""
+        """Keep a ticket, the best last. It replaces those of its origin that end no later: all jobs below one log-in share a session."""
         now, whose = self._clock(), _origin(ticket, record)
-        rows = [row for row in self._tickets.get(ticket.user, []) if _origin(*row) != whose]
+        known = self._tickets.get(ticket.user, [])
+        rows = [row for row in known if row[0].expires_at > ticket.expires_at or _origin(*row) != whose]
         rows = sorted([*rows, (ticket, record)], key=lambda row: _rank(row[0], now))
-        self._tickets[ticket.user] = rows[-USER_TICKETS_MAX:]
+        if len(rows) > USER_TICKETS_MAX:
+            del rows[_least_needed(rows, now)]
+        self._tickets[ticket.user] = rows
 
     def _load(self) -> None:
         for path in self._folder.iterdir():
@@ -274,8 +278,21 @@ def _rank(ticket: Ticket, now: float) -> tuple[bool, bool, bool, bool, int]:
     return ticket.expires_at > now, ticket.admin, not ticket.job, ticket.volumes is None, ticket.expires_at
 
 
+def _least_needed(rows: list[tuple[Ticket, bytes]], now: float) -> int:
+    """Return the place of the ranked ticket that gives way: one that is over, else the worst of the most numerous sort.
+
+    The sorts are those of sessions, of detached jobs and of foreground children. None can stand in for another.
+    """
+    if rows[0][0].expires_at <= now:
+        return 0
+    sorts = [(bool(ticket.job), is_for_children(ticket, record)) for ticket, record in rows]
+    return sorts.index(Counter(sorts).most_common(1)[0][0])
+
+
 def _origin(ticket: Ticket, record: bytes) -> tuple[str, str, str]:
-    """Return the job, or the session and the purpose, that a ticket is for. Raises TicketRefused if that cannot be read."""
+    """Return the job, or the session, and the purpose that a ticket is for. Raises TicketRefused if that cannot be read."""
+    if is_for_children(ticket, record):
+        return ticket.job, "", f"children {ticket.purpose}"
     return (ticket.job, "", "") if ticket.job else ("", session_behind(record)[0], ticket.purpose)
 
 

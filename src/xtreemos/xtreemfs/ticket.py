@@ -23,12 +23,12 @@ from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
 from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
-from xtreemos.vo.errors import Revoked
+from xtreemos.vo.errors import BadCredential, Revoked
 from xtreemos.vo.limits import limits_of
 from xtreemos.vo.model import JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
-from xtreemos.vo.x509 import verify_user_x509
+from xtreemos.vo.x509 import roles_in, verify_user_x509
 from xtreemos.xtreemfs.errors import TicketRefused
 
 DOMAIN = b"xos-files-v1|"
@@ -113,6 +113,24 @@ def peek_ticket(record: bytes) -> Ticket:
 def session_behind(record: bytes) -> tuple[str, int, int]:
     """Read *without* checking which credential signed a ticket: session id, serial, issued at; for `vo.revocation`. Raises TicketRefused."""
     return _session_of(_open(record)[0].chain[0])
+
+
+def job_behind(record: bytes) -> str:
+    """Read *without* checking which job's credentials signed a ticket; "" for a log-in's. Raises TicketRefused."""
+    return _job_of(_open(record)[0].chain[0])
+
+
+def is_for_children(ticket: Ticket, record: bytes) -> bool:
+    """Tell *without* checking whether a job has signed this ticket for any node, for its foreground children. Raises TicketRefused."""
+    return bool(ticket.job) and ticket.job == job_behind(record)
+
+
+@lru_cache(SESSIONS_KEPT)
+def _job_of(der: bytes) -> str:
+    try:
+        return Caller("user", roles=roles_in(x509.load_der_x509_certificate(der))).job
+    except (ValueError, BadCredential) as error:
+        raise TicketRefused("the ticket's certificate cannot be read") from error
 
 
 @lru_cache(SESSIONS_KEPT)

@@ -7,17 +7,22 @@ import json
 import os
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from xtreemos.errors import RemoteError
+from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import user_uri
 from xtreemos.node.files.servers import Files
+from xtreemos.node.services.reaching import longer_of
 from xtreemos.vo.model import SKEW_S, Revocation
 from xtreemos.vo.revocation import RevocationSet, sid_key, subject_key
 from xtreemos.vo.x509 import der, make_ca, make_leaf
-from xtreemos.xtreemfs import nodeidentities
+from xtreemos.xtreemfs import nodeidentities, protocol
+from xtreemos.xtreemfs.client.identity import TICKETS_SHOWN, Actors, Principals
 from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.model import NOBODY
 from xtreemos.xtreemfs.nodeidentities import USER_TICKETS_MAX, NodeIdentities
@@ -30,9 +35,10 @@ HERE, THERE = "ab" * 16, "cd" * 16  # sessions
 
 
 @functools.cache
-def chain(user, sid):
+def chain(user, sid, by_job=""):
     uri = x509.UniformResourceIdentifier(user_uri("demo", user, sid))
     times = {"not_before": NOW - SKEW_S, "not_after": NOW + 3600}
+    times["roles"] = [f"job:{by_job}"] if by_job else []
     return [
         der(
             make_leaf(
@@ -42,8 +48,12 @@ def chain(user, sid):
     ]
 
 
-def record(user="alice", until=NOW + 100, job="", sid=HERE):
-    return sign_ticket(Ticket("demo", user, "*" if job else "n1", NOW, until, job), chain(user, sid), KEY)
+def record(user="alice", until=NOW + 100, job="", sid=HERE, *, by_job="", volumes=None):
+    return sign_ticket(Ticket("demo", user, "*" if job else "n1", NOW, until, job, volumes), chain(user, sid, by_job), KEY)
+
+
+def for_children(number, **fields):
+    return record(job=f"j{number:012}", by_job=f"j{number:012}", **fields)
 
 
 def revoked(**keys):
@@ -257,3 +267,71 @@ def test_a_job_brings_no_ticket_but_its_own_user_s(tmp_path):
     for user, ticket in (("bob", record("alice", job="j")), ("alice", record("alice"))):
         with pytest.raises(TicketRefused, match="a job of"):
             asyncio.run(files.keep_of_job(user, "demo", ticket))
+
+
+def all_held(identities):
+    return set(asyncio.run(identities.tickets(7001)))
+
+
+def test_the_tickets_that_a_job_signs_for_its_children_replace_neither_its_own_nor_each_other(make):
+    known, own = make(), record(job=f"j{1:012}", by_job=f"j{0:012}")
+    records = [own, for_children(1), for_children(1, volumes={"a": "ro"})]
+    for one in records:
+        known.delegate(one)
+    assert all_held(known) == all_held(make()) == set(records)
+
+
+@pytest.mark.parametrize("are_children_many", [True, False])
+def test_tickets_of_detached_jobs_and_of_foreground_children_do_not_crowd_each_other_out(make, are_children_many):
+    known, first = make(), record(job="jaaaaaaaaaaaa") if are_children_many else for_children(999)
+    known.delegate(first)
+    for number in range(USER_TICKETS_MAX + 5):
+        job = f"j{number:012}"
+        known.delegate(record(until=NOW + 500, job=job, by_job=job if are_children_many else ""))
+    assert (first in all_held(known), len(all_held(known))) == (True, USER_TICKETS_MAX)
+
+
+@pytest.mark.parametrize("good", [record(job="jaaaaaaaaaaaa"), for_children(999)], ids=["detached", "child"])
+def test_tickets_of_children_that_have_ended_hide_no_other_and_are_shown_once(make, good):
+    known, shown = make(), []
+    ended = [for_children(number, until=NOW + 500) for number in range(TICKETS_SHOWN + 1)]
+    for one in (good, *ended):
+        known.delegate(one)
+
+    async def act(_method, params, timeout_s):
+        shown.append(params["m"].ticket)
+        if shown[-1] != good:
+            raise RemoteError(TicketRefused("no job of alice is placed on node n1").to_wire())
+        return msgspec.to_builtins(protocol.Acting(1, 7001, 7001, (), NOW + 100))
+
+    async def act_twice():
+        actors, mrc = Actors(known, lambda: NOW, Principals(known)), Mock(call=act)
+        for _ in range(2):
+            assert (await actors.who(mrc, 7001, 7001, 0, 1)).actor == 1
+            actors.forget(7001)
+
+    asyncio.run(act_twice())
+    assert shown == [*reversed(ended), good, good]
+
+
+def test_the_short_ticket_of_a_job_near_its_time_replaces_no_longer_one_of_the_same_log_in(make):
+    known, long, short = make(), record(until=NOW + 600, by_job="jaaaaaaaaaaaa"), record(until=NOW + 70, by_job="jbbbbbbbbbbbb")
+    known.delegate(long)
+    known.delegate(short)
+    assert all_held(make(NOW + 71)) == {long}
+    known.delegate(renewed := record(until=NOW + 601, by_job="jaaaaaaaaaaaa"))
+    assert all_held(known) == {renewed}
+    endless = record(until=NOW + 3600, by_job="jbbbbbbbbbbbb")
+    pairs = [(long, short), (short, long), (b"", long), (endless, long)]
+    assert [longer_of(*pair, NOW) for pair in pairs] == [long] * 4, "the one for calls of services"
+
+
+def test_a_mount_that_is_away_is_owed_the_tickets_of_every_job(tmp_path):
+    files = Files(NodePaths(tmp_path), "n1", lambda _user, _vo: 7001)
+    of_jobs = [record(job=f"j{1:012}"), for_children(1)]
+    of_line = [record(by_job="jaaaaaaaaaaaa"), record(by_job="jbbbbbbbbbbbb")]
+    for one in of_jobs:
+        asyncio.run(files.keep_of_job("alice", "demo", one))
+    for one in of_line:
+        asyncio.run(files.delegate(Mock(params={"ticket": one}, caller=Caller("user", vo="demo", name="alice", sid=HERE))))
+    assert list(files._owed.values()) == of_jobs + of_line

@@ -37,7 +37,7 @@ from xtreemos.xtreemfs.errors import NoFilesHere, TicketRefused
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino
 from xtreemos.xtreemfs.nodedirectory import applied
 from xtreemos.xtreemfs.nodeidentities import read_tickets
-from xtreemos.xtreemfs.ticket import peek_ticket, session_behind
+from xtreemos.xtreemfs.ticket import is_for_children, job_behind, peek_ticket, session_behind
 
 
 class Looks:
@@ -126,8 +126,8 @@ def _reached(config: NodeConfig, host: str, port: int) -> list[str]:
 
 
 def origin_of(sid: str, record: bytes) -> str:
-    """Return the name under which a session's ticket is kept: it replaces that session's earlier one for the same volumes."""
-    return f"{sid} {peek_ticket(record).purpose}".rstrip()
+    """Return the name under which a session's ticket is kept: it replaces the same signer's earlier one for the same volumes."""
+    return " ".join(filter(None, (sid, job_behind(record), peek_ticket(record).purpose)))
 
 
 def is_of(sid: str, origin: str) -> bool:
@@ -236,7 +236,7 @@ class Files:
         ticket = peek_ticket(record)
         if (ticket.user, ticket.vo) != (user, vo) or not ticket.job:
             raise TicketRefused(f"a job of {user}@{vo} brings a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
-        await self.keep(ticket.job, record)
+        await self.keep(f"{ticket.job} children {ticket.purpose}" if is_for_children(ticket, record) else ticket.job, record)
 
     async def keep(self, origin: str, record: bytes) -> None:
         """Hand the ticket of a session or a job to the mount process, which keeps it; one that is away gets it when it is back. Mounts of single volumes hear of it, too."""

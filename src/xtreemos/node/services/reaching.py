@@ -13,6 +13,7 @@ import logging
 import os
 import socket
 import struct
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -34,6 +35,8 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import serviceproof
 from xtreemos.vo.document import Trust
 from xtreemos.vo.model import SKEW_S, Service
+from xtreemos.xtreemfs.errors import TicketRefused
+from xtreemos.xtreemfs.ticket import NODE_LIFE_S, peek_ticket
 
 log = logging.getLogger(__name__)
 
@@ -43,6 +46,15 @@ EACH_MAX = 100  # of one user
 IDLE_SESSIONS_MAX = 64  # of one user, whose tickets are kept though they run nothing here
 SO_ORIGINAL_DST = 80
 IP_FREEBIND = 15
+
+
+def longer_of(earlier: bytes, ticket: bytes, now: float) -> bytes:
+    """Choose between two tickets of the jobs below one log-in, which share a session: a job near its `--time` signs short ones. Pure."""
+    try:
+        is_longer = peek_ticket(ticket).expires_at < peek_ticket(earlier).expires_at <= now + NODE_LIFE_S + SKEW_S
+    except TicketRefused:
+        return ticket
+    return earlier if is_longer else ticket
 
 
 class Reaching:
@@ -112,8 +124,8 @@ class Reaching:
 
     def _keep(self, caller: Caller, ticket: bytes) -> None:
         kept = self._tickets.setdefault((caller.vo, caller.name), {})
-        kept.pop(caller.sid, None)
-        kept[caller.sid] = ticket
+        earlier = kept.pop(caller.sid, b"")
+        kept[caller.sid] = longer_of(earlier, ticket, time.time()) if caller.job else ticket
         busy = {one.sid for one in self._jobs.live.values()}
         for sid in [sid for sid in kept if sid not in busy][:-IDLE_SESSIONS_MAX]:
             del kept[sid]

@@ -25,12 +25,13 @@ from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.fuse import acl
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import FIRST_PRINCIPAL, NOBODY, Principal, volume_of
-from xtreemos.xtreemfs.ticket import peek_ticket
+from xtreemos.xtreemfs.ticket import is_for_children, peek_ticket
 
 log = logging.getLogger(__name__)
 
 ACTOR_MARGIN_S = 30  # an actor is asked for anew so long before its ticket ends
 TICKETS_SHOWN = 4  # of one user, one after the other, if the MRC refuses
+_CHILDREN: Final = "children"
 # Principals' numbers end where this begins, as do a node's accounts.
 ABSENT: Final = range(2 * FIRST_PRINCIPAL, 3 * FIRST_PRINCIPAL)
 
@@ -99,6 +100,8 @@ class Actors:
         self._principals = principals
         self._peer: Peer | None = None
         self._acting: dict[int, asyncio.Future[protocol.Acting]] = {}  # by local uid, or by volume id if plain
+        self._void: dict[int, dict[bytes, RemoteError]] = {}
+        """Local uid -> the tickets of foreground children that this MRC has refused. Their jobs have ended, so they are not shown again."""
 
     def message(
         self, make: Callable[[protocol.Who], Struct], peer: Peer, uid: int, gid: int, pid: int, ino: int
@@ -122,7 +125,7 @@ class Actors:
     async def who(self, peer: Peer, uid: int, gid: int, pid: int, ino: int) -> protocol.Who:
         """Return on whose behalf a request of the kernel is made. RemoteError as `mrc.act` refuses."""
         if peer is not self._peer:
-            self._peer, self._acting = peer, {}
+            self._peer, self._acting, self._void = peer, {}, {}
             for (
                 other
             ) in self._identities.at_work():  # others may have files open by their rights, and the MRC hears now who is here
@@ -180,12 +183,16 @@ class Actors:
         """Show the user's best ticket. If it is refused the next: the MRC may know of a log-out before we do, and they work on in another session.
 
         Tickets for different volumes add up at the MRC, so one of each kind is shown until a log-in's ticket for all volumes is taken.
+        Those of foreground children each end with another job, so any number of refused ones may precede a good one.
         """
         taken: dict[str, protocol.Acting] = {}
         refusals: dict[str, list[RemoteError]] = {}
-        for ticket in await self._identities.tickets(uid) or [b""]:
+        tickets, known = await self._identities.tickets(uid) or [b""], self._void.get(uid, {})
+        void = self._void[uid] = {ticket: known[ticket] for ticket in tickets if ticket in known}
+        for ticket in tickets:
             kind = _kind_of(ticket)
-            if kind in taken or len(refusals.get(kind, ())) >= TICKETS_SHOWN:
+            is_of_children = kind.startswith(_CHILDREN)
+            if ticket in void or kind in taken or (not is_of_children and len(refusals.get(kind, ())) >= TICKETS_SHOWN):
                 continue
             try:
                 taken[kind] = await self.show(peer, ticket, root_of)
@@ -194,11 +201,13 @@ class Actors:
                     raise
                 log.info("a ticket of local user %d is refused: %s", uid, error)
                 refusals.setdefault(kind, []).append(error)
+                if is_of_children and error.code == TicketRefused.code:
+                    void[ticket] = error
                 continue
             if not kind or root_of:
                 break
         if not taken:
-            raise next(iter(refusals.values()))[-1]
+            raise next(iter(refusals.values()))[-1] if refusals else next(iter(void.values())).with_traceback(None)
         return min(taken.values(), key=lambda acting: acting.expires_at)
 
     @staticmethod
@@ -209,9 +218,11 @@ class Actors:
 
 
 def _kind_of(record: bytes) -> str:
-    """Return what a ticket is for. Those of jobs are all alike, since the manager names their volumes; "": all volumes, or it is none of a grid."""
+    """Return what a ticket is for. Those of detached jobs are all alike, since the manager names their volumes; "": all volumes, or it is none of a grid."""
     try:
         ticket = peek_ticket(record)
+        if is_for_children(ticket, record):
+            return f"{_CHILDREN} {ticket.purpose}"
     except TicketRefused:
         return ""
     return "jobs" if ticket.job else ticket.purpose
