@@ -14,7 +14,7 @@ from xtreemos.aem.jobspec import Ancestor, BadSpec, JobSpec, both
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
 from xtreemos.names import DEPTH_MAX
-from xtreemos.vo.limits import Limits, limits_of
+from xtreemos.vo.limits import Limits, bounds_of
 
 Row = dict[str, Any]
 """Of a listing, see `LocalJobs.usage`."""
@@ -86,7 +86,7 @@ def limits_for(spec: JobSpec, started_at: float) -> Limits:
 
 def why_no_child(spec: JobSpec, signer: Caller) -> str:
     """Say why the job whose credentials `signer` has may not start `spec`; "" if it may. What `inherit` returns always passes."""
-    limits, course = limits_of(signer) or Limits(line=(signer.job,)), spec.course
+    limits, course = bounds_of(signer), spec.course
     if tuple(one.job for one in spec.ancestors[-len(limits.line) :]) != limits.line:
         return f"job {signer.job} signed a job that is not its child"
     for_logins = {"--into": spec.into, "a checkpoint": spec.resume, "--name": spec.service, "a flow": course and course.step}

@@ -18,13 +18,14 @@ ASKED_MAX: Final = 200  # claims in one question: the answer must fit into one m
 class Claim(msgspec.Struct, frozen=True, array_like=True):
     """A node shows a job's ticket of a user.
 
-    `line` is set for the ticket for any node that older nodes need for foreground children: the jobs down to the one that has signed it, by its
-    certificate. It is empty if none of them is detached, or if an older core node has issued the certificate.
+    `line` is set for the ticket for any node that older nodes and agents need for foreground children: the jobs down to the one that has signed it,
+    by its certificate. It is empty if none of them is detached. `is_cut`: an older core node has issued a certificate, so upper jobs may be missing.
     """
 
     user: str
     node: str
     line: tuple[str, ...] | None = None
+    is_cut: bool = False
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -35,7 +36,7 @@ class Question(msgspec.Struct, frozen=True):
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True):
-    """A confirmed claim, with the union of the jobs' volumes. `by_ticket`: the manager cannot check the claim, so the ticket's own volumes count."""
+    """A confirmed claim, with the union of the jobs' volumes. `by_ticket`: the manager does not know the job, so the ticket's own volumes count."""
 
     volumes: Scope | None = None
     by_ticket: bool = False

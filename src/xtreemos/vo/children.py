@@ -26,7 +26,7 @@ from xtreemos.vo.credentials import SessionKeys, check_proofs
 from xtreemos.vo.desk import Desk, add_issue
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
-from xtreemos.vo.limits import Limits, limits_of
+from xtreemos.vo.limits import Limits, bounds_of
 from xtreemos.vo.model import SKEW_S, Credentials, Issue, JobIssues, Proofs, PublicKeys, Session
 from xtreemos.vo.revocation import sid_key
 from xtreemos.vo.statement import check_signature, read_statement, sign_statement
@@ -101,14 +101,14 @@ def _login_of(signer: Caller) -> str:
 
 def _limits(word: Word, now: int) -> Limits:
     """Return the limits for a job's certificate. If another job has signed the word, they are within that job's."""
-    above = limits_of(word.signer) or Limits()
+    above = bounds_of(word.signer)
     own = word.limits or msgspec.structs.replace(above, started_at=now)
     # A child may have waited for its node, so its time is compared with the parent's whole time.
     if option := above.exceeded_by(msgspec.structs.replace(own, started_at=above.started_at)):
         raise BadCredential(f"job {word.job} exceeds the {option} of job {word.signer.job}", hint="")
     if len(above.line) > DEPTH_MAX:
         raise BadCredential(f"job {word.job} has more than {DEPTH_MAX} ancestors", hint="")
-    return msgspec.structs.replace(own, started_at=min(now, own.started_at), line=(*above.line, word.job))
+    return msgspec.structs.replace(own, started_at=min(now, own.started_at), line=(*above.line, word.job), is_cut=above.is_cut)
 
 
 async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Credentials:

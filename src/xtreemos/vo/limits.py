@@ -25,7 +25,7 @@ ROLE_CHARS_MAX: Final = 7000
 class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a job was given; None is no limit. Its `wall_s` counts from `started_at`, in seconds since 1970.
 
-    `line`: the jobs below a log-in, or below the last certificate without limits, down to this one. The core node sets it.
+    `line`: the jobs below a log-in down to this one. With `is_cut` it begins at the last job whose certificate had no limits. The core node sets both.
     """
 
     where: str | None = None
@@ -35,6 +35,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     wall_s: float | None = None
     started_at: float = 0.0
     line: tuple[str, ...] = ()
+    is_cut: bool = False
 
     @property
     def ends_at(self) -> float | None:
@@ -70,6 +71,11 @@ def limits_of(caller: Caller) -> Limits | None:
             except (binascii.Error, msgspec.MsgspecError) as error:
                 raise BadCredential("bad certificate", "limits") from error
     return None
+
+
+def bounds_of(signer: Caller) -> Limits:
+    """As `limits_of`, with what is known of a signer whose certificate has none."""
+    return limits_of(signer) or (Limits(line=(signer.job,), is_cut=True) if signer.job else Limits())
 
 
 def _is_within(wish: float | None, limit: float | None) -> bool:

@@ -24,7 +24,7 @@ from xtreemos.foundation.placed import Claim
 from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
-from xtreemos.vo.limits import limits_of
+from xtreemos.vo.limits import bounds_of, limits_of
 from xtreemos.vo.model import JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
@@ -178,15 +178,19 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         return Holder(caller.name, caller.vo, caller.roles, expires_at, caller.sid, volumes=ticket.volumes)
     if _is_of_foreground_tree(ticket, caller):
         verify_chain(opened.chain, ticket.issued_at, True)  # it ends at the log-out
-    claim = Claim(caller.name, node, _line_of(caller) if ticket.job == caller.job else None) if ticket.job else None
+    claim = _claim(ticket, caller, node) if ticket.job else None
     return Holder(
         caller.name, caller.vo, MEMBER, expires_at, caller.sid, ticket.job, filescope.for_node(caller.name, ticket.volumes), claim
     )
 
 
-def _line_of(signer: Caller) -> tuple[str, ...]:
-    limits = limits_of(signer)
-    return limits.line if limits is not None and signer.has_role(OUTLIVES) else ()
+def _claim(ticket: Ticket, signer: Caller, node: str) -> Claim:
+    if ticket.job != signer.job:
+        return Claim(signer.name, node)
+    if not signer.has_role(OUTLIVES):
+        return Claim(signer.name, node, ())
+    bounds = bounds_of(signer)
+    return Claim(signer.name, node, bounds.line, bounds.is_cut)
 
 
 def _is_of_foreground_tree(ticket: Ticket, signer: Caller) -> bool:

@@ -271,3 +271,15 @@ def test_a_submission_that_arrives_after_the_end_of_its_credentials_is_refused(w
 def test_the_word_of_an_older_agent_has_no_limits(world, login):
     record = sign_statement(children.DOMAIN, msgspec.msgpack.encode([A, "n2", START]), login.credentials.x509, login.keys.x509)
     assert children.open_ticket(record, world.trust, job=A, node="n2", now=START).limits is None
+
+
+def test_only_the_line_below_a_job_without_limits_is_cut_whatever_a_node_says(world, login, monkeypatch):
+    def line_of(issued):
+        limits = limits_of(world.caller(issued.credentials))
+        return limits.line, limits.is_cut
+
+    assert line_of(of_job(world, login, A, limits=Limits(is_cut=True))) == ((A,), False)
+    with monkeypatch.context() as older_core:
+        older_core.setattr(Limits, "as_role", lambda _self: "member")
+        parent = of_job(world, login, A, detached=True)
+    assert line_of(of_job(world, parent, B, limits=Limits())) == ((A, B), True)

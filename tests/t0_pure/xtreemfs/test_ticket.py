@@ -96,6 +96,11 @@ def test_a_detached_jobs_ticket_outlasts_30_days_and_that_of_a_foreground_child_
         verify(record, now=NOW + 30 * day_s, by=parent)
 
 
+def test_the_claim_of_a_job_with_credentials_of_an_older_core_node_names_that_job():
+    parent = signed_with("member", f"job:{JOB.job}", OUTLIVES)
+    assert verify(sign_ticket(JOB, CHAIN, KEY), by=parent).claim == Claim("alice", "n2", (JOB.job,), is_cut=True)
+
+
 def test_the_ticket_that_a_foreground_job_makes_for_any_node_ends_after_12_hours_or_at_the_log_out():
     record, parent = sign_ticket(JOB, CHAIN, KEY), signed_with("member", f"job:{JOB.job}", Limits(line=(JOB.job,)).as_role())
     assert verify(record, now=NOW + FOREGROUND_TREE_S - 1, by=parent).claim == Claim("alice", "n2", ())

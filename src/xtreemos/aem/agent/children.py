@@ -101,7 +101,7 @@ class _Core(AgentCore):
         self._tickets = tickets
 
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
-        """An older node takes no ticket from a job. The child brings one for any node, which counts only while the VO has such nodes."""
+        """An older node takes no ticket from a job. The child brings one for any node, which ends with the detached job above it, or with the log-in."""
         if await self._tickets.give(node, spec.volumes):
             return spec
         return msgspec.structs.replace(spec, files=self._tickets.for_job(self._kin.parent.spec.job, spec.volumes))

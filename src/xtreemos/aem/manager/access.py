@@ -125,25 +125,28 @@ class FileAccess:
         return Answer([self._grant(claim, old, since_s) for claim in question.claims], now_s - self._began_s < GRACE_S)
 
     def _grant(self, claim: Claim, old: list[NodeView], since_s: float) -> Grant | None:
-        if claim.line is not None:
-            return (
-                Grant(by_ticket=True) if old and (not claim.line or self._end_of_line(claim.user, claim.line) > since_s) else None
-            )
+        if claim.line is not None:  # whatever the nodes' versions: an older agent of jobs outlives the upgrade of its node
+            return Grant(by_ticket=True) if not claim.line or self._end_of_line(claim, claim.line) > since_s else None
         # An older node does not announce its moves, so any node may be the target of one.
         nodes = [claim.node, *(node.name for node in old if node.facts.get("checkpoints"))]
         found = [one.volumes for node in nodes for one in self._held.get((claim.user, node), {}).values() if one.ends_s > since_s]
         return Grant(filescope.union(found)) if found else None
 
-    def _end_of_line(self, user: str, line: tuple[str, ...]) -> float:
+    def _end_of_line(self, claim: Claim, line: tuple[str, ...]) -> float:
         """Return when the access of the last detached job in a line ends.
 
         A node chooses the names of the foreground children that it vouches for, so a job counts only if its submission has the same ancestors.
+        If the detached job is missing from a line that is cut, it may be any job of the user.
         """
+        user = claim.user
         for at, name in reversed(list(enumerate(line))):
             row = self._row_of(name)
             if row is not None and row.user == user and (not at or tuple(one.job for one in row.ancestors[-at:]) == line[:at]):
                 return self._placed[name].ends_s if name in self._placed else self._ended_s.get(name, -math.inf)
-        return -math.inf
+        if not claim.is_cut:
+            return -math.inf
+        ends_s = (one.ends_s for (whose, _node), held in self._held.items() if whose == user for one in held.values())
+        return max(ends_s, default=-math.inf)
 
 
 def _time_over_s(job: Job, start_s: float) -> float:

@@ -181,16 +181,35 @@ def test_a_new_manager_knows_the_placed_and_the_killed_and_says_that_it_is_new()
     assert (grid.nodes(), grid.nodes("bob")) == ({"n1"}, set())
 
 
-def test_what_older_nodes_need_counts_only_while_the_vo_has_one():
-    grid, child = Grid(), Claim("alice", "n2", (JOB,))
+def test_unannounced_moves_count_only_while_the_vo_has_an_older_node():
+    grid = Grid()
     grid.start()
-    assert (grid.answer(child).grants, grid.nodes()) == ([None], {"n1"})
     grid.beat("n3", facts={"checkpoints": True})
-    assert (grid.answer(child).grants, grid.nodes()) == ([Grant(by_ticket=True)], {"n1"})
+    assert grid.nodes() == {"n1"}
     grid.submit(2, node="n3", files=b"ticket")
     assert grid.nodes() == set(NODES), "n3 would not announce a move"
     grid.report("n3")
-    assert (grid.answer(child).grants, grid.nodes()) == ([None], {"n1", "n3"})
+    assert grid.nodes() == {"n1", "n3"}
+
+
+@pytest.mark.parametrize("end", [killed, timed_out, ended])
+def test_foreground_children_of_an_older_agent_have_files_as_long_as_their_detached_job_also_under_a_new_manager(end):
+    """No node is old. The last two lines are those of certificates of an older core node."""
+    grid, part, by_ticket = Grid(), job_name(9), Grant(by_ticket=True)
+    lines = [((JOB,), False), ((JOB, part), False), ((JOB,), True), ((part,), True)]
+    claims = [Claim("alice", "n2", *line) for line in lines]
+    grid.start(wall_s=100)
+    grid.submit(2, user="bob", node="n2", files=b"ticket")
+    assert grid.answer(*claims).grants == [by_ticket] * 4
+    grid.machine = grid.make(2, seq=2)
+    grid.wait(1)
+    grid.report(live=[(JOB, 1, 5.0)])
+    assert grid.answer(*claims).grants == [by_ticket] * 4
+    end(grid)
+    assert grid.answer(*claims, Claim("alice", "n2", ())).grants == [None] * 4 + [by_ticket], "the last ends with its log-in"
+    grid.submit(3, node="n2", files=b"ticket")
+    grid.report("n2")
+    assert grid.answer(*claims).grants[:3] == [None] * 3, "another job revives no line that names its detached job"
 
 
 @pytest.mark.parametrize("end", [killed, timed_out, ended])
