@@ -228,6 +228,15 @@ def test_root_of_a_node_without_the_users_ticket_is_refused_and_ssh_brings_one(g
     grid.out("scp -q -F /tmp/t5-fs-ssh /etc/hostname n2:t5-scp && grep n1 ~/t5-scp && rm ~/t5-scp ~/t5-secret", user="bob")
 
 
+def test_an_ssh_client_that_does_not_name_the_host_key_brings_a_ticket_too(grid):
+    """As OpenSSH before 8.9 and most libraries sign in."""
+    grid.out("echo secret > ~/t5-unbound; xos ssh-config > /tmp/t5-fs-ssh", user="bob")
+    forget(grid, "n2", "bob")
+    assert as_uid(grid, "n2", "bob", "cat /xos/demo/home-bob/t5-unbound").returncode != 0
+    ssh = "ssh -F /tmp/t5-fs-ssh -o PubkeyAuthentication=unbound n2"
+    assert grid.out(f"{ssh} 'cat t5-unbound && rm t5-unbound'", user="bob") == "secret\n"
+
+
 def test_tickets_of_other_nodes_forged_and_altered_ones_are_refused_and_audited(grid):
     grid.out("true")
     held = records(grid.file("n1", f"{TICKETS}/alice").read_bytes())

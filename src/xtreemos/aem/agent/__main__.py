@@ -215,14 +215,15 @@ class Agent:
             is_there = False
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # no secret
 
-    async def _before_ssh(self, node: str, pid: int) -> None:
+    async def _before_ssh(self, node: str | None, pid: int) -> None:
         """A log-in by ssh begins: the node must have the ticket for the user's files before the shell starts."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(TICKET_S):
                 try:
-                    await self.tickets.before_ssh(node, pid)
+                    nodes = [node] if node else await self.ssh.reached_by(pid)
+                    await asyncio.gather(*(self.tickets.before_ssh(one, pid) for one in nodes))
                 except XosError as error:
-                    log.info("ssh to %s: no ticket for files is there: %s", node, error)
+                    log.info("ssh to %s: no ticket for files is there: %s", node or "a node", error)
 
     def _say(self, line: str) -> None:
         """Tell the users of all programs that run."""
@@ -293,7 +294,9 @@ class Agent:
 
     async def _ssh_door(self, call: ServerCall) -> Any:
         """Answer a descriptor of a connection to the sshd of `{node}`, which can only call out."""
-        sock = await self.pool.door(str(call.params.get("node")), "ssh")
+        node = str(call.params.get("node"))
+        sock = await self.pool.door(node, "ssh")
+        self.ssh.note_relayed(sock, node)
         return rpc.Attached({}, fds=(sock.detach(),))
 
     async def _whoami(self, _call: ServerCall) -> Any:

@@ -13,11 +13,12 @@ import logging
 import os
 import socket
 import sys
+from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Protocol
 
-from xtreemos.aem.agent import sshwire
+from xtreemos.aem.agent import sshclients, sshwire
 from xtreemos.aem.agent.nodes import Candidate
 from xtreemos.aem.agent.session import Session
 from xtreemos.errors import XosError
@@ -47,8 +48,8 @@ class _Cda(Protocol):
 class SshAgent:
     """The socket and the files of one session."""
 
-    def __init__(self, session: Session, directory: Path, before_login: Callable[[str, int], Awaitable[None]]) -> None:
-        """`before_login(node, pid)` is awaited before a log-in of that process to that node is signed."""
+    def __init__(self, session: Session, directory: Path, before_login: Callable[[str | None, int], Awaitable[None]]) -> None:
+        """`before_login(node, pid)` is awaited before a log-in of that process to that node is signed. None: the client does not name it; see `reached_by`."""
         vo = session.entry.vo
         self._before_login = before_login
         self._session = session
@@ -56,6 +57,8 @@ class SshAgent:
         self.known_hosts = directory / f"ssh-{vo}.known_hosts"
         self._listener: socket.socket | None = None
         self._clients = Tasks()
+        self._relayed: deque[tuple[int, str]] = deque(maxlen=CLIENTS_MAX)
+        """The latest connections by a relay that were handed to clients: inode number and node."""
 
     @property
     def user(self) -> str:
@@ -107,7 +110,10 @@ class SshAgent:
                 if not 0 < length <= sshwire.MESSAGE_BYTES_MAX:
                     return
                 message, identity = await reader.readexactly(length), self._identity()
-                if (node := self._destination(message, identity)) is not None:
+                host_key = sshwire.destination(message, identity)
+                if host_key == b"":
+                    await self._before_login(None, pid)
+                elif host_key is not None and (node := self._node_of(host_key)) is not None:
                     await self._before_login(node, pid)
                 writer.write(sshwire.text(sshwire.answer(message, identity)))
                 await writer.drain()
@@ -116,11 +122,18 @@ class SshAgent:
         finally:
             writer.close()
 
-    def _destination(self, message: bytes, identity: sshwire.Identity) -> str | None:
-        """Tell the node that a log-in goes to, by the host certificate that the client has checked; None if it is not told."""
-        host_key = sshwire.destination(message, identity)
-        if host_key is None:
-            return None
+    def note_relayed(self, sock: socket.socket, node: str) -> None:
+        """A client is handed this connection to the sshd of `node`."""
+        self._relayed.append((os.fstat(sock.fileno()).st_ino, node))
+
+    async def reached_by(self, pid: int) -> set[str]:
+        """Return the nodes to whose sshd a process is connected. Raises XosError: the VO does not tell its nodes' addresses."""
+        sockets = sshclients.sockets_of(pid)
+        relayed = {node for inode, node in self._relayed if inode in sockets}
+        return relayed or sshclients.nodes_at(sshclients.peers_of(sockets), await _addresses(self._session.cda))
+
+    def _node_of(self, host_key: bytes) -> str | None:
+        """Tell the node that a log-in goes to, by the host certificate that the client has checked; None if it is no node's."""
         try:
             principals = parse(host_key).principals
         except BadCredential:
@@ -140,12 +153,16 @@ class SshAgent:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
         found = await pool.ask("", ALL_NODES, ASK_S)
         try:
-            addresses = {row["node"]: row["addresses"] for row in (await cda.call("node_list", {}))["nodes"]}
+            addresses = await _addresses(cda)
         except XosError as error:
             log.info("ssh-config: only the nodes that answer: %s", error)
             addresses = {one.node: [one.address] for one in found}
         relayed = {one.node for one in found if one.relays}
         return snippet(self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed)
+
+
+async def _addresses(cda: _Cda) -> dict[str, list[str]]:
+    return {row["node"]: row["addresses"] for row in (await cda.call("node_list", {}))["nodes"]}
 
 
 def hosts(found: Iterable[Candidate], addresses: Mapping[str, Sequence[str]]) -> dict[str, tuple[str, int]]:

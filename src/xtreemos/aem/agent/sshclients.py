@@ -1,4 +1,4 @@
-"""Tells whether an ssh client that the agent has signed a log-in for still runs, by this machine's kernel and not by the node's word.
+"""Tells where an ssh client that the agent signs a log-in for is connected, and whether it still runs, by this machine's kernel and not by the node's word.
 
 The client's process is not enough: with `ssh -f` or `ControlPersist` it forks, and a child keeps the connection.
 """
@@ -8,13 +8,18 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 
 import msgspec
 
+from xtreemos.foundation.paths import vo_ports
 from xtreemos.foundation.reaping import start_ticks
 
-_INODE_COLUMN = 9
+_PEER_COLUMN, _INODE_COLUMN = 2, 9
+_SSHD_PORTS = frozenset(vo_ports(place).sshd for place in range(30))
 
 
 class SshClient(msgspec.Struct, frozen=True):
@@ -32,19 +37,44 @@ class SshClient(msgspec.Struct, frozen=True):
 
 def client_of(node: str, pid: int) -> SshClient:
     """Describe the process that is logging in to `node` now."""
+    return SshClient(node, pid, start_ticks(pid), sockets_of(pid))
+
+
+def sockets_of(pid: int) -> frozenset[int]:
+    """Return the inode numbers of a process's sockets; none if it cannot be seen."""
     sockets = set()
     with contextlib.suppress(FileNotFoundError, PermissionError, ProcessLookupError):
         for link in Path(f"/proc/{pid}/fd").iterdir():
             with contextlib.suppress(FileNotFoundError):
                 if found := re.fullmatch(r"socket:\[(\d+)]", os.readlink(link)):
                     sockets.add(int(found[1]))
-    return SshClient(node, pid, start_ticks(pid), frozenset(sockets))
+    return frozenset(sockets)
 
 
 def tcp_sockets() -> set[int]:
     """Return the inode numbers of this machine's open TCP sockets."""
+    return {int(row[_INODE_COLUMN]) for row in _tcp_rows()}
+
+
+def peers_of(sockets: frozenset[int]) -> set[tuple[str, int]]:
+    """Return the addresses and ports to which these sockets are connected by TCP."""
     found = set()
+    for row in _tcp_rows():
+        if int(row[_INODE_COLUMN]) in sockets:
+            words, port = row[_PEER_COLUMN].split(":")
+            address = ip_address(b"".join(int(word, 16).to_bytes(4, sys.byteorder) for word in re.findall(".{8}", words)))
+            mapped = address.ipv4_mapped if isinstance(address, IPv6Address) else None
+            found.add((str(mapped or address), int(port, 16)))
+    return found
+
+
+def nodes_at(peers: Iterable[tuple[str, int]], addresses: Mapping[str, Sequence[str]]) -> set[str]:
+    """Return the nodes whose ssh ports are among `peers`. A node chooses its `addresses`, so one that two nodes have names neither. Pure."""
+    owners = ([node for node, own in addresses.items() if address in own] for address, port in peers if port in _SSHD_PORTS)
+    return {nodes[0] for nodes in owners if len(nodes) == 1}
+
+
+def _tcp_rows() -> Iterator[list[str]]:
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(FileNotFoundError):  # a kernel without IPv6
-            found |= {int(row.split()[_INODE_COLUMN]) for row in Path("/proc/net", table).read_text().splitlines()[1:]}
-    return found
+            yield from (row.split() for row in Path("/proc/net", table).read_text().splitlines()[1:])

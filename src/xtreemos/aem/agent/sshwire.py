@@ -70,12 +70,12 @@ def answer(message: bytes, identity: Identity) -> bytes:
 
 
 def destination(message: bytes, identity: Identity) -> bytes | None:
-    """Return the host key (wire form) that a client names in a request to sign a log-in; None for every other message."""
+    """Return the host key (wire form) that a client names in a request to sign a log-in, b"" if it names none; None for every other message."""
     try:
         reader = _Reader(message)
         if reader.take(1)[0] != _SIGN or reader.string() != identity.certificate:
             return None
-        return _host_of_login(reader.string(), identity) or None
+        return _host_of_login(reader.string(), identity)
     except _Cut:
         return None
 

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
+import socket
 import struct
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from xtreemos.aem.agent.sshagent import snippet
+from xtreemos.aem.agent import sshclients
+from xtreemos.aem.agent.sshagent import SshAgent, snippet
 from xtreemos.aem.agent.sshwire import FAILURE, Identity, answer, destination, is_login, text
 from xtreemos.node.people.sshd import configuration
 
@@ -59,11 +64,31 @@ def test_the_host_that_a_log_in_goes_to_is_told_of_that_request_only():
 
     bound = {"method": b"publickey-hostbound-v00@openssh.com", "tail": text(b"host key")}
     assert asked(login(**bound)) == b"host key"
-    assert asked(login()) is None
+    assert asked(login()) == b""
     assert asked(login(user=b"bob.demo", **bound)) is None
     assert asked(login(**bound), blob=b"another") is None
     assert destination(b"\x0b", ME) is None
     assert destination(b"", ME) is None
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "::ffff:127.0.0.1"])
+def test_the_kernel_tells_where_a_client_is_connected(host):
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection((host, server.getsockname()[1])) as connection:
+        assert sshclients.peers_of(frozenset({os.fstat(connection.fileno()).st_ino})) == {server.getsockname()}
+
+
+def test_a_client_that_names_no_host_goes_to_the_only_node_with_that_address_and_to_no_other_port():
+    addresses = {"n1": ["10.0.0.1"], "n2": ["10.0.0.2"], "n3": ["10.0.0.3"], "liar": ["10.0.0.9", "10.0.0.3"]}
+    peers = [("10.0.0.1", 7600), ("10.0.0.2", 7622), ("10.0.0.3", 7622), ("10.0.0.4", 7622)]
+    assert sshclients.nodes_at(peers, addresses) == {"n2"}
+
+
+def test_a_client_that_names_no_host_goes_where_the_relayed_connection_leads_that_it_holds(tmp_path):
+    agent = SshAgent(Mock(cda=Mock(call=AsyncMock(return_value={"nodes": []}))), tmp_path, AsyncMock())
+    with socket.socket(socket.AF_UNIX) as handed:
+        agent.note_relayed(handed, "n3")
+        assert asyncio.run(agent.reached_by(os.getpid())) == {"n3"}
+    assert asyncio.run(agent.reached_by(os.getpid())) == set()
 
 
 def test_another_key_is_not_signed_with():
