@@ -12,12 +12,17 @@ import msgspec
 import pytest
 
 from kits.nats import free_ports
-from xtreemos.aem.agent import nodes
+from xtreemos.aem.agent import nodes, trees
+from xtreemos.aem.agent.commands import Commands
 from xtreemos.aem.agent.core import AgentCore
+from xtreemos.aem.agent.locating import Disputed
 from xtreemos.aem.agent.nodes import NodePool, NoNode, NotAttested
+from xtreemos.aem.agent.parallel import parts_running
+from xtreemos.aem.agent.ports import Ended
 from xtreemos.aem.agent.sshagent import hosts
 from xtreemos.aem.holds import Hold
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.errors import NotFound, RemoteError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.attested import Attested
 from xtreemos.vo import founding
@@ -39,6 +44,7 @@ class Machine:
     def __init__(self, grid, name, certified, claims):
         self.grid, self.name, self.claims = grid, name, claims
         self.gate, self.connections, self.received = Gate(), 0, []
+        self.jobs, self.members = [], None
         self.certify(certified)
 
     def certify(self, values):
@@ -60,13 +66,21 @@ class Machine:
                 call.send_event({"type": "started"})
             return {}
 
-        methods = dict.fromkeys(("run.start", "reserve.hold", "reserve.keep"), take)
+        async def listing(_call):
+            return {"jobs": self.jobs}
+
+        async def attach(call):
+            await take(call)
+            raise NotFound(f"attached on {self.name}")
+
+        methods = dict.fromkeys(("run.start", "reserve.hold", "reserve.keep", "job.signal", "job.move"), take)
+        methods |= {"job.list": listing, "job.attach": attach}
         [self.port] = free_ports(1)
         self.server = await rpc.serve_tls("127.0.0.1", self.port, self.gate.context, methods, identify, self.gate.failed)
 
     def answer(self):
         candidate = {"node": self.name, "address": "127.0.0.1", "port": self.port, "free": 8, "facts": self.claims}
-        return msgspec.msgpack.encode({"members": len(self.grid.machines), "candidate": candidate})
+        return msgspec.msgpack.encode({"members": self.members or len(self.grid.machines), "candidate": candidate})
 
 
 class Grid:
@@ -82,7 +96,17 @@ class Grid:
         alice = Issued(own, self.issuer.issue_user(session, own.public(), serial=8, now=now), self.trust)
         fabric = SimpleNamespace(settings=SimpleNamespace(inbox="_INBOX"), listen=self._listen, publish=self._nothing)
         self.pool = NodePool(self.trust, lambda: alice.identity, functools.partial(nodes.gather, fabric), registry=self._registry)
-        self.agent = AgentCore(vo="demo", user="alice", grid=Path(), pool=self.pool)
+        self.standing, self.managed = "", []
+        self.agent = AgentCore(
+            vo="demo", user="alice", grid=Path(), pool=self.pool, registry=SimpleNamespace(standing_on=self._standing)
+        )
+        self.commands = Commands(self.agent, whoami=dict, detached=SimpleNamespace(rows_of=self._managed))
+
+    async def _standing(self):
+        return self.standing
+
+    async def _managed(self, jobs):
+        return [dict(row) for row in self.managed if row["job"] in jobs]
 
     async def _nothing(self, *_words, **_named):
         return None
@@ -177,6 +201,90 @@ async def test_a_reservation_is_made_only_on_nodes_that_are_attested_to_match(gr
     wanted = Hold(id="raaaaaaaaaaaa", vo="demo", user="alice", cpus=1, memory_bytes=0, begins_at=0, ends_at=1)
     assert (await grid.agent.reserving.make(wanted, ["a9", "n1"], 1, "site==s1")).nodes == ("n1",)
     assert (liar.received, honest.received) == ([], ["reserve.hold", "reserve.keep"])
+
+
+JOB = "jbbbbbbbbbbbb"
+HELLO = SimpleNamespace(isatty=(False, False, False), tty=None)
+BOTH_CLAIM = f"nodes a9 and n1 each say that they run job {JOB}"
+
+
+def listed(**more):
+    return {"job": JOB, "attempt": 1, "node": "n1", "state": "running", "command": "sh", "tty": True, "detached": False, **more}
+
+
+async def two_claims(grid):
+    """n1 runs the job. a9 answers first, and lists a later attempt."""
+    liar, honest = [await grid.add(name, site, users=["alice"], trees=True) for name, site in (("a9", S2), ("n1", S1))]
+    liar.jobs, honest.jobs = [listed(attempt=9, node="a9")], [listed()]
+    return liar, honest
+
+
+async def into(grid):
+    return (await trees.host_of(JOB, grid.pool, grid.agent.locator)).node
+
+
+async def attach(grid):
+    with pytest.raises(RemoteError, match="attached on") as reached:
+        await grid.commands.start("attach", [JOB], HELLO)
+    return reached.value.message.split()[-1]
+
+
+async def said(grid, command):
+    run, text = await grid.commands.start(command, [JOB], HELLO), b""
+    while not isinstance(event := await run.read(), Ended):
+        text += event.data
+    return text.decode()
+
+
+@in_a_grid
+async def test_into_and_attach_go_to_the_node_that_the_manager_or_the_agent_knows(grid):
+    liar, _honest = await two_claims(grid)
+    grid.managed = [listed(detached=True, tty=False)]
+    assert (await into(grid), await attach(grid)) == ("n1", "n1")
+    assert [row["node"] for row in await grid.commands.rows(jobs=[JOB])] == ["n1"]
+    grid.managed, grid.agent.runs[JOB] = [], SimpleNamespace(node="n1", spec=SimpleNamespace(detached=True))
+    assert (await into(grid), await attach(grid)) == ("n1", "n1")
+    assert [row["node"] for row in await grid.commands.rows(jobs=[JOB])] == ["n1"]
+    assert liar.received == []
+
+
+@in_a_grid
+async def test_a_job_that_two_nodes_claim_gets_no_program_and_no_terminal(grid):
+    liar, honest = await two_claims(grid)
+    for liar.members in (None, 1):
+        for command in (into, attach):
+            with pytest.raises(Disputed, match=BOTH_CLAIM):
+                await command(grid)
+    liar.name = "n1"
+    with pytest.raises(Disputed, match="two machines answer as node n1"):
+        await into(grid)
+    assert liar.received == honest.received == []
+    liar.name, liar.members, liar.jobs = "a9", None, [listed(attempt=9, state="exited")]
+    assert (await into(grid), await attach(grid)) == ("n1", "n1")
+
+
+@in_a_grid
+async def test_a_claim_counts_only_within_the_standing_on(grid):
+    liar, honest = await two_claims(grid)
+    grid.standing, honest.jobs = "site==s1", []
+    for command in (into, attach):
+        with pytest.raises(NotAttested, match="node a9 does not match"):
+            await command(grid)
+    assert liar.received == []
+    grid.standing = "site==s2"
+    assert (await into(grid), await attach(grid)) == ("a9", "a9")
+
+
+@in_a_grid
+async def test_a_false_claim_keeps_no_signal_from_a_job_and_draws_no_move(grid):
+    liar, honest = await two_claims(grid)
+    for command in ("migrate", "checkpoint", "wait"):
+        assert BOTH_CLAIM in await said(grid, command)
+    assert await said(grid, "kill") == f"xos: job {JOB} is claimed by a9, n1; each of them got the signal\n"
+    assert liar.received == honest.received == ["job.signal"]
+    liar.jobs, honest.jobs = [listed(part=0, part_of=JOB, attempt=9)], [listed(part=0, part_of=JOB)]
+    with pytest.raises(Disputed, match=BOTH_CLAIM):
+        await parts_running(grid.pool, "alice", JOB)
 
 
 GOOD = {"node": "n1", "address": "192.0.2.1", "port": 7601, "facts": {"cpus": 2}}

@@ -92,21 +92,21 @@ class CdaClient:
         """Look for the core nodes at these places."""
         self.endpoints = endpoints
 
-    async def connect(self) -> Line:
-        """Connect to a core node, tried in random order. If one cannot prove itself, the VO may have a newer document than we know: then with that.
+    async def connect(self, only: str | None = None) -> Line:
+        """Connect to a core node, tried in random order, or `only` to the one at that endpoint. If one cannot prove itself, the VO may have a newer document than we know: then with that.
 
         Raises:
             Unreachable: none answers; definite, with the last reason.
         """
         try:
-            return await self._connect()
+            return await self._connect(only)
         except Unreachable as error:
             if not _is_doubt(error):
                 raise
             if not await self.learn():
                 check_authority(self.trust, time.time())
                 raise
-        return await self._connect()
+        return await self._connect(only)
 
     async def learn(self) -> bool:
         """Ask all core nodes for the VO's document; tells whether one had a newer one, by which we go from now on."""
@@ -120,11 +120,11 @@ class CdaClient:
                 return True
         return False
 
-    async def _connect(self) -> Line:
+    async def _connect(self, only: str | None) -> Line:
         last: XosError = Unreachable(f"VO {self.trust.vo} names no core node", "get a new invitation")
         context = client_context(self.trust, self._identity())
         identify = identify_node(self.trust, time.time, None)
-        for endpoint in random.sample(self.endpoints, len(self.endpoints)):
+        for endpoint in [only] if only else random.sample(self.endpoints, len(self.endpoints)):
             host, port = split_endpoint(endpoint)
             try:
                 peer = await rpc.connect_tls(host, port, context, cda_dns(self.trust.vo), identify=identify, timeout_s=CONNECT_S)
@@ -256,7 +256,7 @@ class OwnCda(CdaClient):
         super().__init__(trust, [])
         self._call = call
 
-    async def connect(self) -> Line:
+    async def connect(self, only: str | None = None) -> Line:  # noqa: ARG002  # there is one
         """Nothing is to be connected."""
         return _Here(self._call)
 

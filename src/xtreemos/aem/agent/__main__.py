@@ -73,7 +73,7 @@ class Agent:
         self._resumed = resumed
         self.directory = directory
         self.fabric: Fabric
-        self.registry = RegistryView(session.cda.connect, keeps_connection=True)
+        self.registry = RegistryView(session.cda, keeps_connection=True)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested)
         self.tickets = Tickets(session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json")
         self.local = local

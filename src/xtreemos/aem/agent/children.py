@@ -185,7 +185,7 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         kin = Kin(parent)
-        self._registry = RegistryView(session.cda.connect, keeps_connection=False)
+        self._registry = RegistryView(session.cda, keeps_connection=False)
         self.pool = NodePool(session.issued.trust, lambda: session.identity, functools.partial(gather, fabric), registry=self._registry.attested)
         tickets = Tickets(session, self.pool)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry)

@@ -20,7 +20,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import again, killing, moving, notebook, stat, submitting, trees
+from xtreemos.aem.agent import again, killing, locating, moving, notebook, stat, submitting, trees
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.input import input_for
 from xtreemos.aem.agent.logs import Log, copy_logs, follow_logs
@@ -177,6 +177,7 @@ class Commands:
         self.detached = detached
         self.ssh_config = ssh_config
         self._offered_services = services
+        core.locator.managed = None if detached is None else detached.rows_of
         self._moving = moving.Moving(core, detached, self._row_named)
 
     async def start(self, name: str, words: list[str], hello: Hello) -> Run | Done:
@@ -201,25 +202,28 @@ class Commands:
         """
         asked = {"everybody": everybody, "since_at": since_at, "moves": moves}
         wanted = "" if everybody or since_at is not None else f"users=={self.core.user}"
-        of_nodes = asyncio.ensure_future(self._job_lists(wanted, asked))
+        of_nodes = asyncio.ensure_future(self._claims(wanted, asked))
         try:
             detached = [] if self.detached is None else await (self.detached.rows(everybody=everybody) if jobs is None else self.detached.rows_of(jobs))
-            answers = await of_nodes
+            claims = await of_nodes
         finally:
             await cancel_all([of_nodes])
         rows = {row["job"]: row for row in detached}
-        for answer in answers:
+        add_rows(rows, locating.believed(claims, rows, self.core.locator.own()))
+        mark_arrays(rows.values())
+        return sorted(trees.mark_parents(list(rows.values())), key=lambda row: (row.get("started_at") or row.get("submitted_at") or 0.0, row["job"]))
+
+    async def _claims(self, where: str, asked: dict[str, Any]) -> list[dict[str, Any]]:
+        nodes = await self._ask_nodes(where)
+        answers = await asyncio.gather(*(self.core.pool.call(one.node, "job.list", asked, timeout_s=5.0) for one in nodes), return_exceptions=True)
+        claims = []
+        for one, answer in zip(nodes, answers, strict=True):
             if isinstance(answer, XosError):
                 continue  # a node that went away between two questions has nothing to list
             if isinstance(answer, BaseException):
                 raise answer
-            add_rows(rows, answer["jobs"])
-        mark_arrays(rows.values())
-        return sorted(trees.mark_parents(list(rows.values())), key=lambda row: (row.get("started_at") or row.get("submitted_at") or 0.0, row["job"]))
-
-    async def _job_lists(self, where: str, asked: dict[str, Any]) -> list[Any]:
-        nodes = await self._ask_nodes(where)
-        return await asyncio.gather(*(self.core.pool.call(one.node, "job.list", asked, timeout_s=5.0) for one in nodes), return_exceptions=True)
+            claims += locating.claims_of(one.node, answer["jobs"])
+        return claims
 
     async def named(self, words: list[str]) -> list[Named]:
         """Understand names of jobs: ids, tasks as `ARRAY.7`, whole arrays."""
@@ -416,7 +420,7 @@ class Commands:
     async def _wait_one(self, row: dict[str, Any]) -> dict[str, Any]:
         if row.get("exit"):
             return dict(row["exit"])
-        return await moving.wait_end(self.core.pool, row["job"], row["node"])
+        return await moving.wait_end(self.core.pool, row["job"], locating.undisputed(row)["node"])
 
     async def _logs(self, words: list[str], _hello: Hello, out: Out) -> int:
         parser = _parser("logs", "Show what detached jobs wrote; lines of an array begin with the task's number.", as_json=False)
@@ -457,7 +461,18 @@ class Commands:
         row = await self._find(chosen.job)
         if row.get("detached") and not row.get("tty"):
             raise UsageError(f"job {chosen.job} runs detached and has no terminal", f"follow its output: xos logs -f {chosen.job}")
-        return await self.join(chosen.job, row["node"], hello)
+        node = await self.core.locator.known_node(chosen.job)
+        if node is None:
+            node = await self._sole_claimant(row)
+            await self.core.locator.check_standing(node)
+        if not node:
+            raise NotFound(f"job {chosen.job} does not run now", "see `xos ps -a`")
+        return await self.join(chosen.job, node, hello)
+
+    async def _sole_claimant(self, listed: dict[str, Any]) -> str:
+        """Return the node of a listed job once all nodes have had time to claim it; the listing's node if it lives nowhere. Raises Disputed."""
+        job = locating.undisputed(listed)["job"]
+        return str((await self.core.locator.sole_claim(job, lambda row: row["job"] == job) or listed)["node"])
 
     async def resume(self, token: str, hello: Hello) -> Run:
         """Take up the run of a ghost that outlived an agent, unless somebody has attached to it since. Its node may be starting anew, too."""
@@ -466,11 +481,15 @@ class Commands:
             try:
                 for row in await self.rows(jobs=[], since_at=since_at):
                     if row["job"] == token:
-                        return await (self._join_ended(row) if has_ended(row) else self.join(token, row["node"], hello, resumed=True))
+                        node = await self._sole_claimant(row)
+                        is_over = has_ended(row) and node == row["node"]
+                        return await (self._join_ended(row) if is_over else self.join(token, node, hello, resumed=True))
             except XosError as error:
                 if error.code == "attached" and time.monotonic() > began_s + RESUME_S:
                     raise TryLater(f"job {token} was attached from elsewhere", f"to take it back: xos attach {token}") from error
                 if not error.retry and error.code != "job-not-here":
+                    raise
+                if error.code == locating.Disputed.code and time.monotonic() > began_s + LOST_S:
                     raise
             if time.monotonic() > began_s + LOST_S:
                 raise TryLater(f"the session's agent ended, and no node knows job {token}", "it was not started, or its node is away; see `xos ps -a`")
@@ -480,7 +499,7 @@ class Commands:
     async def _join_ended(self, row: dict[str, Any]) -> Run:
         """Fetch the last output of a job, and how it has ended."""
         call = await self.core.reattach(row["node"], {"job": row["job"], "offsets": {}, "steal": True})
-        spec = JobSpec(job=row["job"], vo=self.core.vo, user=self.core.user, argv=[row["command"]], tty=Winsize(0, 0) if row.get("tty") else None)
+        spec = JobSpec(job=row["job"], vo=self.core.vo, user=self.core.user, argv=[row["command"]], volumes={}, tty=Winsize(0, 0) if row.get("tty") else None)
         return self.core.follow(spec, Placement(row["node"], call, row["attempt"], await call.receive()), joined=True, resumed=True)
 
     async def join(self, job: str, node: str, hello: Hello, *, resumed: bool = False) -> Run:
@@ -488,6 +507,9 @@ class Commands:
         call = await self.core.reattach(node, {"job": job, "offsets": {}, "steal": not resumed, "describe": True})
         first = await call.receive()
         spec: JobSpec = from_wire(first.body["spec"])
+        if spec.job != job:  # the run would count as that other job's
+            call.close()
+            raise locating.Disputed(f"node {node} describes another job than {job}", "tell the VO's administrator")
         placement = Placement(node, call, int(first.body["attempt"]), await call.receive())
         run = self.core.follow(spec, placement, joined=True, resumed=resumed)
         if spec.tty is not None and hello.tty is not None:

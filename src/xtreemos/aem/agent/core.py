@@ -27,6 +27,7 @@ from xtreemos.aem.agent.description import describe, within_volumes
 from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
 from xtreemos.aem.agent.local import LocalNode
+from xtreemos.aem.agent.locating import Locator
 from xtreemos.aem.agent.nodes import Candidate, NodePool, NoNode
 from xtreemos.aem.agent.parallel import ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.patience import AWAY, Patience, Refusals
@@ -93,6 +94,7 @@ class AgentCore:
         self._vouch = vouch
         self._command: Command | None = None
         self.runs: dict[str, RemoteRun] = {}
+        self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()})
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
         self._trials = itertools.count(1)
@@ -131,7 +133,7 @@ class AgentCore:
             env = {name: value for name, value in spec.env.items() if name != "WAYLAND_DISPLAY"}  # so that toolkits speak X11
             spec = msgspec.structs.replace(spec, display=True, env=env | {"DISPLAY": DISPLAY})
         if chosen.into is not None and not chosen.part:
-            spec = self._like_host(*await trees.beside(spec, chosen, self.pool))
+            spec = self._like_host(*await trees.beside(spec, chosen, self.pool, self.locator))
         if chosen.where:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
@@ -140,7 +142,7 @@ class AgentCore:
             return self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin)
         placement: Placement | None
         if chosen.part:
-            host = await trees.host_of(str(chosen.into), self.user, self.pool, as_part=True)
+            host = await trees.host_of(str(chosen.into), self.pool, self.locator, as_part=True)
             spec, placement = await add_part(self._like_host(spec, host), self.pool, self.place, self.own, (host.job, host.node))
         else:
             placement = await self._place_here(spec, chosen, hello)

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.locating import CLAIMED_BY, on_each_claimant
 from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
@@ -119,7 +120,7 @@ class Killer:
                 if isinstance(found, XosError):
                     raise found
                 for row in found:
-                    if note := await self._send(name, row):
+                    if note := await (self._send_to_claimants if CLAIMED_BY in row else self._send)(name, row):
                         await say(note)
                     else:
                         told.setdefault(name, []).append(row)
@@ -139,6 +140,14 @@ class Killer:
             return await self._detached.kill(job, number, tree=tree)
         await self._pool.call(row["node"], "job.signal", {"job": job, "signal": number, "tree": tree})
         return ""
+
+    async def _send_to_claimants(self, name: str, row: Row) -> str:
+        """Send the signal to every node that claims the job, also if one of them fails."""
+        sent = await asyncio.gather(*(self._send(name, one) for one in on_each_claimant([row])), return_exceptions=True)
+        for error in sent:
+            if isinstance(error, BaseException):
+                raise error
+        return f"job {name} is {row['reason']}; each of them got the signal"
 
     async def _running_on(self, told: dict[str, list[Row]]) -> list[str]:
         """Return the names, as they were typed, of what has not ended within PATIENCE_S."""

@@ -16,6 +16,7 @@ import msgspec
 from xtreemos.aem import holds, options
 from xtreemos.aem.agent.core import AgentCore
 from xtreemos.aem.agent.detached import Detached
+from xtreemos.aem.agent.locating import undisputed
 from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.aem.agent.parallel import is_driver, named, parts_running
 from xtreemos.aem.agent.ports import Done, Hello, Run
@@ -107,7 +108,7 @@ class Moving:
         self._row_named = row_named
 
     async def _running(self, word: str) -> dict[str, Any]:
-        row = await self._row_named(word)
+        row = undisputed(await self._row_named(word))
         if has_ended(row) or not row.get("node") or row.get("state") == "queued":
             raise NotFound(f"job {word} {'has ended' if has_ended(row) else 'does not run yet'}", "see `xos ps -a`")
         return row

@@ -43,6 +43,8 @@ CANDIDATES_S = 2.0
 REFRESH_AFTER_S = 0.1  # the nodes are asked anew when the program that wanted to know is on its way, not while they start it
 WANTED = 8
 ALL_NODES = 10_000
+EVERY_ANSWER = 1 << 62
+"""As the number of nodes wanted: listen for the whole time, so that no node ends the wait by understating the size of the VO."""
 GATHER_S = 0.6
 PING_EVERY_S = 1.0
 PING_LOST_S = 3.0
@@ -129,7 +131,8 @@ async def gather(fabric: Fabric, where: str, wanted: int, wait_s: float, more: t
             message = await heard.next(max(0.0, end - time.monotonic()))
             if message is not None and message.data and (answer := plausible(message.data, asked)) is not None:
                 found.append(answer)
-                missing = min(wanted - sum("candidate" in one for one in found), max(one["members"] for one in found) - len(found))
+                if wanted != EVERY_ANSWER:
+                    missing = min(wanted - sum("candidate" in one for one in found), max(one["members"] for one in found) - len(found))
     except TimeoutError:
         log.debug("not all nodes answered in time")
     finally:

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.agent.locating import Disputed, claims_of
 from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.agent.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.remote import ENDING_SIGNALS, EVENTS_MAX, Place, Placement, RemoteRun
@@ -292,12 +293,12 @@ def is_driver(command: str) -> bool:
 async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, dict[str, Any]]:
     """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
 
-    `known`: nodes to ask in any case: a busy one is late for the question to all. Raises Unreachable.
+    `known`: nodes to ask in any case: a busy one is late for the question to all. Raises Unreachable, Disputed.
     """
 
     async def rows_of(node: str) -> list[dict[str, Any]]:
         try:
-            return list((await pool.call(node, "job.list"))["jobs"])
+            return claims_of(node, (await pool.call(node, "job.list"))["jobs"])
         except XosError as error:
             log.info("node %s lists no parts: %s", node, error)
             return []
@@ -308,7 +309,11 @@ async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str
     if any(row["job"] == job and is_driver(row["command"]) for row in rows):
         job = next((row["part_of"] for row in rows if "part_of" in row and [one.job for one in ancestors_in(row.get("ancestors"))[-1:]] == [job]), job)
     rows = [row for row in rows if row.get("part_of") == job]
-    return {row["part"]: row for row in sorted(rows, key=lambda row: (row["part"], row["attempt"]))}
+    parts = {row["part"]: row for row in sorted(rows, key=lambda row: (row["part"], row["attempt"]))}
+    for row in rows:
+        if row["node"] != (other := parts[row["part"]]["node"]):
+            raise Disputed.between(f"{job} (p{row['part']})", (row["node"], other))
+    return parts
 
 
 async def tell_moves(pool: NodePool, user: str, job: str) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Generic, TypeVar
@@ -19,7 +20,7 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
-from xtreemos.vo.client import Line
+from xtreemos.vo.client import CdaClient, Line
 
 log = logging.getLogger(__name__)
 
@@ -27,6 +28,8 @@ FRESH_S: Final = 2.0
 WAIT_S: Final = 1.0
 """After this time an earlier answer stands in for one that is late, where that is allowed."""
 CALL_S: Final = 3.0
+OUTAGE_S: Final = 600.0
+"""For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
 
 T = TypeVar("T")
 
@@ -38,7 +41,7 @@ class Cached(Generic[T]):
         self._fetch = fetch
         self._clock_s = clock_s
         self.last: T | None = None
-        self._asked_s = -math.inf
+        self._asked_s = self._failed_s = -math.inf
         self._task: asyncio.Task[T] | None = None
 
     def forget(self) -> None:
@@ -58,8 +61,14 @@ class Cached(Generic[T]):
             return
         if error := task.exception():
             log.info("%s", error)
+            self._failed_s = self._clock_s()
         elif task is self._task:
-            self.last = task.result()
+            self.last, self._failed_s = task.result(), -math.inf
+
+    @property
+    def is_in_outage(self) -> bool:
+        """Whether the latest fetch has failed, less than OUTAGE_S ago."""
+        return self._clock_s() - self._failed_s < OUTAGE_S
 
     async def fresh(self) -> T:
         """Return a current answer; raises what the fetch raises."""
@@ -74,14 +83,14 @@ class Cached(Generic[T]):
 
 
 class RegistryView:
-    """The registry as one log-in, or one job that starts jobs, sees it. `connect` opens a connection to a core node."""
+    """The registry as one log-in, or one job that starts jobs, sees it."""
 
-    def __init__(
-        self, connect: Callable[[], Awaitable[Line]], *, keeps_connection: bool, clock_s: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, cda: CdaClient, *, keeps_connection: bool, clock_s: Callable[[], float] = time.monotonic) -> None:
         """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together."""
         self._keeps_connection = keeps_connection
-        self._connect = connect
+        self._cda = cda
+        self._answering = ""
+        """The endpoint of the core node that has answered last, which is asked first."""
         self._line: Line | None = None
         self._turn = asyncio.Lock()
         self._nodes = Cached(self._fetch_nodes, clock_s)
@@ -101,8 +110,14 @@ class RegistryView:
         Raises:
             NoConnection: it is not known at all.
         """
-        known = await self._standing.fresh_or_last()
-        return await self._standing.fresh() if known is None else known
+        if self._standing.is_in_outage and (known := await self._standing.fresh_or_last()) is not None:
+            return known
+        try:
+            return await self._standing.fresh()
+        except NoConnection:
+            if self._standing.last is None:
+                raise
+            return self._standing.last
 
     async def standing_on_to_show(self) -> str:
         """Return the same for a listing, which does not wait for core nodes that are down."""
@@ -128,22 +143,39 @@ class RegistryView:
         return (self._standing.last or "") if answer is None else str(answer["where"])
 
     async def _call(self, method: str) -> Any:
-        """Call a core node; None if it does not offer the method to this caller, being of an earlier version."""
+        """Call the core nodes until one answers; None if all are of an earlier version, which does not offer the method to this caller."""
         async with self._turn:
-            while True:
-                was_kept = self._line is not None
+            endpoints = random.sample(self._cda.endpoints, len(self._cda.endpoints))
+            failure: XosError | None = None if endpoints else Unreachable("the VO names no core node")
+            if self._answering not in endpoints:
+                self.close()
+            for endpoint in sorted(endpoints, key=self._answering.__ne__):
                 try:
-                    self._line = self._line or await self._connect()
-                    return await self._line.call(method, {}, timeout_s=CALL_S)
+                    return await self._call_at(endpoint, method)
                 except XosError as error:
-                    if isinstance(error, RemoteError) and error.code in ("no-such-method", "not-for-you"):
-                        return None
+                    if not (isinstance(error, RemoteError) and error.code in ("no-such-method", "not-for-you")):
+                        failure = error
+            if failure is not None:
+                raise NoConnection(f"no core node says which nodes may be used: {failure.message}", failure.hint) from failure
+            return None
+
+    async def _call_at(self, endpoint: str, method: str) -> Any:
+        """Call one core node. Only a connection that has brought an answer is kept."""
+        while True:
+            was_kept = self._line is not None
+            try:
+                self._line = self._line or await self._cda.connect(endpoint)
+                answer = await self._line.call(method, {}, timeout_s=CALL_S)
+            except XosError as error:
+                self.close()
+                if not (was_kept and isinstance(error, Unreachable)):
+                    raise
+            else:
+                self._answering = endpoint
+                return answer
+            finally:
+                if not self._keeps_connection:
                     self.close()
-                    if not (was_kept and isinstance(error, Unreachable)):
-                        raise NoConnection(f"no core node says which nodes may be used: {error.message}", error.hint) from error
-                finally:
-                    if not self._keeps_connection:
-                        self.close()
 
 
 async def narrowed(registry: RegistryView | None, where: str | None) -> str | None:

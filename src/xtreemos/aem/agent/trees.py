@@ -10,7 +10,8 @@ import msgspec
 
 from xtreemos.aem import family
 from xtreemos.aem.agent.detached import Detached
-from xtreemos.aem.agent.nodes import ALL_NODES, GATHER_S, NodePool
+from xtreemos.aem.agent.locating import Locator, on_each_claimant
+from xtreemos.aem.agent.nodes import NodePool
 from xtreemos.aem.agent.tables import has_ended
 from xtreemos.aem.family import Row
 from xtreemos.aem.jobspec import JobSpec
@@ -87,7 +88,7 @@ class Signaller:
                     errors.append(error)
 
         for depth in sorted({_depth(row) for row in rows}):
-            await asyncio.gather(*(send(row) for row in rows if _depth(row) == depth))
+            await asyncio.gather(*(send(row) for row in on_each_claimant(rows) if _depth(row) == depth))
         return errors
 
     async def send_down(self, rows: Rows, jobs: list[str], number: int, *, processes: bool) -> list[XosError]:
@@ -118,37 +119,38 @@ class Host(NamedTuple):
     volumes: Scope | None
 
 
-async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool) -> tuple[JobSpec, Host]:
+async def beside(spec: JobSpec, chosen: RunOptions, pool: NodePool, locator: Locator) -> tuple[JobSpec, Host]:
     """Return the job that runs beside the one that `--into` names, and that one. Raises as `host_of`."""
     if chosen.node or chosen.where or spec.retry or spec.reservation:
         raise UsageError("--into says where the program runs", "leave --node, --on, --reservation, --retry and --keep away")
-    host = await host_of(str(chosen.into), spec.user, pool)
+    host = await host_of(str(chosen.into), pool, locator)
     return msgspec.structs.replace(
         spec, into=host.job, node=host.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"
     ), host
 
 
-async def host_of(name: str, user: str, pool: NodePool, *, as_part: bool = False) -> Host:
+async def host_of(name: str, pool: NodePool, locator: Locator, *, as_part: bool = False) -> Host:
     """Return the job that `--into` names. `as_part`: a detached parallel job stands for its part 0.
 
     Raises:
         UsageError, NotFound: that is no job of this user that runs now.
+        Disputed, NotAttested: the node that claims it is not believed.
     """
     job, array = split_name(name)
     if array:
         raise UsageError(f"{array} is an array", f"name one of its tasks, such as {array}.0")
-    nodes = await pool.ask(f"users=={user}", ALL_NODES, GATHER_S)
-    answers = await asyncio.gather(*(pool.call(one.node, "job.list") for one in nodes), return_exceptions=True)
-    for one, answer in zip(nodes, answers, strict=True):
-        if isinstance(answer, XosError):
-            continue  # it has gone away since it answered
-        if isinstance(answer, BaseException):
-            raise answer
-        for row in answer["jobs"]:
-            names = row["job"], *(parent.job for parent in family.ancestors_in(row.get("ancestors"))[-1:])
-            is_meant = row.get("part") == 0 and job in names if as_part else row["job"] == job
-            if is_meant and not has_ended(row):
-                if not one.facts.get("trees"):  # it would start an ordinary job
-                    raise UsageError(f"node {one.node} is of a version without --into", "have its owner update it")
-                return Host(row["job"], one.node, row.get("volumes"))
-    raise NotFound(f"no {'parallel ' if as_part else ''}job {name} of yours runs now", "see `xos ps`")
+
+    def is_meant(row: Row) -> bool:
+        names = row["job"], *(parent.job for parent in family.ancestors_in(row.get("ancestors"))[-1:])
+        return row.get("part") == 0 and job in names if as_part else bool(row["job"] == job)
+
+    node = locator.own().get(job) if as_part else await locator.known_node(job)  # the manager knows no parts
+    if node is not None:
+        row = next((row for row in (await locator.rows_on(node) if node else []) if is_meant(row) and not has_ended(row)), None)
+    elif (row := await locator.sole_claim(name, is_meant)) is not None:
+        await locator.check_standing(row["node"])
+    if row is None:
+        raise NotFound(f"no {'parallel ' if as_part else ''}job {name} of yours runs now", "see `xos ps`")
+    if not (await pool.candidates(None, row["node"]))[0].facts.get("trees"):  # it would start an ordinary job
+        raise UsageError(f"node {row['node']} is of a version without --into", "have its owner update it")
+    return Host(row["job"], row["node"], row.get("volumes"))

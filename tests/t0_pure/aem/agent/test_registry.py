@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -22,11 +23,12 @@ class Core:
         self.failure, self.calls, self.open = None, 0, 0
         self.gate = asyncio.Event()
         self.gate.set()
+        self.endpoints = ["n1"]
 
     def view(self, *, keeps_connection=True):
-        return RegistryView(self.connect, keeps_connection=keeps_connection, clock_s=lambda: self.now_s)
+        return RegistryView(self, keeps_connection=keeps_connection, clock_s=lambda: self.now_s)
 
-    async def connect(self):
+    async def connect(self, _endpoint):
         self.open += 1
         return self
 
@@ -74,17 +76,59 @@ def test_without_a_core_node_the_last_standing_on_holds_and_no_attested_value_do
     asyncio.run(main())
 
 
-def test_a_core_node_that_hangs_holds_up_no_start(monkeypatch):
+def test_a_start_waits_for_the_standing_on_of_a_slow_core_node(monkeypatch):
     async def main():
         core = Core()
         view = core.view()
         await view.standing_on()
         core.gate.clear()
         core.where, core.now_s = "site==s2", 60
-        assert await view.standing_on() == "site==s1"
+        start = asyncio.ensure_future(view.standing_on())
+        assert await view.standing_on_to_show() == "site==s1"
         core.gate.set()
+        assert await start == "site==s2"
 
-    monkeypatch.setattr(registry, "WAIT_S", 0.01)
+    monkeypatch.setattr(registry, "WAIT_S", 0.0)
+    asyncio.run(main())
+
+
+def test_core_nodes_that_hang_hold_up_only_the_first_start(monkeypatch):
+    async def main():
+        core = Core()
+        view = core.view()
+        await view.standing_on()
+        core.failure, core.now_s = ConnectionLost("no answer in time"), 60
+        assert await view.standing_on() == "site==s1"
+        core.gate.clear()
+        core.failure, core.where, core.now_s = None, "site==s2", 120
+        assert await asyncio.wait_for(view.standing_on(), 30) == "site==s1"
+        core.gate.set()
+        await view.attested()  # takes its turn after the fetch that is under way
+        core.where, core.now_s = "site==s3", 180
+        assert await view.standing_on() == "site==s3"
+
+    monkeypatch.setattr(registry, "WAIT_S", 0.0)
+    asyncio.run(main())
+
+
+OLD = RemoteError(NoSuchMethod("no such method").to_wire())
+
+
+def view_of(*failures):
+    """A log-in's view of several core nodes, each of which raises its failure if it has one."""
+    cores = {f"n{number}": Core() for number in range(len(failures))}
+    for core, failure in zip(cores.values(), failures, strict=True):
+        core.failure = failure
+    return RegistryView(SimpleNamespace(endpoints=[*cores], connect=lambda name: cores[name].connect(name)), keeps_connection=True)
+
+
+def test_an_old_core_node_does_not_switch_the_standing_on_off():
+    async def main():
+        assert {await view_of(OLD, OLD, None).standing_on() for _ in range(30)} == {"site==s1"}
+        assert await view_of(OLD, OLD).standing_on() == ""
+        with pytest.raises(NoConnection, match="no core node says which nodes may be used: it is down"):
+            await view_of(OLD, ConnectionLost("it is down")).standing_on()
+
     asyncio.run(main())
 
 
