@@ -79,13 +79,15 @@ def test_copies_share_a_name(grid):
 JUPYTER = """#!/usr/bin/env python3
 import http.server, os
 token = os.environ.get("JUPYTER_TOKEN") or open(os.environ["JUPYTER_TOKEN_FILE"]).read()
+os.makedirs(runtime := os.environ.get("JUPYTER_RUNTIME_DIR") or os.path.expanduser("~/.local/share/jupyter/runtime"), exist_ok=True)
+with open(f"{runtime}/jpserver.json", "w") as noted: noted.write(token)
 class Answer(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         self.send_response(200); self.end_headers(); self.wfile.write(b"%r\\n" % (self.path == "/?token=" + token))
     def log_message(self, *_): pass
 http.server.HTTPServer(("127.0.0.1", 8888), Answer).serve_forever()
 """
-"""Reads its token as Jupyter does. The real one is in the soak, see test_routers.py."""
+"""Reads and notes its token as Jupyter does. The real one is in the soak, see test_routers.py."""
 BROWSER = """#!/bin/sh
 url=$(grep -om1 'http://[^"]*' "${1#file://}" | head -1); echo "${url#*=}" >~/token
 { stat -c %a "${1#file://}"; echo "url = $url" | curl -sS -K -; cat /proc/[0-9]*/cmdline | grep -acf ~/token; } >~/said 2>/dev/null; mv ~/said ~/seen
@@ -105,3 +107,7 @@ def test_a_notebook_has_a_token_that_is_in_no_command_line_or_log(grid):
     assert (len(token), said) == (48, ["600", "True", "0", token] * 2 + ["0"])
     logs = "/var/log/xtreemos /var/lib/xtreemos/node/vo"
     assert grid.sh(f"grep -rlf - {logs}", stdin=token.encode(), user=None).returncode == 1
+    assert grid.out("xos run --node n1 -- sh -c 'find ~ /tmp /dev/shm -name jpserver.json 2>/dev/null; true'") == ""
+    job = json.loads(grid.out("xos ps --json"))[0]["job"]
+    grid.out(f"xos migrate {job} n2")
+    assert grid.out(f"xos run --into {job} -- sh -c 'cat /proc/[0-9]*/root/dev/shm/jupyter/jpserver.json 2>/dev/null; true'").startswith(token)

@@ -17,6 +17,8 @@ OPTIONS = {"on": "EXPR", "node": "NAME", "cpus": "N", "memory": "SIZE", "gpus": 
 JUPYTER = ["jupyter", "lab", "--no-browser", "--ip=127.0.0.1", f"--port={PORT}", "--ServerApp.port_retries=0"]
 TOKEN_VARIABLES = ["--env=JUPYTER_TOKEN=", "--env=JUPYTER_TOKEN_FILE=/dev/stdin"]
 """The first one would take precedence if the caller had it."""
+RUNTIME_FOLDER = "--env=JUPYTER_RUNTIME_DIR=/dev/shm/jupyter"
+"""Jupyter writes the token and its cookies' key there. Other jobs see the home and /tmp; /dev/shm is the job's own, and moves with it."""
 
 
 def submission(user: str, words: list[str]) -> tuple[str, list[str]]:
@@ -28,7 +30,7 @@ def submission(user: str, words: list[str]) -> tuple[str, list[str]]:
     parser.add_argument("--vo", action="append", help=options.HIDDEN)
     given = [f"--{option}={value}" for option, values in vars(parser.parse_args(words)).items() for value in values or ()]
     name = f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
-    return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", *TOKEN_VARIABLES, "--", *JUPYTER]
+    return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", *TOKEN_VARIABLES, RUNTIME_FOLDER, "--", *JUPYTER]
 
 
 def new_input() -> Input:
