@@ -19,6 +19,7 @@ from pathlib import Path
 from xtreemos.foundation.jobranges import PREFIX
 
 _FLAGS = Path("/proc/sys/net/ipv4/conf")
+_BRIDGE_FILTER = Path("/proc/sys/net/bridge/bridge-nf-call-iptables")
 _SWITCH = "all"  # another name of net.ipv4.ip_forward
 
 
@@ -48,6 +49,16 @@ def flags() -> dict[str, bool]:
 def owners_interfaces() -> tuple[str, ...]:
     """Return the interfaces that forward although the machine's switch is off. Only meaningful before `switch_on`."""
     return () if machine_routes_all() else tuple(sorted(name for name, is_on in flags().items() if is_on))
+
+
+def closed_interfaces() -> tuple[str, ...]:
+    """Return the interfaces that do not forward. Only meaningful before `switch_on`."""
+    return tuple(sorted(name for name, is_on in flags().items() if not is_on and name != "default"))
+
+
+def filters_bridges() -> bool:
+    """Tell whether br_netfilter is loaded. Its switches do not matter: each bridge has one of its own, too."""
+    return _BRIDGE_FILTER.exists()
 
 
 def bridges() -> list[str]:

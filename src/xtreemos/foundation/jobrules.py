@@ -51,7 +51,7 @@ class Wishes:
     """The owner's settings for the rules.
 
     vxlan is accepted from the `private` networks only. `link_local` opens LINK_LOCAL to jobs. `routing` are the interfaces for which the
-    owner has switched forwarding on one by one.
+    owner has switched forwarding on one by one, and `closed` those that did not forward when the node came up.
     """
 
     outgoing: bool
@@ -60,6 +60,7 @@ class Wishes:
     link_local: bool = False
     ranges: Ranges = DEFAULTS
     routing: Sequence[str] = ()
+    closed: Sequence[str] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +69,7 @@ class Surroundings:
 
     is_router: bool = False
     bridges: Sequence[str] = ()
+    filters_bridges: bool = False
     name_servers: Sequence[str] = ()
 
 
@@ -103,10 +105,12 @@ def _link_local_rules(wishes: Wishes, name_servers: Sequence[str]) -> list[str]:
 
 def _transit_rules(wishes: Wishes, machine: Surroundings) -> list[str]:
     """The rules for forwarded packets of others than jobs: those are dropped which pass only because the node has switched forwarding on."""
-    if machine.is_router or "default" in wishes.routing:
+    if machine.is_router:
         return []
-    routed = [f'iifname "{name}" accept' for name in wishes.routing]
-    return [*routed, *(f'iifname "{name}" oifname "{name}" accept' for name in machine.bridges), "meta nfproto ipv4 drop"]
+    bridged = [f'iifname "{name}" oifname "{name}" accept' for name in machine.bridges if machine.filters_bridges]
+    if "default" in wishes.routing:  # new interfaces forward by the owner's wish
+        return [*bridged, *(f'iifname "{name}" meta nfproto ipv4 drop' for name in wishes.closed)]
+    return [*(f'iifname "{name}" accept' for name in wishes.routing), *bridged, "meta nfproto ipv4 drop"]
 
 
 def ruleset(wishes: Wishes, machine: Surroundings) -> str:
@@ -241,6 +245,7 @@ class JobRules:
         self._wishes = wishes
         self._name_servers: list[str] = []
         self._interfaces: dict[str, bool] | None = None
+        self._filters_bridges = False
         self._listeners: dict[tuple[int, int], socket.socket] = {}
         self._is_stale = True
 
@@ -252,6 +257,7 @@ class JobRules:
         """Tell whether anything was changed since `load` was last called. This runs no program."""
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
         rerouted = bool(list(self._received(_IPV4_NETCONF))) and _interfaces() != self._interfaces
+        rerouted |= forwarding.filters_bridges() != self._filters_bridges
         self._is_stale |= (
             self._count_transactions() > 0 or bool(removals) or rerouted or _link_local_name_servers() != self._name_servers
         )
@@ -266,8 +272,12 @@ class JobRules:
             self._listen(_IPV4_NETCONF)
             self._name_servers, self._interfaces = _link_local_name_servers(), _interfaces()
             is_router = self._interfaces is None
+            self._filters_bridges = forwarding.filters_bridges()
             machine = Surroundings(
-                is_router=is_router, bridges=() if is_router else forwarding.bridges(), name_servers=self._name_servers
+                is_router=is_router,
+                bridges=() if is_router else forwarding.bridges(),
+                filters_bridges=self._filters_bridges,
+                name_servers=self._name_servers,
             )
             run_tool(["nft", "-f", "-"], ruleset(self._wishes, machine))
             self._is_stale = self._count_transactions() > 1  # one of them is ours

@@ -44,16 +44,17 @@ def test_the_rules_follow_the_name_servers_that_jobs_are_given(tmp_path, monkeyp
     [
         ((), {}, ["meta nfproto ipv4 drop"]),
         ((), {"is_router": True}, []),
-        (("default", "eth1"), {}, []),
+        (("default", "eth1"), {}, ['iifname "eth0" meta nfproto ipv4 drop']),
+        ((), {"bridges": ["br0"]}, ["meta nfproto ipv4 drop"]),
         (
             ("eth1",),
-            {"bridges": ["br0"]},
+            {"bridges": ["br0"], "filters_bridges": True},
             ['iifname "eth1" accept', 'iifname "br0" oifname "br0" accept', "meta nfproto ipv4 drop"],
         ),
     ],
 )
 def test_packets_of_others_pass_only_if_they_did_without_the_node(routing, machine, last):
-    rules = forward(Wishes(outgoing=True, routing=routing), **machine)
+    rules = forward(Wishes(outgoing=True, routing=routing, closed=["eth0"]), **machine)
     assert rules[rules.index('oifname "xj*" drop') + 1 :] == last
 
 

@@ -33,10 +33,11 @@ _COSTS = {
 
 
 class Addressing(msgspec.Struct, frozen=True):
-    """`routing`: the interfaces that forwarded before the node came up."""
+    """`routing`: the interfaces that forwarded before the node came up; `closed`: those that did not."""
 
     ranges: Ranges = DEFAULTS
     routing: tuple[str, ...] = ()
+    closed: tuple[str, ...] = ()
 
 
 def _path(paths: NodePaths) -> Path:
@@ -72,7 +73,8 @@ def begin(paths: NodePaths, config: NodeConfig) -> Addressing:
             end(paths)
         return Addressing()
     if found is None:
-        found = Addressing(chosen_ranges(config, jobranges.machine_routes()), forwarding.owners_interfaces())
+        ranges = chosen_ranges(config, jobranges.machine_routes())
+        found = Addressing(ranges, forwarding.owners_interfaces(), forwarding.closed_interfaces())
         write_atomically(_path(paths), msgspec.json.encode(found), mode=0o644)
     return found
 

@@ -75,6 +75,7 @@ def rules_of(config: NodeConfig, addressing: Addressing) -> JobRules | None:
         link_local=config.link_local,
         ranges=addressing.ranges,
         routing=addressing.routing,
+        closed=addressing.closed,
     )
     return JobRules(wishes)
 
