@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import subprocess
 
+import msgspec
 import pytest
 
 from kits.grid import WAIT_S, until
+from xtreemos.vo.grid import OtherVo
+from xtreemos.vo.tokens import parse_token
 
 AT = {"n1": "10.78.1.11", "n2": "10.78.1.12"}
 MOVE = """set -e; ip addr add {new}/24 dev eth0; ip addr del {old}/24 dev eth0
@@ -63,3 +66,16 @@ def test_programs_end_on_a_machine_that_is_taken_out(grid, is_cut):
     token = grid.out("xos vo resource invite").split()[-1]
     assert grid.out(f"xos join {token} --yes", user=None, node="n2") == "node n2 is a resource of VO demo\n"
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs")
+
+
+@pytest.mark.soak
+def test_a_running_node_refuses_the_token_of_a_namesake_of_its_vo(grid):
+    own = parse_token(grid.out("xos vo resource invite").split()[-1])
+    namesake = msgspec.structs.replace(own, ca=bytes(len(own.ca)))
+    files = "find /var/lib/xtreemos -name grid.json -exec cat {} +"
+    before = grid.out(files, user=None, node="n2")
+    refused = grid.sh(f"xos join {namesake.text()} --yes", user=None, node="n2")
+    assert (refused.returncode, b"another VO" in refused.stderr) == (OtherVo.exit_code, True), refused.stderr
+    assert before
+    assert grid.out(files, user=None, node="n2") == before
+    assert grid.sh("r -- true").returncode == 0

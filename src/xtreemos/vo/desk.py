@@ -13,7 +13,18 @@ from xtreemos.fabric.jwt import Claims
 from xtreemos.vo.credentials import Issuer
 from xtreemos.vo.errors import TooManyAttempts
 from xtreemos.vo.founding import IssuingKeys
-from xtreemos.vo.model import CREDENTIAL_S_MAX, FOR_EVER, ISSUES_MAX, JOB_S_MAX, SKEW_S, Issue, Revocation, TopicLinks
+from xtreemos.vo.model import (
+    CREDENTIAL_S_MAX,
+    FOR_EVER,
+    ISSUES_MAX,
+    JOB_S_MAX,
+    NODE_CREDENTIAL_S,
+    NODE_ISSUES_MAX,
+    SKEW_S,
+    Issue,
+    Revocation,
+    TopicLinks,
+)
 from xtreemos.vo.passwords import Attempts, Passwords
 from xtreemos.vo.registry import AccountState, Registry
 from xtreemos.vo.revocation import nats_revocations, subject_key
@@ -179,4 +190,15 @@ def add_issue(issues: tuple[Issue, ...], new: Issue, now: int) -> tuple[Issue, .
     live = tuple(issue for issue in issues if now < issue.expires_at)
     if len(live) >= ISSUES_MAX:
         raise TooManyAttempts(f"renewed {ISSUES_MAX} times within {CREDENTIAL_S_MAX // 3600} hours, which is the most", "what you have stays good; try again in some hours")
+    return (*live, new)
+
+
+def add_node_issue(issues: tuple[Issue, ...], new: Issue, now: int) -> tuple[Issue, ...]:
+    """Do the same for a node, which also renews after each change of its attested values. A renewal that is due is never refused."""
+    live = tuple(issue for issue in issues if now < issue.expires_at)
+    if len(live) >= NODE_ISSUES_MAX and live[-1].expires_at - now > NODE_CREDENTIAL_S // 2:
+        raise TooManyAttempts(
+            f"the node has got {NODE_ISSUES_MAX} certificates within {NODE_CREDENTIAL_S // 86400} days, which is the most",
+            "its certificate stays good, and is renewed when half of its time is over",
+        )
     return (*live, new)

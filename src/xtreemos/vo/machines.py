@@ -19,7 +19,7 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.vo import pop
 from xtreemos.vo.credentials import check_proofs
-from xtreemos.vo.desk import Desk, Method, add_issue, kinds
+from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
 from xtreemos.vo.members import _token_id
 from xtreemos.vo.model import (
@@ -270,7 +270,7 @@ class Machines:
             held.record,
             generation=held.record.generation + 1,
             expires_at=issue.expires_at,
-            issues=add_issue(held.record.issues, issue, now),
+            issues=add_node_issue(held.record.issues, issue, now),
         )
         try:
             await desk.registry.nodes.replace(node.name, held, node)

@@ -69,7 +69,9 @@ class Issue(Record, frozen=True, kw_only=True):
 
 
 ISSUES_MAX: Final = 32
-"""Unexpired issues of one session or node: more mean a client renewing in a loop; it must wait."""
+"""Unexpired issues of one session or job: more mean a client renewing in a loop; it must wait."""
+NODE_ISSUES_MAX: Final = 256
+"""The same for a node, whose certificates last for weeks."""
 
 
 class User(Record, frozen=True, kw_only=True):

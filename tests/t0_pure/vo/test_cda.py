@@ -16,6 +16,7 @@ from xtreemos.foundation.query import BadQuery
 from xtreemos.vo import ssh, tokens
 from xtreemos.vo.audit import verify_file
 from xtreemos.vo.credentials import SessionKeys
+from xtreemos.vo.desk import add_node_issue
 from xtreemos.vo.errors import (
     AlreadyThere,
     BadPassword,
@@ -28,9 +29,9 @@ from xtreemos.vo.errors import (
     Revoked,
     TooManyAttempts,
 )
-from xtreemos.vo.model import CREDENTIAL_S_MAX, SESSION_S_MAX, Revocation
+from xtreemos.vo.model import CREDENTIAL_S_MAX, ISSUES_MAX, NODE_CREDENTIAL_S, NODE_ISSUES_MAX, SESSION_S_MAX, Issue, Revocation
 from xtreemos.vo.revocation import RevocationSet
-from xtreemos.vo.x509 import verify_x509
+from xtreemos.vo.x509 import attested_in, verify_x509
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.nodedirectory import applied
 
@@ -628,6 +629,22 @@ def test_a_name_can_be_joined_again_only_by_the_same_owner_and_the_old_credentia
     revoked = revoked_set(world)
     assert revoked.covers(world.caller(first), first.issued_at)
     assert not revoked.covers(world.caller(second), second.issued_at)
+
+
+def test_many_changes_of_attested_values_do_not_stall_a_nodes_renewal(world):
+    async def scene():
+        caller = world.caller(world.credentials(await world.cda.call("join_node", NOBODY, await world.join_params())))
+        for number in range(ISSUES_MAX + 1):
+            await world.cda.call("attest_node", ROOT, {"node": "n1", "site": f"s{number}"})
+            asked = await world.cda.call("challenge", caller, {"purpose": "renew-node"})
+            renewed = world.credentials(await world.cda.call("renew_node", caller, proven(SessionKeys.fresh(), "demo", asked)))
+        return attested_in(renewed.x509[0]).site
+
+    assert run(scene()) == f"s{ISSUES_MAX}"
+    full = tuple(Issue(serial=serial, nats_key="", expires_at=NODE_CREDENTIAL_S) for serial in range(NODE_ISSUES_MAX))
+    with pytest.raises(TooManyAttempts, match="256 certificates within 30 days"):
+        add_node_issue(full, full[0], NODE_CREDENTIAL_S // 2 - 1)
+    assert len(add_node_issue(full, full[0], NODE_CREDENTIAL_S // 2)) == NODE_ISSUES_MAX + 1
 
 
 def test_a_node_renews_and_after_removal_does_not(world):
