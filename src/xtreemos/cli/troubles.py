@@ -22,7 +22,7 @@ OLD_MACHINES = (
 )
 OLD_CORE_NODES = (
     "They do not check a job's ticket against its placement, they accept an administrator's role in a job, "
-    "and anybody who reaches their object server can destroy its replicas"
+    "they store homes on any disk whatever `xos fs disks` says, and anybody who reaches their object server can destroy its replicas"
 )
 
 

@@ -42,6 +42,7 @@ from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
 from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
@@ -275,8 +276,11 @@ class Agent:
         method = str(call.params.get("method", ""))
         if method in ("login", "renew", "join_node", "challenge", "logout"):
             raise UsageError(f"{method} is not made through the agent")
+        params = call.params.get("params") or {}
+        if method == "set_storage" and params.get("home_disks", "") not in ("", ANY_DISK):
+            await self.registry.check_home_disks_obeyed()
         try:
-            return await self.session.cda.call(method, call.params.get("params") or {})
+            return await self.session.cda.call(method, params)
         finally:
             if method in ("attest_node", "set_standing_on"):
                 self.registry.forget()

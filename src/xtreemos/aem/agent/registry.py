@@ -6,6 +6,8 @@ Members cannot watch the registry, so the agent asks a core node. An answer is u
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import logging
 import math
 import random
@@ -16,7 +18,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.errors import RemoteError, Unreachable, XosError
+from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
@@ -32,6 +34,16 @@ OUTAGE_S: Final = 600.0
 """For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
 
 T = TypeVar("T")
+
+
+class OldCoreNode(TryLater):
+    """A core node of an earlier version would ignore a setting. Nothing was changed."""
+
+    code = "old-core-node"
+
+
+def _is_not_offered(error: XosError) -> bool:
+    return isinstance(error, RemoteError) and error.code in ("no-such-method", "not-for-you")
 
 
 class Cached(Generic[T]):
@@ -123,6 +135,23 @@ class RegistryView:
         """Return the same for a listing, which does not wait for core nodes that are down."""
         return await self._standing.fresh_or_last() or ""
 
+    async def check_home_disks_obeyed(self) -> None:
+        """Raise OldCoreNode if a core node that answers knows no default for the disks of homes: its metadata server would ignore it."""
+
+        async def is_old(endpoint: str) -> bool:
+            try:
+                with contextlib.closing(await self._cda.connect(endpoint)) as line:
+                    await line.call("cda.storage", {}, timeout_s=CALL_S)
+            except XosError as error:
+                log.info("core node at %s: %s", endpoint, error)
+                return _is_not_offered(error)
+            return False
+
+        endpoints = list(self._cda.endpoints)
+        if old := list(itertools.compress(endpoints, await asyncio.gather(*map(is_old, endpoints)))):
+            why = f"core nodes of an earlier version would store homes on any disk: {', '.join(old)}"
+            raise OldCoreNode(why, "upgrade them first; `xos status` names them")
+
     def forget(self) -> None:
         """Ask again at the next use: this log-in has just changed the registry."""
         self._nodes.forget()
@@ -153,7 +182,7 @@ class RegistryView:
                 try:
                     return await self._call_at(endpoint, method)
                 except XosError as error:
-                    if not (isinstance(error, RemoteError) and error.code in ("no-such-method", "not-for-you")):
+                    if not _is_not_offered(error):
                         failure = error
             if failure is not None:
                 raise NoConnection(f"no core node says which nodes may be used: {failure.message}", failure.hint) from failure

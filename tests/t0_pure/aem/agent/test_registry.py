@@ -132,6 +132,15 @@ def test_an_old_core_node_does_not_switch_the_standing_on_off():
     asyncio.run(main())
 
 
+def test_a_default_for_the_disks_of_homes_is_refused_while_a_core_node_is_old():
+    async def main():
+        await view_of(None, None, ConnectionLost("it is down")).check_home_disks_obeyed()
+        with pytest.raises(registry.OldCoreNode, match=r"would store homes on any disk: n1$"):
+            await view_of(None, OLD).check_home_disks_obeyed()
+
+    asyncio.run(main())
+
+
 def test_a_core_node_of_an_earlier_version_neither_sets_nor_clears_a_standing_on():
     async def main():
         core = Core()
