@@ -177,7 +177,8 @@ class Commands:
         self.detached = detached
         self.ssh_config = ssh_config
         self._offered_services = services
-        core.locator.managed = None if detached is None else detached.rows_of
+        if detached is not None:
+            core.locator.ask_manager_by(detached.rows_of)
         self._moving = moving.Moving(core, detached, self._row_named)
 
     async def start(self, name: str, words: list[str], hello: Hello) -> Run | Done:

@@ -22,6 +22,8 @@ log = logging.getLogger(__name__)
 
 CLAIMED_BY: Final = "claimed_by"
 """The field of a row that names the nodes which all list the job as live."""
+Managed = Callable[[list[str]], Awaitable[list[Row]]]
+"""Returns the manager's rows of those jobs that are detached."""
 
 
 class Disputed(TryLater):
@@ -87,15 +89,18 @@ class Locator:
         self._user = user
         self._registry = registry
         self.own = own
-        self.managed: Callable[[list[str]], Awaitable[list[Row]]] | None = None
-        """Returns the manager's rows of those jobs that are detached."""
+        self._managed: Managed | None = None
+
+    def ask_manager_by(self, managed: Managed) -> None:
+        """Take the nodes of detached jobs from `managed`."""
+        self._managed = managed
 
     async def known_node(self, job: str) -> str | None:
         """Return a job's node by this agent's runs or by the manager: "" if it runs nowhere, None if neither knows the job."""
         if (node := self.own().get(job)) is not None:
             return node
         try:
-            rows = [] if self.managed is None else await self.managed([job])
+            rows = [] if self._managed is None else await self._managed([job])
         except XosError as error:
             if error.code != NoManager.code:
                 raise
