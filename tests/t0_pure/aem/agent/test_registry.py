@@ -84,7 +84,8 @@ def test_a_start_waits_for_the_standing_on_of_a_slow_core_node(monkeypatch):
         core.gate.clear()
         core.where, core.now_s = "site==s2", 60
         start = asyncio.ensure_future(view.standing_on())
-        assert await view.standing_on_to_show() == "site==s1"
+        assert [await view.standing_on_to_show() for _ in range(3)] == ["site==s1"] * 3
+        assert not start.done()
         core.gate.set()
         assert await start == "site==s2"
 
