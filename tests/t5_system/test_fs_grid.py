@@ -356,6 +356,13 @@ def test_a_node_that_is_down_leaves_nothing_mounted_and_none_of_its_processes(gr
     until(lambda: grid.sh("xos run --node n2 -- pwd").stdout == b"/home/alice.demo\n", "n2 is back")
 
 
+def test_a_job_that_uses_its_files_when_its_node_is_shut_down_is_retried(grid):
+    script = "if [ -e t5-began ]; then rm t5-began t5-log; exit 0; fi; touch t5-began; while echo line >>t5-log; do sync t5-log; done; exit 1"
+    job = grid.out(f"xos sub --retry 1 --node n2 -- sh -c '{script}'; until [ -s t5-log ]; do sleep 0.05; done").strip()
+    grid.out("xos down; xos up", user=None, node="n2")
+    assert grid.sh(f"xos wait {job}", timeout_s=120).returncode == 0
+
+
 def test_the_home_of_who_is_logged_in_is_back_when_the_machine_is_up_again(grid):
     grid.out("touch ~/t5-stays", node="n2")
     grid.out("xos down; xos up", user=None, node="n2")

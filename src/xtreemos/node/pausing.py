@@ -7,22 +7,16 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
-import select
 import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 from xtreemos.errors import TryLater
-from xtreemos.foundation import portable
-from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node import start
 from xtreemos.node.config import load_node
-from xtreemos.node.supervisor.supervise import read_pids
-
-STOP_S = 30.0  # longer than the supervisor waits before it kills
+from xtreemos.node.renewing import STOP_S, stop_service
 
 
 @contextlib.contextmanager
@@ -49,13 +43,9 @@ def paused(paths: NodePaths, service: str) -> Iterator[None]:
     """
     held = {number: signal.signal(number, _interrupt) for number in (signal.SIGTERM, signal.SIGHUP)}
     try:
-        row = read_pids(str(paths.run)).get(service)
-        rows = [one for one in json.loads(paths.services.read_text()) if one["name"] != service]
-        write_atomically(paths.services, json.dumps(rows, indent=1).encode())
         try:
-            _nudge(paths)
-            if row is not None:
-                _wait_gone(int(row["pid"]), service)
+            if not stop_service(paths, service):
+                raise TryLater(f"{service} did not stop within {STOP_S:g} s", "see its log")
             yield
         finally:
             start.refresh_services(paths, load_node(paths))
@@ -66,21 +56,3 @@ def paused(paths: NodePaths, service: str) -> Iterator[None]:
 
 def _interrupt(_number: int, _frame: object) -> None:
     raise KeyboardInterrupt
-
-
-def _nudge(paths: NodePaths) -> None:
-    supervisor = start.supervisor_pid(paths)
-    if supervisor:
-        os.kill(supervisor, signal.SIGHUP)
-
-
-def _wait_gone(pid: int, service: str) -> None:
-    try:
-        watched = portable.pidfd_open(pid)
-    except ProcessLookupError:
-        return
-    try:
-        if not select.select([watched], [], [], STOP_S)[0]:
-            raise TryLater(f"{service} did not stop within {STOP_S:g} s", "see its log")
-    finally:
-        os.close(watched)

@@ -1,10 +1,11 @@
-"""What `xos up --restart` does to processes that run: they end, and the supervisor starts them with the software and settings of now."""
+"""Ends processes that the supervisor keeps: for a while, or, at `xos up --restart`, so that it starts them with the software and settings of now."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import itertools
+import json
 import logging
 import os
 import select
@@ -16,6 +17,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import portable
 from xtreemos.foundation.doctor import version_of
+from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.files.telling import tell
@@ -24,6 +26,7 @@ from xtreemos.node.supervisor import supervise
 log = logging.getLogger(__name__)
 
 END_S: Final = 10.0
+STOP_S: Final = 30.0  # longer than the supervisor waits before it kills
 SERVED_S: Final = 30.0  # until an object or metadata server that was started anew listens: most often two
 ATTEMPTS_PER_STATUS: Final = 30  # xosd is asked only about a server that is late
 WRITE_BACK_S: Final = 5.0
@@ -36,6 +39,16 @@ def renew(paths: NodePaths, *kinds: str, number: int = signal.SIGTERM) -> None:
         for pid in _running(paths, kind):
             if not end_process(pid, number, END_S):
                 end_process(pid, signal.SIGKILL, END_S)
+
+
+def stop_service(paths: NodePaths, service: str) -> bool:
+    """Take a service off the supervisor's list until that is written anew; tell whether the service has ended."""
+    running = supervise.read_pids(str(paths.run))
+    rows = [one for one in json.loads(paths.services.read_text()) if one["name"] != service]
+    write_atomically(paths.services, json.dumps(rows, indent=1).encode())
+    if supervise.SELF in running:
+        os.kill(int(running[supervise.SELF]["pid"]), signal.SIGHUP)
+    return service not in running or end_process(int(running[service]["pid"]), 0, STOP_S)  # the supervisor sends the signals
 
 
 def renew_idle_jobd(paths: NodePaths) -> None:

@@ -36,7 +36,7 @@ from xtreemos.node.files import binds, mounts, servers
 from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_space
 from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
-from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd
+from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd, stop_service
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
@@ -265,6 +265,10 @@ def down(paths: NodePaths) -> bool:
         return False
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
+    try:
+        stop_service(paths, "jobd")  # a job that outlived its files would fail by itself, and would not be retried
+    except OSError as error:
+        say(f"the jobs cannot be ended first: {error}")
     mounts.end_all(paths, say)  # while there are servers to write to
     asyncio.run(withdraw_space(paths, load_node(paths).vos))
     pid = supervisor_pid(paths)
