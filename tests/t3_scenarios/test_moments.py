@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import contextlib
 import itertools
 import os
@@ -11,6 +12,7 @@ import signal
 
 import pytest
 
+from instruments.fsgrid import wait_for
 from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, BOB, Groups, two_nodes
 from xtreemos.errors import PermissionRefused
@@ -135,6 +137,76 @@ def test_what_the_job_has_changed_goes_back_and_is_kept_aside_and_what_others_ha
     assert job.kept(f"cd replaced/{job.name}/{job.below}; cat log.from-byte-2 saved obj/sub/a.o") == "2\n3\nd\no\n"
     assert job.go_back(moment) == []
     assert job.files() == then
+
+
+def stored(nodes, word):
+    """Return the machines on whose disks a word is in the clear."""
+    disks = nodes[0].paths.dir.parent.glob("disk-*")
+    return {disk.name for disk in disks for path in disk.rglob("*") if path.is_file() and word in path.read_bytes()}
+
+
+@pytest.fixture
+def confined(nodes, job):
+    """A job in a volume that only n1 may store. Its user's checkpoints have a copy on n2."""
+    name = f"med{next(_numbers)}"
+    nodes[0].ask("mkvol", name=name, policy={"disks": "node==n1"})
+    wait_for((nodes[1].top / name).exists, "the volume on the other node")
+    return Job(nodes, job.groups, name)
+
+
+def test_checkpoints_and_restarts_put_no_byte_or_name_of_a_volume_outside_its_disks(nodes, confined):
+    job = confined
+    job.does("seq -f MEDICAL%g 200000 > PATIENT; echo MEDICAL > log; ln -s PATIENT link; echo ORDINARY > ../../home-alice/plain")
+    moment, then = job.take(), job.files()
+    job.does("echo MEDICAL-new > PATIENT; echo MEDICAL-more >> log; rm link; echo MEDICAL-2 > PATIENT2; rm ../../home-alice/plain")
+    later, since = job.take(), job.files()
+    said, aside = job.go_back(moment), f".replaced-{job.name}"
+    assert job.files() == then
+    assert said[0].endswith(f"what was written since is in {(job.node.top / job.below).parent}/{aside}")
+    job.go_back(later)
+    assert job.files() == since
+    assert job.other(f"cd ../{aside}/{job.id}; cat PATIENT log.from-byte-8 PATIENT2") == "MEDICAL-new\nMEDICAL-more\nMEDICAL-2\n"
+    assert stored(nodes, b"ORDINARY") == {"disk-n1", "disk-n2"}, "old bytes of other volumes are found where they are"
+    assert stored(nodes, b"MEDICAL") == {"disk-n1"}
+    for name in (b"PATIENT", base64.b64encode(b"PATIENT")):
+        assert not stored(nodes, name)
+    job.drop(moment)
+    job.drop(later)
+    assert job.kept("ls moments") == ""
+
+
+def test_a_large_file_of_a_volume_with_disks_goes_back_from_a_snapshot_that_goes_with_the_moment(confined):
+    job, volume = confined, confined.below.partition("/")[0]
+    job.does(f"truncate -s {COPIED_BYTES + 1} large")
+    moment, then = job.take(), job.files()
+    job.does("echo x > large")
+    job.drop(job.take())
+    assert len(job.node.ask("snapshots", name=volume)["snapshots"]) == 1
+    job.go_back(moment)
+    assert job.files() == then
+    job.drop(moment)
+    assert job.node.ask("snapshots", name=volume)["snapshots"] == []
+
+
+def test_a_restart_that_cannot_keep_a_file_in_its_volume_or_decrypt_a_note_is_refused(confined):
+    job = confined
+    job.does("echo 1 > f")
+    moment = job.take()
+    job.does("echo 2 > f")
+    job.other("chmod 500 . ..")
+    with pytest.raises(FilesCannotGoBack, match="f cannot be kept before it is replaced: its volume has --disks"):
+        job.go_back(moment)
+    assert job.other("cat f; chmod 700 .") == "2\n"
+    job.go_back(moment)
+    assert job.other(f"cat f .replaced-{job.name}/f") == "1\n2\n"
+
+    job.does("echo 3 > f")
+    first = job.kept("ls moments/*/*.notes").split()[0]
+    with acting_as(ALICE):
+        os.removexattr(job.node.top / "checkpoints-alice" / first, "user.xos.key")
+    with pytest.raises(FilesCannotGoBack, match="cannot be decrypted: it or its key is damaged"):
+        job.go_back(moment)
+    assert job.other("cat f") == "3\n"
 
 
 def test_a_folder_that_the_job_has_made_stays_for_the_files_of_others(job):

@@ -53,15 +53,19 @@ class Old(msgspec.Struct, frozen=True, omit_defaults=True):
     """Or in which snapshot of its volume, under the name of the note."""
     writer: str = ""
     """Whose file of old bytes it is, see `bytes_name`."""
+    key: bytes = b""
+    """With which the copy at `at` is encrypted, see `xtreemfs.sealing`."""
 
 
-class Note(msgspec.Struct, frozen=True):
+class Note(msgspec.Struct, frozen=True, omit_defaults=True):
     """What a name stood for; `old` None: for nothing."""
 
     volume: str
     way: tuple[Name, ...]
     """From the volume's top folder down to the name. Empty: it is not known how the file is called."""
     old: Old | None
+    sealed: bytes = b""
+    """The real note, encrypted, if this one is only its cover: see `xtreemfs.sealing`."""
 
     @property
     def path(self) -> bytes:

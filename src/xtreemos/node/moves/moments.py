@@ -113,7 +113,8 @@ class Moments:
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
-        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}")
+        anywhere = frozenset(row["name"] for row in await ask(self._paths, whose, "volumes") if row.get("disks") == "")
+        task = msgspec.structs.replace(_task("undo", whose, folder, at), aside=f"{folder.name}/{ASIDE}/{group}", anywhere=anywhere)
         # Later moments need what is replaced now: the job may be restarted from one of those next.
         async with _program() as program, self._as_job(whose, group, program.pid, whole=moments[-1] > at.number):
             done = await _do(program, task)

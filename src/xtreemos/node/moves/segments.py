@@ -19,7 +19,9 @@ from typing import Final, Literal
 
 import msgspec
 
+from xtreemos.node.moves.aside import Aside
 from xtreemos.node.moves.undoing import FilesCannotGoBack, Undoing
+from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.notes import COPIED_BYTES, Note, Then, notes_in
 
 MEMORY_BYTES: Final = 4 << 30  # some millions of names
@@ -35,6 +37,8 @@ class Task(msgspec.Struct, frozen=True):
     line: str
     number: int
     aside: str = ""
+    anywhere: frozenset[str] = frozenset()
+    """The volumes without `--disks`. Only their files may be copied to `aside`."""
 
 
 class Done(msgspec.Struct, frozen=True):
@@ -62,7 +66,9 @@ def _notes(line: Path, number: int) -> Iterator[Note]:
         contextlib.suppress(FileNotFoundError),
         (line / f"{number}.notes").open("rb") as file,
     ):  # a drop has found that it says nothing new
-        yield from notes_in(file)
+        has_key = os.fsdecode(sealing.KEY_ATTRIBUTE) in os.listxattr(file.fileno())
+        key = os.getxattr(file.fileno(), sealing.KEY_ATTRIBUTE) if has_key else b""
+        yield from (sealing.opened(note, key) for note in notes_in(file))
 
 
 def _undo(task: Task) -> Done:
@@ -71,8 +77,12 @@ def _undo(task: Task) -> Done:
         raise FilesCannotGoBack(f"the notes of what the job has changed are gone from {task.top}/{line}", "run the job anew")
     for number in numbers(os.listdir(line), ".notes"):
         for note in _notes(line, number) if number >= task.number else ():
+            if note.sealed:
+                raise FilesCannotGoBack(
+                    f"a note in {task.top}/{line}/{number}.notes cannot be decrypted: it or its key is damaged", "run the job anew"
+                )
             then.add(number, note)
-    return Done(lines=Undoing(then, os.fsencode(line), os.fsencode(task.aside), task.top).run())
+    return Done(lines=Undoing(then, os.fsencode(line), Aside(os.fsencode(task.aside), task.anywhere), task.top).run())
 
 
 def _drop(task: Task) -> Done:
@@ -105,6 +115,7 @@ def main() -> None:
     """Do one task."""
     task = msgspec.json.decode(sys.stdin.buffer.read(), type=Task)
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES, MEMORY_BYTES))
+    sealing.load()
     os.chroot(task.top)
     os.chdir("/")
     os.setgroups(task.groups)

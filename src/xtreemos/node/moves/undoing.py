@@ -12,13 +12,14 @@ import errno
 import itertools
 import os
 import secrets
-import shutil
 import stat
-from collections.abc import Iterator
-from typing import BinaryIO, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 from zlib import crc32
 
 from xtreemos.errors import XosError
+from xtreemos.node.moves.aside import Aside
+from xtreemos.xtreemfs import sealing
 from xtreemos.xtreemfs.model import NUMBER_BITS, make_ino, volume_of
 from xtreemos.xtreemfs.notes import TAIL_BYTES, Name, Note, Old, Then, bytes_name
 
@@ -43,7 +44,7 @@ def _stat(path: bytes) -> os.stat_result | None:
 class Undoing:
     """One going back. Paths are relative to the folder of volumes; `top` is how people call that."""
 
-    def __init__(self, then: Then, line: bytes, aside: bytes, top: str) -> None:
+    def __init__(self, then: Then, line: bytes, aside: Aside, top: str) -> None:
         """`line`: the folder of the segments. `aside`: where what is replaced goes."""
         self._then, self._line, self._aside, self._top = then, line, aside, top
         self._order = {name: turn for turn, name in enumerate(then.names)}
@@ -63,7 +64,6 @@ class Undoing:
         self._was_called: dict[Name, bytes] = {}
         self._folders: list[int] = []
         self._changed: set[bytes] = set()
-        self._is_aside = False
         self._lines: list[str] = []
 
     def run(self) -> list[str]:
@@ -87,11 +87,8 @@ class Undoing:
             what = self._said(min(self._changed)) + (
                 " is as it was" if len(self._changed) == 1 else f" and {len(self._changed) - 1} more are as they were"
             )
-            lines.insert(
-                0,
-                f"{what} at the checkpoint"
-                + (f"; what was written since is in {self._said(self._aside)}" if self._is_aside else ""),
-            )
+            kept = " and ".join(map(self._said, self._aside.folders[:LINES_MAX]))
+            lines.insert(0, f"{what} at the checkpoint" + (f"; what was written since is in {kept}" if kept else ""))
         return lines
 
     def _said(self, path: bytes) -> str:
@@ -139,11 +136,10 @@ class Undoing:
         if old.tail < 0:
             raise self._refusal(note, "you could not read it, so its bytes were not kept")
         why = "its old bytes are gone" if old.ino in self._then.contents else "another program has changed or removed it"
+        length = min(old.size, TAIL_BYTES)
         try:
-            with self._old_bytes(old.ino) as source:
-                length = min(old.size, TAIL_BYTES)
-                source.seek(old.size - length, os.SEEK_CUR)
-                tail = source.read(length)
+            with self._old_bytes(old.ino, old.size - length) as read:
+                tail = read(length)
         except (FileNotFoundError, KeyError):
             raise self._refusal(note, why) from None
         if len(tail) < length or crc32(tail) != old.tail:
@@ -155,8 +151,8 @@ class Undoing:
         )
 
     @contextlib.contextmanager
-    def _old_bytes(self, ino: int) -> Iterator[BinaryIO]:
-        """Open what has the bytes that a file had, at the first: a copy, a snapshot, or the file itself if it has only grown."""
+    def _old_bytes(self, ino: int, start: int = 0) -> Iterator[Callable[[int], bytes]]:
+        """Yield a reader of the bytes that a file had, from `start` on. They are in a copy, a snapshot, or the file itself if it has only grown."""
         segment, note = self._then.contents.get(ino, (0, None))
         if note is None or note.old is None:
             path, at = self._path(ino), 0
@@ -167,9 +163,11 @@ class Undoing:
                 raise FileNotFoundError(path)
         else:
             path, at = b"%b/%b" % (self._line, bytes_name(segment, note.old.writer).encode()), note.old.at
+        key = note.old.key if note is not None and note.old is not None else b""
+        decrypt = sealing.stream(key, start).update if key else bytes
         with open(path, "rb") as file:
-            file.seek(at)
-            yield file
+            file.seek(at + start)
+            yield lambda count: decrypt(file.read(count))
 
     # ------------------------------------------------------------------------------------------------------------- names
 
@@ -291,9 +289,9 @@ class Undoing:
 
     def _differences(self, path: bytes, old: Old) -> Iterator[tuple[int, bytes]]:
         """Yield rows of (offset, old bytes) where a file has others, or none."""
-        with self._old_bytes(old.ino) as source, open(path, "rb") as now:
+        with self._old_bytes(old.ino) as read, open(path, "rb") as now:
             for at in range(0, old.size, PART_BYTES):
-                part = source.read(min(PART_BYTES, old.size - at))
+                part = read(min(PART_BYTES, old.size - at))
                 if os.pread(now.fileno(), len(part), at) != part:
                     yield at, part
 
@@ -319,12 +317,8 @@ class Undoing:
             return
         if not os.access(path, os.R_OK):
             os.chmod(path, 0o600)
-        wanted = b"%b/%b%b" % (self._aside, called, b".from-byte-%d" % start if start else b"")
-        os.makedirs(os.path.dirname(wanted), exist_ok=True)
-        free = next(one for number in itertools.count() if _stat(one := wanted + (b".%d" % number if number else b"")) is None)
-        with open(path, "rb") as source, open(free, "xb") as copy:
-            source.seek(start)
-            shutil.copyfileobj(source, copy, PART_BYTES)
-            copy.flush()
-            os.fsync(copy.fileno())
-        self._is_aside = True
+        if not self._aside.keep(path, called, start):
+            raise FilesCannotGoBack(
+                f"{self._said(called)} cannot be kept before it is replaced: its volume has --disks, and you may write to no folder above it",
+                "ask for the permission to write to its folder, or run the job anew",
+            )

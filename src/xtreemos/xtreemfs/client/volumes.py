@@ -256,9 +256,9 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks}.
 
-        `names`: what is to be said of the volume's metadata server.
+        `names`: what is to be said of the volume's metadata server. `disks`: the query in force; "" allows every machine.
         """
         self._uid(call)
         mrcs = self._client.directory.state.mrcs
@@ -270,7 +270,7 @@ class VolumeService:
                 "created_at": record.created_at, "width": record.policy.width, "ahead": record.policy.ahead, "placement": record.policy.placement,
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
-                "account": msgspec.to_builtins(record.account),
+                "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
             }
             for record in found if not record.removed
         ]  # fmt: skip

@@ -10,6 +10,7 @@ from zlib import crc32
 
 import msgspec
 
+from xtreemos.xtreemfs import disks, sealing
 from xtreemos.xtreemfs import protocol_snapshots as ps
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.within import Within
@@ -52,6 +53,7 @@ class Segment:
         """The newest of each volume, while the job's names are as in it."""
         self._snapshots_left = SEGMENT_SNAPSHOTS_MAX
         self._turn = asyncio.Lock()
+        self._key = b""
 
     def has_name(self, name: Name) -> bool:
         """Whether a name is noted."""
@@ -98,14 +100,19 @@ class Segment:
         if inode is not None and not inode.attr.nlink:  # open, and removed: CRIU saves it
             self.made(ino)
             return
+        is_secret = bool(disks.query_of(record, self.within.client.directory.state))
         old = (
-            await self._old(record.name, inode, Depth.NAME if self.has(ino, depth) else depth, bool(way))
+            await self._old(record.name, inode, Depth.NAME if self.has(ino, depth) else depth, bool(way), is_secret=is_secret)
             if inode is not None
             else None
         )
+        note = Note(record.name, way, old)
+        if is_secret:
+            self._key = self._key or await self.within.attribute(self.followed.notes, sealing.KEY_ATTRIBUTE, sealing.new_key())
+            note = sealing.sealed(note, volume, self._key)
         file = await self.within.to_write(self.followed.notes)
         errors = self.within.client.data_of(file).errors
-        await self.within.append(file, line_of(Note(record.name, way, old)))
+        await self.within.append(file, line_of(note))
         await self.within.keep(file, errors)
         self._remember(way, old)
 
@@ -118,7 +125,7 @@ class Segment:
             if old.depth == Depth.LENGTH:
                 self._lengths.setdefault(old.ino, old.size)
 
-    async def _old(self, volume: str, inode: Inode, depth: Depth, is_named: bool) -> Old:
+    async def _old(self, volume: str, inode: Inode, depth: Depth, is_named: bool, *, is_secret: bool) -> Old:
         """Return what is to be noted of an inode, when its bytes are safe."""
         old = Old(inode.ino, depth, inode.mode, inode.mtime_ns, link=await self.within.link_of(inode))
         if depth < Depth.LENGTH or not inode.attr.is_file:
@@ -134,19 +141,20 @@ class Segment:
             inode.kernel.backing is not None or inode.ino in self.within.client.passthrough.lent
         )  # stores by that reach the OSD unseen
         snapshot = await self._snapshot(volume, inode) if size > COPIED_BYTES and is_named and not is_passed else ""
-        return msgspec.structs.replace(
-            old, depth=Depth.BYTES, snapshot=snapshot, at=-1 if snapshot else await self._copy(inode, size), writer=self.followed.writer
-        )
+        key = sealing.new_key() if is_secret and not snapshot else b""
+        at = -1 if snapshot else await self._copy(inode, size, key)
+        return msgspec.structs.replace(old, depth=Depth.BYTES, snapshot=snapshot, at=at, writer=self.followed.writer, key=key)
 
-    async def _copy(self, inode: Inode, size: int) -> int:
-        """Add a file's bytes to the old ones; return where they begin."""
+    async def _copy(self, inode: Inode, size: int, key: bytes) -> int:
+        """Add a file's bytes to the old ones, encrypted if there is a `key`; return where they begin."""
         if not size:
             return 0
         file = await self.within.to_write(self.followed.bytes)
         errors, begin = self.within.client.data_of(file).errors, file.size
+        encrypt = sealing.stream(key).update if key else bytes
         for at in range(0, size, PART_BYTES):
             length = min(PART_BYTES, size - at)
-            await self.within.append(file, (await self.within.read(inode, at, length)).ljust(length, b"\0"))
+            await self.within.append(file, encrypt((await self.within.read(inode, at, length)).ljust(length, b"\0")))
         await self.within.keep(file, errors)
         return begin
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 import stat
 from typing import Final
 
@@ -24,7 +25,7 @@ class Within:
     def __init__(self, operations: Operations, uid: int) -> None:
         self.client, self._handles = operations.client, operations.handles
         self._leases, self._files = operations.opening.leases, operations.files
-        self._readlink = operations.readlink
+        self._readlink, self._setxattr = operations.readlink, operations.setxattr
         self.asker = m.Request(0, 0, uid, uid, 0)
 
     # ------------------------------------------------------------------------------------------------------------- names
@@ -83,6 +84,19 @@ class Within:
             if page.end:
                 raise FuseError(errno.ENOENT)
             after = page.entries[-1].cookie
+
+    async def attribute(self, ino: int, name: bytes, default: bytes) -> bytes:
+        """Return an extended attribute, after setting it to `default` if it is missing. Concurrent callers get the same value."""
+        session = self.client.session_of(ino)
+        try:
+            request = m.SetXattr(0, ino, self.asker.uid, self.asker.gid, 0, os.XATTR_CREATE, 0, name, default)
+            if (setting := self._setxattr(request)) is not None:
+                await setting
+        except FuseError as error:
+            if error.errno != errno.EEXIST:
+                raise
+            return await session.call(self.asker, ino, "mrc.getxattr", lambda who: p.GetXattr(who, ino, name), bytes, again=True)
+        return default
 
     # ------------------------------------------------------------------------------------------------------------- bytes
 
