@@ -13,6 +13,7 @@ import pytest
 from kits.mount import PEOPLE, answer, next_process, with_mount
 from kits.mrc import run, until
 from xtreemos.errors import RemoteError
+from xtreemos.xtreemfs import health
 from xtreemos.xtreemfs import protocol_snapshots as ps
 from xtreemos.xtreemfs.capability import SIGNATURE_BYTES
 from xtreemos.xtreemfs.errors import FsError
@@ -22,7 +23,10 @@ from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.mrc import nights
 from xtreemos.xtreemfs.mrc.machine import past
 from xtreemos.xtreemfs.mrc.methods import snapshots
+from xtreemos.xtreemfs.mrc.store.database import LmdbKv
+from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
 from xtreemos.xtreemfs.protocol import Update
+from xtreemos.xtreemfs.protocol_health import AskHealth, Health
 
 
 async def world(grid, *, keeps=True, **more):
@@ -42,6 +46,31 @@ def number_in(grant):
     """Return the snapshot that a capability names, 0 if none."""
     since = msgspec.msgpack.decode(grant.capability[SIGNATURE_BYTES:])[10:]
     return -since[0][-1] if since and since[0][-1] < 0 else 0
+
+
+def test_a_small_store_makes_snapshots_on_a_small_disk_and_a_full_one_is_named_by_the_refusal_and_by_health(tmp_path, monkeypatch):
+    async def problems(grid, client):
+        answer = await client.call("mrc.health", AskHealth(client.who), Health)
+        return [line for line in health.report(grid.directory.state, {"n1": answer}, 0).problems if "snapshots" in line]
+
+    async def work(grid):
+        a, _root = await world(grid)
+        monkeypatch.setattr(FolderDisk, "free_bytes", lambda _disk: 362 << 20)
+        grid.server.store.look_at_room()
+        await snapshot(a, "one")
+        assert await problems(grid, a) == []
+
+        monkeypatch.setattr(FolderDisk, "free_bytes", lambda _disk: 256 << 20)
+        line = "the metadata server on n1 has 256 MiB free on its disk, and needs 257 MiB for snapshots and backups"
+        with pytest.raises(FsError, match=line) as caught:
+            await snapshot(a, "two")
+        assert caught.value.errno == errno.ENOSPC
+        assert await problems(grid, a) == [line]
+
+        monkeypatch.setattr(LmdbKv, "used_bytes", lambda _base: 10 << 30)
+        assert await problems(grid, a) == [line.replace("257", "1024")]
+
+    run(tmp_path, work)
 
 
 def test_a_snapshot_has_what_writers_say_when_they_are_asked_and_they_write_on_under_its_number(tmp_path):

@@ -66,6 +66,7 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
     disks = tuple(_disk(state.osds[node], now_s) for node in sorted(state.osds))
     silent = tuple(sorted(state.mrcs.keys() - answers.keys()))
     problems = [f"the metadata server of {mrc} does not report: its files are not counted" for mrc in silent]
+    problems += sorted({row.lack_of_room for row in rows if row.lack_of_room})
     for name, words in _FILE_PROBLEMS.items():
         if count := getattr(files, name):
             problems.append(f"{count:,} {'file has' if count == 1 else 'files have'} {words}")

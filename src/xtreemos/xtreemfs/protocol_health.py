@@ -46,3 +46,5 @@ class Health(msgspec.Struct, frozen=True, kw_only=True):
     """Why repairs fail, REASONS_MAX at most."""
     paths: tuple[tuple[str, str], ...] = ()
     """Rows (VOLUME/FOLDER/NAME, what is wrong with the file), `protocol_repair.NAMED_MAX` at most."""
+    lack_of_room: str = ""
+    """Why the server's own disk is too full for snapshots, if it is."""

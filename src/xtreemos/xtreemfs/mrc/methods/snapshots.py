@@ -39,6 +39,14 @@ THIN_S: Final = 0.25  # of each turn, and others are served between steps
 SCAN_ROWS: Final = 4_096
 
 
+def lack_of_room(core: Core) -> str:
+    """Return why this server's disk is too full for snapshots; "" if it has room."""
+    free, needed = core.journal.store.room_for_snapshots()
+    if free >= needed:
+        return ""
+    return f"the metadata server on {core.node} has {free >> 20} MiB free on its disk, and needs {-(-needed >> 20)} MiB for snapshots and backups"
+
+
 class Snapshots:
     """The methods; `handlers` is their table. `run` looks after the nights, and deletes what removed snapshots leave."""
 
@@ -75,8 +83,8 @@ class Snapshots:
     async def _make(self, record: VolumeRecord, name: str = "", *, nightly: bool = False) -> tuple[Snapshot, int]:
         """Make a snapshot; return it when it is on the disk, and `SnapshotRow.unheard`. FsError: see `commands.MakeSnapshot`; EOPNOTSUPP: an OSD is too old."""
         await self._check_osds(record)
-        if not self._core.journal.store.has_plenty:  # every change of a name takes room from now on, also that which removes it
-            raise FsError(errno.ENOSPC, "the metadata server's disk has too little room for a snapshot", "give it a larger disk")
+        if lack := lack_of_room(self._core):
+            raise FsError(errno.ENOSPC, lack, "free space on that machine, or give it a larger disk")
 
         def make() -> Snapshot:
             now_ns = time.time_ns()

@@ -11,6 +11,7 @@ from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, volume_of
 from xtreemos.xtreemfs.mrc.machine import placements
 from xtreemos.xtreemfs.mrc.methods.core import Core
+from xtreemos.xtreemfs.mrc.methods.snapshots import lack_of_room
 from xtreemos.xtreemfs.mrc.repair.driver import Repairing
 from xtreemos.xtreemfs.mrc.repair.paths import paths_of
 from xtreemos.xtreemfs.mrc.repair.survey import trouble_of
@@ -50,7 +51,8 @@ class Reporting:
             failing=len(failing),
         )
         reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
-        found = Health(files=files, removed_bytes=min(survey.removed_bytes, FILE_BYTES_MAX), reasons=reasons, paths=tuple(paths))
+        removed_bytes = min(survey.removed_bytes, FILE_BYTES_MAX)
+        found = Health(files=files, removed_bytes=removed_bytes, reasons=reasons, paths=tuple(paths), lack_of_room=lack_of_room(core))
         return await core.leasing.ordered(found, call)
 
     async def _paths(self, volumes: Container[int]) -> list[tuple[str, str]]:

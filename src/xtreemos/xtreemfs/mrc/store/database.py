@@ -151,6 +151,9 @@ class Base(Kv, Protocol):
     def copy_to(self, descriptor: int) -> None:
         """Write what is committed to a file or pipe, as one file that is such a store. For a thread: meanwhile this one goes on."""
 
+    def used_bytes(self) -> int:
+        """Return how much disk space the committed rows take."""
+
     def close(self) -> None:
         """Drop what was not committed."""
 
@@ -227,6 +230,10 @@ class LmdbKv:
     def copy_to(self, descriptor: int) -> None:
         """See `Base`."""
         self._env.copyfd(descriptor, compact=True)  # else it would wait for the writer, which never ends
+
+    def used_bytes(self) -> int:
+        """See `Base`."""
+        return int((self._env.info()["last_pgno"] + 1) * self._env.stat()["psize"])
 
     def close(self) -> None:
         """See `Base`."""
@@ -356,6 +363,15 @@ class Store:
         """Note how much space is free: others use the disk, too."""
         self._free_bytes, self._until_check = self._disk.free_bytes(), SPACE_CHECK_COMMANDS
         self.has_plenty = self._free_bytes >= self._reserve_bytes * (AHEAD_RESERVES if self.has_plenty else AHEAD_AGAIN_RESERVES)
+
+    def room_for_snapshots(self) -> tuple[int, int]:
+        """Return the free bytes of the disk, and how many a snapshot needs.
+
+        After a snapshot every change of a name keeps the old row, also a removal. So beyond the reserve there must be room for
+        all rows once more, in pages that may be half empty. A large store needs no more than asynchronous changes do.
+        """
+        needed = min(self._reserve_bytes + 2 * self._base.used_bytes(), AHEAD_RESERVES * self._reserve_bytes)
+        return self._disk.free_bytes(), needed
 
     def _refusal(self, why: str = "") -> FsError:
         """Return what the caller is told. The log says it once, for whoever looks after the disk: users see room in `df`, which is that of other disks."""
