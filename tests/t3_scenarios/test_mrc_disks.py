@@ -14,10 +14,11 @@ from kits.replicas import World, hasten
 from xtreemos.errors import RemoteError
 from xtreemos.foundation.attested import Attested
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import make_ino
+from xtreemos.xtreemfs.model import VolumePolicy, make_ino
 from xtreemos.xtreemfs.osd.server import Server
 from xtreemos.xtreemfs.protocol import StatFs, StatFsAnswer
 from xtreemos.xtreemfs.protocol_ahead import AskAhead, GoAhead
+from xtreemos.xtreemfs.protocol_backup import Manifest, Recreate, Recreated
 from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks
 from xtreemos.xtreemfs.protocol_repair import OsdDrain
 
@@ -72,6 +73,23 @@ def test_no_copy_goes_outside_the_disks_of_its_volume(tmp_path, sites):
             assert (await world.health()).files.outside == 0
 
     with_osds(tmp_path, use, *sites)
+
+
+def test_a_backup_with_disks_is_not_recovered_into_a_volume_without(tmp_path, sites):
+    async def use(osds):
+        async with World(osds).running() as world:
+
+            def recreate(name):
+                manifest = Manifest(name=name, owner=world.volume.owner, kind="shared", policy=VolumePolicy(disks="site==s1"))
+                return world.client.call("mrc.recreate", Recreate(manifest), Recreated)
+
+            assert (await recreate("gone")).record.policy.disks == "site==s1"
+            with pytest.raises(FsError, match="volume vol exists without --disks, but its backup has --disks 'site==s1'"):
+                await recreate("vol")
+            await set_disks(world, "any")
+            assert (await recreate("vol")).record.id == world.volume.id
+
+    with_osds(tmp_path, use, *list(sites)[:2])
 
 
 def test_without_an_allowed_disk_new_files_get_enospc_and_old_ones_stay(tmp_path, sites):

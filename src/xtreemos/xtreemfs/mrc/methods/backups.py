@@ -9,6 +9,7 @@ import msgspec
 
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.xtreemfs import protocol_backup as pb
 from xtreemos.xtreemfs.calls import message_of
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeUnknown
@@ -76,6 +77,12 @@ class Backups:
                 errno.EEXIST,
                 f"volume {record.name} exists and belongs to {record.owner}, but its backup belongs to {manifest.owner}",
                 "remove that volume first",
+            )
+        if manifest.policy.disks not in ("", ANY_DISK) and not record.policy.disks:
+            raise FsError(
+                errno.EEXIST,
+                f"volume {record.name} exists without --disks, but its backup has --disks {manifest.policy.disks!r}",
+                f"set that query or `any` with `xos fs disks {record.name} QUERY` first",
             )
         numbers = self._admin.numbers(tuple((row.kind, row.name) for row in manifest.principals))
         principals = tuple(Principal(row.kind, number, row.name) for row, number in zip(manifest.principals, numbers, strict=True))
