@@ -68,3 +68,17 @@ def test_an_administrator_sets_the_disks_of_homes_and_the_bandwidth_of_repair(gr
         assert "50" in grid.out("xos fs repair-limit 50M")
     finally:
         grid.out("xos fs disks --homes any; xos fs repair-limit none")
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("volume")
+@pytest.mark.parametrize("files", ["", "--files placed:rw"])
+def test_a_job_in_a_volume_with_disks_is_restarted_and_its_checkpoints_have_nothing_in_the_clear(grid, files):
+    said = grid.out(f"""set -e; cd {VOLUME}
+        job=$(xos sub {files} --node n2 -- sh -c 'echo MEDICAL1 >rec; until [ -e go ]; do sleep 0.1; done; cat rec; echo MEDICAL2 >rec')
+        until [ -s rec ]; do sleep 0.1; done
+        saved=$(xos checkpoint $job); touch go; xos wait $job
+        again=$(xos restart $saved); xos wait $again; xos logs $again; cat .replaced-*/rec
+        cat ../checkpoints-alice*/moments/*/*.notes | grep -qs sealed
+        grep -rl MEDICAL ../checkpoints-alice* || xos checkpoint --remove $saved""")
+    assert said == "MEDICAL1\nMEDICAL2\n"
