@@ -52,7 +52,9 @@ class Reporting:
         )
         reasons = tuple(itertools.islice(dict.fromkeys(failing.values()), REASONS_MAX))
         removed_bytes = min(survey.removed_bytes, FILE_BYTES_MAX)
-        found = Health(files=files, removed_bytes=removed_bytes, reasons=reasons, paths=tuple(paths), lack_of_room=lack_of_room(core))
+        found = Health(
+            files=files, removed_bytes=removed_bytes, reasons=reasons, paths=tuple(paths), lack_of_room=lack_of_room(core)
+        )
         return await core.leasing.ordered(found, call)
 
     async def _paths(self, volumes: Container[int]) -> list[tuple[str, str]]:
