@@ -47,10 +47,10 @@ xos run -n --node $2 -- $get; job=$(xos sub -n --node $2 -- $get); xos wait $job
 """A foreground and a detached job on the second node call a private service on the first."""
 WRITER = """
 set -e
-write() { echo more >>count.$XOS_PART; sleep 0.5; }
+write() { echo more >new.$XOS_PART; sync new.$XOS_PART; mv new.$XOS_PART count.$XOS_PART; sleep 0.5; }
 until [ -e upgraded ]; do write; done
 for turn in $(seq 30); do write; done
-xos run -n --on "node!=$(hostname)" -- sh -c "echo child >last.$XOS_PART"
+xos run -n --node n3 -- sh -c "echo child >last.$XOS_PART"
 """
 """Each part writes throughout the upgrade and for three of the MRC's questions to the manager after it, and then starts a child."""
 CONNECT_TO_N1 = "xos run -n --node n3 -- bash -c 'timeout 20 bash -c \"exec 3<>/dev/tcp/n1/9\" 2>&1 | grep -om1 refused'"
@@ -192,7 +192,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [released.NEWEST])
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
-    """Its agent stays that of the released version. bob has no other ticket on n2 and n3."""
+    """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
     new = Grid(old.name)
     old.out("cd; cat >writer.sh", user="bob", stdin=WRITER.encode())
     job = old.out("cd; xos sub -n --nodes 2 --each --on 'node!=n1' -- sh writer.sh", user="bob").strip()
@@ -200,8 +200,10 @@ def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     for node in ("n1", "n2", "n3"):
         _upgrade(new, node)
     until(lambda: not json.loads(new.out("xos status --json", user=None))["vos"][0]["outdated"], "no node is outdated")
-    said = new.sh(f"cd; touch upgraded; xos wait {job}; echo $?; cat last.0 last.1; xos logs {job}", user="bob", timeout_s=120)
-    assert said.stdout == b"0\nchild\nchild\n", said
+    new.out("xos logout", user="bob")
+    new.out("cd; touch upgraded", user="bob")
+    until(lambda: new.sh("cd; cat last.0 last.1", user="bob").stdout == b"child\nchild\n", "both parts have written to the end", 60)
+    new.out(f"xos wait {job}", user="bob")
 
 
 @pytest.mark.soak
