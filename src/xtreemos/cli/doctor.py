@@ -14,11 +14,11 @@ from rich.text import Text
 
 from xtreemos.cli.context import node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
-from xtreemos.errors import EXIT_FAILURE, XosError
+from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
-from xtreemos.node.config import NodeConfig, load_node, private_networks
+from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
 from xtreemos.node.jobs import addressing
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job
@@ -43,8 +43,8 @@ def table(checks: Sequence[Check], width: int) -> Text:
 
 def summary(checks: Sequence[Check]) -> str:
     """Say in one line what the table means."""
-    failed = [check.name for check in checks if check.state == "fail"]
-    warned = [check.name for check in checks if check.state == "warn"]
+    failed = dict.fromkeys(check.name for check in checks if check.state == "fail")
+    warned = dict.fromkeys(check.name for check in checks if check.state == "warn")
     if failed:
         return f"This machine cannot be a node yet: mend {', '.join(failed)}."
     return f"This machine can be a node; less than all works: {', '.join(warned)}." if warned else "This machine can be a node."
@@ -61,16 +61,19 @@ def _of_node() -> list[Check]:
         return full
 
 
-def _settings() -> NodeConfig | None:
+def _settings() -> tuple[NodeConfig | None, list[Check]]:
+    """Return the node's settings, and a row for each mistake that `xos up` would name in them."""
     try:
-        return load_node(node_paths())
-    except (XosError, PermissionError):  # `_of_node` reports a node that cannot read its settings
-        return None
+        config = load_node(node_paths())
+        return config, [Check("node.json", "fail", line) for line in complaints(node_paths(), config)]
+    except UsageError as error:
+        return None, [Check("node.json", "fail", error.message, "", error.hint)]
+    except (XosError, PermissionError):  # no node yet, or the caller is not root; `_of_node` reports a newer format
+        return None, []
 
 
-def _of_machine() -> list[Check]:
+def _of_machine(config: NodeConfig | None) -> list[Check]:
     """Return the rows for the machine. The kernel is asked for a running node's rules, because jobs also run while xosd is dead."""
-    config = _settings()
     if config is not None and config.network == "none":
         return [replace(row, state="warn") if (row.name, row.state) == ("nft", "fail") else row for row in examine()]
     is_running = os.geteuid() == 0 and read_pids(str(node_paths().run))
@@ -81,7 +84,8 @@ def _of_machine() -> list[Check]:
 
 def doctor(json: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    checks = [*_of_node(), *_of_machine(), run_trial_job()]
+    config, mistakes = _settings()
+    checks = [*_of_node(), *mistakes, *_of_machine(config), run_trial_job()]
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

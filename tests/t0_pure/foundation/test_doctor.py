@@ -10,6 +10,7 @@ from xtreemos.cli import doctor as command
 from xtreemos.foundation import doctor, doctor_probe, loopdisk
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.firewall import Rules
+from xtreemos.foundation.paths import NodePaths
 
 PURE_V2 = "30 23 0:26 / /sys/fs/cgroup rw,nosuid - cgroup2 cgroup2 rw\n"
 HYBRID = (
@@ -213,3 +214,24 @@ def test_every_subject_is_probed_on_this_machine():
     found = {check.name: check for check in doctor_probe.examine()}
     assert {*found, "trial job"} == {check.name for check in GOOD}
     assert found["python"].state == "ok"
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({"part_addresses": "172.21.0.0/24"}, None),
+        ({"part_addresses": "banana"}, '"part_addresses" is no unicast network'),
+        ({"job_addresses": "10.200.0.0/24"}, '"job_addresses" is no unicast network'),
+        ({"job_adresses": "10.200.0.0/16"}, "does not know: job_adresses"),
+        ({"slots": "many"}, "node.json cannot be used"),
+    ],
+)
+def test_a_mistake_in_the_settings_fails(monkeypatch, capsys, tmp_path, settings, said):
+    paths = NodePaths(tmp_path)
+    paths.private.mkdir(parents=True)
+    (paths.private / "node.json").write_text(json.dumps({"name": "n1", "address": "192.0.2.2", **settings}))
+    monkeypatch.setattr(command, "node_paths", lambda: paths)
+    _pretend(monkeypatch, doctor.judge_user(0))
+    assert command.doctor(json=True) == (1 if said else 0)
+    failed = [row["detail"] for row in json.loads(capsys.readouterr().out) if row["state"] == "fail"]
+    assert [said in detail for detail in failed] == ([True] if said else [])

@@ -92,19 +92,36 @@ def end(paths: NodePaths) -> None:
     _path(paths).unlink(missing_ok=True)
 
 
+def _changed(config: NodeConfig | None, ranges: Ranges) -> dict[str, str] | None:
+    """Return by kind the ranges that the owner has set and the node does not use yet; None if the settings are invalid."""
+    if config is None:
+        return {}
+    try:
+        wanted = wanted_ranges(config)
+    except ValueError:  # `complaints` names the mistake
+        return None
+    kinds = [kind for kind in SETTINGS if kind != "jobs" or config.job_addresses]
+    return {kind: getattr(wanted, kind) for kind in kinds if getattr(wanted, kind) != getattr(ranges, kind)}
+
+
 def judge(config: NodeConfig | None, ranges: Ranges, routes: Sequence[Route]) -> list[Check]:
-    """Return the rows of `xos doctor` for the ranges that are in use. Pure."""
+    """Return the rows of `xos doctor` for the ranges that are in use, or for changed settings that will replace them. Pure."""
     if config is not None and config.network == "none":
         return []
-    chosen, rows = chosen_ranges(config, routes), []
-    for kind, route in jobranges.collisions(ranges, routes):
-        detail = f'"{SETTINGS[kind]}" {getattr(ranges, kind)} collides with the route to {route.network} on {route.interface or "a gateway"}'
-        spare = next(jobranges.spare_ranges(kind, ranges, routes), "a free range")
+    changed, rows = _changed(config, ranges), []
+    coming = msgspec.structs.replace(ranges, **(changed or {}))
+    collisions = jobranges.collisions(coming, routes)
+    for kind, route in collisions:
+        detail = f'"{SETTINGS[kind]}" {getattr(coming, kind)} collides with the route to {route.network} on {route.interface or "a gateway"}'
+        spare = next(jobranges.spare_ranges(kind, coming, routes), "a free range")
         mend = f'set "{SETTINGS[kind]}": "{spare}" in node.json, then {APPLY}'
         rows.append(Check(ROW, "warn", detail, _COSTS[kind], mend))
-    is_set = {kind: config is not None and (kind != "jobs" or bool(config.job_addresses)) for kind in SETTINGS}
-    if waiting := [SETTINGS[kind] for kind in SETTINGS if is_set[kind] and getattr(ranges, kind) != getattr(chosen, kind)]:
-        rows = [Check(ROW, "warn", f"the node still uses its former {' and '.join(waiting)}", "", APPLY)]
+    if changed is None:
+        return rows
+    if changed:
+        detail = f"the node still uses its former {' and '.join(SETTINGS[kind] for kind in changed)}"
+        is_harmful = any(found.kind in changed for found in collisions)
+        rows.append(Check(ROW, "warn", detail, "", "choose a free range before you restart the node" if is_harmful else APPLY))
     return rows or [ok(ROW, f"{ranges.jobs}, {ranges.parts} and {ranges.services} collide with no route")]
 
 

@@ -105,3 +105,19 @@ def test_the_parts_of_a_job_get_nodes_of_one_range_and_an_earlier_version_has_th
         "new",
         "old",
     ]
+
+
+def test_a_new_range_that_collides_is_named_before_the_node_goes_down():
+    rows = judged(config(job_addresses="10.78.0.0/16"), {"dst": "10.78.1.0/24", "dev": "eth1"}, used=DEFAULTS)
+    assert [(detail, mend) for _state, detail, mend in rows] == [
+        (
+            '"job_addresses" 10.78.0.0/16 collides with the route to 10.78.1.0/24 on eth1',
+            'set "job_addresses": "10.247.0.0/16" in node.json',
+        ),
+        ("the node still uses its former job_addresses", "choose a free range before you restart the node"),
+    ]
+
+
+@pytest.mark.parametrize("used", [DEFAULTS, Ranges(parts="172.21.0.0/24")])
+def test_invalid_ranges_get_neither_approval_nor_the_advice_to_go_down(used):
+    assert judged(config(part_addresses="banana"), used=used) == []
