@@ -83,6 +83,9 @@ def test_an_administrator_manages_the_volume_of_another_and_mounts_it_as_root_bu
         for node in ("n1", "n2"):
             refused = as_root_of(grid, node, "alice", "XOS_AGENT_DIR=/nowhere xos fs rmvol t5-bobs --force --yes")
             assert (refused.returncode, b"alice does not own t5-bobs" in refused.stderr) == (77, True), refused
+        for command in ("stat /xos/demo/t5-bobs/file", "export t5-bobs /tmp/t5-export"):
+            refused = grid.sh(f"xos fs {command}")
+            assert (refused.returncode, b"xos fs mount --root --as" in refused.stderr) == (77, True), refused
         mount = "mkdir -p /tmp/t5-root; xos fs mount t5-bobs /tmp/t5-root --root --as alice"
         assert "secret" in grid.out(f"{mount} && cat /tmp/t5-root/file; xos fs umount /tmp/t5-root", user=None)
         grid.out("xos logout", node="n2")

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from xtreemos.cli import fs_transfer
-from xtreemos.cli.fs_stat import NUMBER, SNAPSHOTS
+from xtreemos.cli.fs_stat import ASK_OWNER, NUMBER, SNAPSHOTS
 from xtreemos.errors import NotFound, PermissionRefused, UsageError
 
 THREADS: Final = 8
@@ -46,7 +46,7 @@ def restore(path: Path, snapshot: str = "") -> Restored:
         kept = _restore_top(source, top, staging, at) if path == top else _restore_one(source, path, staging, at)
         staging.rmdir()
     except PermissionError as error:
-        raise PermissionRefused(f"you may not change {error.filename or path}", "ask its owner") from error
+        raise PermissionRefused(f"you may not change {error.filename or path}", ASK_OWNER) from error
     return Restored(str(path), name, kept)
 
 

@@ -20,6 +20,7 @@ from xtreemos.errors import PermissionRefused, UsageError, XosError
 PREFIX = "xtreemfs."  # not `user.`: of links, FIFOs and devices the kernel asks no file system for such attributes
 SNAPSHOTS = ".snapshots"
 NUMBER = (1 << 40) - 1  # of an inode in its volume: the folder of snapshots has 0
+ASK_OWNER = "ask its owner; an administrator of the VO uses `sudo xos fs mount --root --as ADMIN VOLUME DIR`"
 _KINDS = {
     stat.S_IFREG: "file",
     stat.S_IFDIR: "folder",
@@ -112,7 +113,7 @@ def _ask(path: Path, what: str) -> str | None:
 def refused(path: Path, error: OSError) -> XosError:
     """Return what is said if the system refuses to tell something of a path."""
     if error.errno in (errno.EACCES, errno.EPERM):
-        return PermissionRefused(f"you may not look at {path}", "ask its owner")
+        return PermissionRefused(f"you may not look at {path}", ASK_OWNER)
     if error.errno in (errno.ENOENT, errno.ENOTDIR):
         return UsageError(f"there is no {path}")
     if error.errno == errno.ESTALE:

@@ -48,11 +48,11 @@ def place_of(vo: str | None, words: str, *, follow: bool = False) -> Path:
     if os.geteuid() == 0:
         top = _root_mount(place.vo, volume)
     try:
-        os.stat(top / ".")
+        os.stat(f"{top}/.")  # needs the right to enter; a Path would drop the dot
     except FileNotFoundError:
         raise UsageError(f"there is no volume {volume[:64]!r} in VO {place.vo}", "`xos fs volumes` lists them") from None
     except OSError as error:
-        raise PermissionRefused(f"you may not enter volume {volume}: {(error.strerror or '').lower()}", "ask its owner") from error
+        raise PermissionRefused(f"you may not enter volume {volume}: {(error.strerror or '').lower()}", fs_stat.ASK_OWNER) from error
     top = Path(os.path.realpath(top))
     path = _real(top / relative, follow=follow)
     if not path.is_relative_to(top):

@@ -148,8 +148,10 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     if as_json:
         print(json.dumps(found, indent=1))
         return
+    is_closed = found.get("paused") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
+    free = 0 if is_closed else found["free"]
     print(
-        f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {found['free']} more"
+        f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
     )
     for trouble in [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))

@@ -397,6 +397,18 @@ def standing_on(
         context.fail(UsageError("give either a query or --clear", "for example: xos vo standing-on 'site==s1'"))
     answer = _cda("set_standing_on", {"where": where or ""}, vo) if clear or where else _cda("standing_on", {}, vo)
     _print(answer, as_json, f"your jobs run only on nodes with: {answer['where']}" if answer["where"] else "you have no standing --on")
+    if answer["where"] and not _allows_any(answer["where"], _cda("node_list", {}, vo)["nodes"]):
+        print("xos: no machine of the VO matches it, so none of your jobs can start; see `xos vo resource list`", file=sys.stderr)
+
+
+def _allows_any(where: str, nodes: list[dict[str, Any]]) -> bool:
+    """Tell whether the name and the attested values of any machine permit a query."""
+    import msgspec
+
+    from xtreemos.foundation import attested, query
+
+    asked = query.parse(where)
+    return any(attested.allows(asked, row["node"], msgspec.convert(row, attested.Attested)) for row in nodes)
 
 
 @app.command()
