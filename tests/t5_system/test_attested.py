@@ -74,8 +74,27 @@ python3 -c 'import socket, xtreemos.futures as f; print(f.Grid().submit(socket.g
 xos nodes | grep outside | cut -c1-2
 xos run -n --node n1 -- true 2>&1
 xos run -n -- xos run -n --node n1 -- true 2>&1
+xos sub -n --node n1 -- true 2>&1
 xos reserve --nodes 2 --time 1m 2>&1
 """
+
+
+def test_repeated_queries_all_hold_and_a_job_that_cannot_start_is_not_submitted(grid, n2_at_s2):
+    done = grid.sh(
+        """xos nodes --json --where site==s1 --where 'cpus>=1' | grep -c '"node":'
+        xos run -n --on site==s1 --on 'cpus>=1' --node n2 -- true; echo $?
+        xos sub -n --on site==s1 --on 'cpus>=1' --node n2 -- true; echo $?
+        xos reserve --on site==s1 --on 'cpus>=1' --nodes 2 --time 1m
+        xos sub -n --files rse:rw --files home:ro -- true
+        xos fs mkvol t5-new >/dev/null && xos wait $(xos sub -n --files t5-new:rw --files home:ro -- touch /xos/*/t5-new/.); echo $?
+        xos fs rmvol --yes t5-new >/dev/null"""
+    )
+    assert done.stdout.decode().split() == ["1", "75", "75", "0"], done.stderr
+    assert [line.partition(";")[0] for line in done.stderr.decode().splitlines()] == [
+        *["xos: node n2 does not match '(site==s1) and (cpus>=1)'"] * 2,
+        "xos: the reservation wants 2 nodes, and 1 answer that match and know reservations",
+        "xos: --files: there is no volume rse",
+    ]
 
 
 def test_a_standing_on_holds_for_jobs_children_and_other_log_ins_until_it_is_cleared(grid, n2_at_s2):
@@ -83,7 +102,7 @@ def test_a_standing_on_holds_for_jobs_children_and_other_log_ins_until_it_is_cle
         lines = grid.sh(STANDING).stdout.decode().splitlines()
         assert lines[:8] == ["your jobs run only on nodes with: site==s2", *["n2"] * 6, "n1"], lines
         assert lines[8:] == [
-            *["xos: node n1 does not match 'site==s2'; it has site s1"] * 2,
+            *["xos: node n1 does not match 'site==s2'; it has site s1"] * 3,
             "xos: the reservation wants 2 nodes, and 1 answer that match and know reservations; see `xos nodes`",
         ]
         assert b"does not match 'site==s2'" in grid.sh("xos run -n --node n1 -- true", node="n2").stderr

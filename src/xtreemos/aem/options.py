@@ -14,7 +14,7 @@ from typing import Any, NoReturn
 from xtreemos.aem.course import CHECK_S
 from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, both
 from xtreemos.errors import UsageError
-from xtreemos.foundation import query
+from xtreemos.foundation import filescope, query
 from xtreemos.names import ARRAY_TASKS_MAX, check_reservation, check_service
 
 OPTIONS_KEPT = 32
@@ -167,10 +167,10 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--gpus", type=int, default=0, metavar="N", help="only nodes with so many GPUs; the program sees all of its node")
     parser.add_argument("--time", type=duration_s, metavar="TIME", help="wall-clock limit, for example 90s, 10m, 2h")
     parser.add_argument(
-        "--on", type=_query_text, metavar="EXPR", help="only nodes that match, for example 'cpus>=8 and arch==x86_64'"
+        "--on", type=_query_text, action="append", metavar="EXPR", help="only nodes that match, for example 'cpus>=8 and arch==x86_64'; if repeated, all must hold"
     )
     parser.add_argument("--node", metavar="NAME", help="this node and no other")
-    parser.add_argument("--files", metavar="VOLUME:ro|rw,...", help="the only volumes that it gets, for example results:rw,home:ro; or none")
+    parser.add_argument("--files", action="append", metavar="VOLUME:ro|rw,...", help="the only volumes that it gets, for example results:rw,home:ro; or none; may be repeated")
     parser.add_argument("--reservation", metavar="ID", help="in what `xos reserve` holds for you; it ends with that")
     parser.add_argument("--vo", metavar="VO", help="the VO, if you are logged in to several")
     parser.add_argument(
@@ -326,13 +326,14 @@ def parse(name: str, words: list[str]) -> RunOptions:
     if count > 1 and any(row.partition("=")[0] == "XOS_INDEX" for row in found.env):
         raise UsageError("XOS_INDEX is each task's own number with --count", "give your variable another name")
     _check_parts(found)
+    where = None if found.on is None else query.all_of(found.on)
     chosen = RunOptions(
         argv=argv,
         vo=found.vo,
         cpus=found.cpus,
         memory_bytes=found.memory,
         wall_s=found.time,
-        where=both(found.on, f"gpus>={found.gpus}") if found.gpus > 0 else found.on,
+        where=both(where, f"gpus>={found.gpus}") if found.gpus > 0 else where,
         node=found.node,
         env=list(found.env),
         cwd=found.cwd or None,
@@ -356,7 +357,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
         adopt=found.adopt,
-        files=found.files,
+        files=None if found.files is None else filescope.joined(found.files),
         into=getattr(found, "into", None),
         part=getattr(found, "part", False),
         reservation="" if found.reservation is None else check_reservation(found.reservation),

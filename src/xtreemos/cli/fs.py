@@ -61,7 +61,7 @@ def mkvol(
     placement: Annotated[str, typer.Option(metavar="near|spread", help="New files: on the writer's node, or evenly.")] = "near",
     copies: Annotated[int | None, typer.Option(metavar="N", help=f"{fs_copies.HELP} 2 by default.")] = None,
     spread: Annotated[str | None, typer.Option(metavar="owner|site|node", help=fs_copies.SPREAD)] = None,
-    disks: Annotated[str | None, typer.Option(metavar="QUERY", help=fs_disks.HELP)] = None,
+    disks: Annotated[list[str] | None, typer.Option(metavar="QUERY", help=f"{fs_disks.HELP} If repeated, all must hold.")] = None,
     quota: Annotated[str, typer.Option(metavar="SIZE", help="The most it may hold; none by default.")] = "none",
     mode: Annotated[
         str | None, typer.Option(metavar="MODE", help="Permissions of its top folder; 0700 by default, 2770 with --group.")
@@ -94,7 +94,7 @@ def mkvol(
             "ahead": not sync_names,
         }
         policy |= fs_copies.policy(copies, spread)
-        policy |= {"disks": fs_disks.checked(disks)} if disks is not None else {}
+        policy |= {"disks": fs_disks.checked(*disks)} if disks else {}
         policy |= {"verify": True} if verify else {}  # older servers refuse the field
         policy["quota_bytes"] = text.parse_size(quota, "--quota")
         try:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import Annotated, Any, Final
 
 import typer
+from typer.core import TyperCommand
 
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
@@ -15,9 +16,22 @@ from xtreemos.errors import UsageError
 app = typer.Typer()
 
 HELP: Final = "Only machines that match may store its files: a query about node, core, site, owner and labels, such as 'site==s1'."
+_SHOW: Final = "\0"
+"""The value of a `--homes` without a query. No command line can contain it."""
 
 
-@app.command()
+class _OptionalHomes(TyperCommand):
+    """Lets `--homes` stand without a query: Typer has no options with an optional value."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        words = [
+            f"--homes={_SHOW}" if word == "--homes" and following.startswith("-") else word
+            for word, following in zip(args, [*args[1:], "-"], strict=False)
+        ]
+        return super().parse_args(ctx, words)
+
+
+@app.command(cls=_OptionalHomes)
 def disks(
     volume: Annotated[str | None, typer.Argument(metavar="[VOLUME]", help="Name or path of a volume.")] = None,
     query: Annotated[
@@ -25,8 +39,11 @@ def disks(
         typer.Argument(metavar="[QUERY]", help=f"Set it. {HELP} `any` allows all machines; `default` removes the query."),
     ] = None,
     homes: Annotated[
-        str | None,
-        typer.Option(metavar="QUERY", help="Set the VO's default for homes and checkpoints (administrators); `any` removes it."),
+        list[str] | None,
+        typer.Option(
+            metavar="[QUERY]",
+            help="Show or set (administrators) the VO's default for homes and checkpoints; `any` removes it. If repeated, all must hold.",
+        ),
     ] = None,
     as_json: Json = False,
     vo: Vo = None,
@@ -38,12 +55,13 @@ def disks(
 
     async def work() -> None:
         if volume is None:
-            default = (await storage_settings(vo, {} if homes is None else {"home_disks": checked(homes)}))["home_disks"]
+            queries = [one for one in homes or () if one != _SHOW]
+            default = (await storage_settings(vo, {"home_disks": checked(*queries)} if queries else {}))["home_disks"]
             words = f"machines with {default}" if default not in ("", "any") else "any machine"
             text.show({"home_disks": default}, as_json, f"by default, homes and checkpoints may be stored on {words}")
             return
-        if homes is not None:
-            raise UsageError("--homes sets the default of the VO, and takes no volume")
+        if homes:
+            raise UsageError("--homes is the default of the VO, and takes no volume")
         found = await ask(vo, "disks", name=volume, **({} if query is None else {"disks": checked(query)}))
         text.show(found, as_json, describe(found))
         for line in warnings(found):
@@ -52,13 +70,17 @@ def disks(
     context.run(work())
 
 
-def checked(query: str) -> str:
-    """Return a query as the servers take it. UsageError: it is empty or malformed, or names what the VO does not attest."""
-    from xtreemos.foundation.attested import checked_disks
+def checked(*queries: str) -> str:
+    """Return the query for the servers that demands all `queries`. UsageError: one is empty or malformed, or names what the VO does not attest."""
+    from xtreemos.foundation.attested import ANY_DISK, checked_disks
+    from xtreemos.foundation.query import all_of
 
-    if not query.strip():
+    given = [query.strip() for query in queries]
+    if not all(given):
         raise UsageError("the query for disks is empty", "write `any` to allow all machines")
-    return "" if query.strip() == "default" else checked_disks(query)
+    if len(given) > 1 and {ANY_DISK, "default"} & set(given):
+        raise UsageError("`any` and `default` cannot be combined with another query for disks")
+    return "" if given == ["default"] else checked_disks(all_of(given))
 
 
 def describe(found: Mapping[str, Any]) -> str:

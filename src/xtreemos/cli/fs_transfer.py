@@ -52,7 +52,9 @@ def place_of(vo: str | None, words: str, *, follow: bool = False) -> Path:
     except FileNotFoundError:
         raise UsageError(f"there is no volume {volume[:64]!r} in VO {place.vo}", "`xos fs volumes` lists them") from None
     except OSError as error:
-        raise PermissionRefused(f"you may not enter volume {volume}: {(error.strerror or '').lower()}", fs_stat.ASK_OWNER) from error
+        raise PermissionRefused(
+            f"you may not enter volume {volume}: {(error.strerror or '').lower()}", fs_stat.ASK_OWNER
+        ) from error
     top = Path(os.path.realpath(top))
     path = _real(top / relative, follow=follow)
     if not path.is_relative_to(top):

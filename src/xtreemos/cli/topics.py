@@ -16,6 +16,7 @@ import typer
 from xtreemos import topics, urls
 from xtreemos.cli import agent_commands, context, fs_text
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError
+from xtreemos.foundation import query
 
 app = typer.Typer(help="Durable subscriptions, and topics that are shared with other VOs.", no_args_is_help=True)
 
@@ -44,7 +45,7 @@ def pub(
 
 def topic(
     pattern: Annotated[str, typer.Argument(metavar="PATTERN", help="A topic; * stands for a word, > for the rest: 'sim.>'")],
-    where: Annotated[str, typer.Option("--where", metavar="EXPR", help="Only messages whose content fits: 'value>20'")] = "",
+    filters: Annotated[list[str] | None, typer.Option("--where", metavar="EXPR", help="Only messages whose content fits: 'value>20'. If repeated, all must hold.")] = None,
     count: Annotated[int | None, typer.Option("-n", metavar="N", min=0, help="End after so many.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print a JSON object a line: topic, value.")] = False,
     name: Annotated[str, typer.Option("--durable", metavar="NAME", help="Go on where this subscription was left; the first time, make it.")] = "",
@@ -52,6 +53,7 @@ def topic(
     """Print what is published to topics of the VO, as it comes."""
     from xtreemos import durable
 
+    where = query.all_of(filters or ())
     _choose_session(pattern)
     whole = as_json or any(mark in pattern for mark in "*>")
     on_gap = functools.partial(fs_text.note, topics.GAP_LINE)

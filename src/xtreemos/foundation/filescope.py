@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final, Literal, TypeAlias
 
 from xtreemos.errors import UsageError
@@ -37,6 +37,11 @@ def parse(text: str, user: str) -> Scope:
             raise UsageError(f"--files names volume {name[:80]} twice")
         scope[name] = "rw" if mode == "rw" else "ro"
     return check(scope)
+
+
+def joined(texts: Sequence[str]) -> str:
+    """Return one text for `parse` that names the volumes of a repeated `--files`."""
+    return ",".join([text for text in texts if text != NOTHING] or [NOTHING])
 
 
 def check(scope: Scope) -> Scope:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import operator
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -141,6 +141,14 @@ def narrowed(where: str | None, limit: str) -> str | None:
     if not limit or conditions(parse(limit)) <= conditions(parse(where)):
         return where
     return f"({limit}) and ({where})" if where and where.strip() else limit
+
+
+def all_of(texts: Iterable[str]) -> str:
+    """Return the query that demands all of several, such as those of a repeated option; "" if all are blank. Raises BadQuery."""
+    given = [text for text in texts if text.strip()]
+    for text in given:
+        parse(text)  # each alone, because `a) or (b` is valid between parentheses
+    return given[0] if len(given) == 1 else " and ".join(f"({text})" for text in given)
 
 
 def conditions(asked: Query) -> set[Query]:

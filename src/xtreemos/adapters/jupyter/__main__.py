@@ -60,11 +60,13 @@ def kernel(words: Sequence[str], python: str, *, is_everywhere: bool) -> tuple[s
         "Adds a kernel of the grid to Jupyter's list.",
     )
     parser.add_argument("--name", default="Python on the grid", help="what Jupyter's list shows")
-    parser.add_argument("--on", default="", metavar="EXPR", help="only machines for which this is true, for example 'gpus>=1'")
+    parser.add_argument(
+        "--on", action="append", default=[], metavar="EXPR", help="only machines for which this is true, for example 'gpus>=1'"
+    )
     parser.add_argument("--python", metavar="PATH", help="the Python that runs the kernel there, with ipykernel in it")
     parser.add_argument("--language", help="of the kernel that COMMAND starts, by default the program's name")
     given, options = parser.parse_known_args(words[:at])
-    query.parse(given.on)
+    asked = query.all_of(given.on)
     command = [*words[at + 1 :]] or [
         given.python or (python if is_everywhere else "python3"),
         "-m",
@@ -74,7 +76,7 @@ def kernel(words: Sequence[str], python: str, *, is_everywhere: bool) -> tuple[s
     ]
     if not any(FILE in word for word in command):
         raise UsageError(f"the command does not name {FILE}", "the kernel finds its ports there")
-    where = f"runtimes==python3 and ({given.on})" if given.on else "runtimes==python3"  # far.py needs one
+    where = f"runtimes==python3 and ({asked})" if asked else "runtimes==python3"  # far.py needs one
     folder = re.sub(r"[^a-z0-9]+", "-", given.name.lower()).strip("-")
     if not folder:
         raise UsageError(f"{given.name!r} has no letter or digit")

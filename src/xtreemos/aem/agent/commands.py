@@ -528,6 +528,8 @@ class Commands:
             plan = await again.plan(self.detached, chosen, self.core.vo)
             if plan.note():
                 await out.error(plan.note())
+            for one in {(spec.where, spec.node, tuple(spec.volumes or ())): spec for spec in plan.specs}.values():
+                await self.core.check_startable(one)
             jobs, errors = await again.submit_all(self.detached, plan.specs)
         else:
             spec = await submitting.job_of(chosen, hello, self.core, self.detached)
@@ -583,10 +585,11 @@ class Commands:
 
     async def _nodes(self, words: list[str], _hello: Hello, out: Out) -> int:
         parser = _parser("nodes", "List nodes of the VO; each answers about itself. Site, owner and labels are attested by the VO; the rest are hints.")
-        parser.add_argument("--where", metavar="EXPR", help="only those that match, for example 'cpus>=2 and memory>=1G'")
+        parser.add_argument("--where", action="append", metavar="EXPR", help="only those that match, for example 'cpus>=2 and memory>=1G'; if repeated, all must hold")
         chosen = parser.parse_args(words)
-        await self.core.pool.check_query(chosen.where)
-        nodes = await self._attested(sorted(await self.core.pool.ask(chosen.where, ALL_NODES, ASK_S), key=lambda one: one.node))
+        where = query.all_of(chosen.where or ()) or None
+        await self.core.pool.check_query(where)
+        nodes = await self._attested(sorted(await self.core.pool.ask(where, ALL_NODES, ASK_S), key=lambda one: one.node))
         standing = query.parse(await self.core.registry.standing_on_to_show() if self.core.registry else "")
         excluded = {one.node for one in nodes if not attested.judge(standing, one.facts)}
         if chosen.json:

@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem import options
-from xtreemos.aem.agent import trees
+from xtreemos.aem.agent import startable, trees
 from xtreemos.aem.agent.description import describe, within_volumes
 from xtreemos.aem.agent.display import Display, has_windows
 from xtreemos.aem.agent.lines import Lines
@@ -170,6 +170,12 @@ class AgentCore:
         if spec.where:
             await self.pool.check_query(spec.where)
         await self.reserving.check(spec)
+        await self.check_startable(spec)
+
+    async def check_startable(self, spec: JobSpec) -> None:
+        """Refuse a detached job whose `--node` is excluded or whose volumes do not exist. Raises NoNode, VolumeUnknown."""
+        await startable.check_node(spec, self.registry)
+        await startable.check_volumes(spec, self.pool, self.tickets)
 
     def follow(self, spec: JobSpec, placement: Placement | None, *, joined: bool = False, resumed: bool = False, no_stdin: bool = False, times: bool = False) -> RemoteRun:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""

@@ -22,6 +22,7 @@ from xtreemos.aem.agent.tables import size_text
 from xtreemos.aem.holds import Hold
 from xtreemos.aem.jobspec import PARTS_MAX, JobSpec
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
+from xtreemos.foundation import query
 from xtreemos.foundation.clocks import moment
 from xtreemos.names import check_node, check_reservation, reservation_id
 
@@ -43,7 +44,7 @@ def parser() -> options.Parser:
     add("--memory", type=options.size_bytes, metavar="SIZE", help="memory on each node (none)")
     add("--nodes", type=int, metavar="N", help="on so many nodes, or on none (1)")
     add("--node", action="append", metavar="NAME", help="on this node; may be repeated")
-    add("--on", metavar="EXPR", help="only nodes that match")
+    add("--on", action="append", metavar="EXPR", help="only nodes that match; if repeated, all must hold")
     add("--end", metavar="ID", help="give this one back")
     add("--json", action="store_true", help="one JSON value for programs")
     add("--vo", help=argparse.SUPPRESS)
@@ -98,8 +99,9 @@ class Reserving:
             memory_bytes=chosen.memory or 0, begins_at=begins_at, ends_at=begins_at + chosen.time,
         )  # fmt: skip
         wanted.check_time(now_at)
-        await self._pool.check_query(chosen.on)
-        where = await narrowed(self._registry, chosen.on)
+        asked = query.all_of(chosen.on or ()) or None
+        await self._pool.check_query(asked)
+        where = await narrowed(self._registry, asked)
         found = [one for one in await self._pool.ask(where, ALL_NODES, ASK_S) if holds.FACT in one.facts and (not named or one.node in named)]
         if len(found) < count:
             raise NoNode(f"the reservation wants {count} nodes, and {len(found)} answer that match and know reservations", "see `xos nodes`")

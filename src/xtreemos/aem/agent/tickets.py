@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeVar
@@ -221,7 +221,7 @@ class Tickets:
         Core nodes can read all files anyway. `goes_on` tells after which errors of `ask` the next node is tried; the last error is raised.
         """
         failure: XosError = NoConnection("no core node of the VO answers", "see `xos nodes`")
-        async for node in self._trusted():
+        async for node in self.trusted():
             try:
                 await self.give(node)
                 return await ask(node)
@@ -231,7 +231,8 @@ class Tickets:
                 failure = error
         raise failure
 
-    async def _trusted(self) -> AsyncIterator[str]:
+    async def trusted(self) -> AsyncGenerator[str, None]:
+        """Yield the nodes whose answers about files are believed: this machine, then the core nodes."""
         if self._own_node:
             yield self._own_node
         if time.monotonic() > self._cores[0] + FRESH_S:

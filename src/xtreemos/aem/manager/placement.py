@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
 import msgspec
@@ -192,10 +192,14 @@ class NodeView:
 def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) -> tuple[NodeView, int] | str:
     """Return the best node that may take `job` and how many may, or the line that says why there is none now."""
     need, best, full, among, refused = job.need, None, 0, 0, []
+    misfit = "is not here"
     for node in nodes:
         if not node.is_fresh(now_s) or node.draining or not node.could_take(need, matches):
             if node.draining and node.name == need.node:
                 return f"waiting: node {node.name} takes no new jobs now; see `xos nodes`"
+            if node.name == need.node and node.is_fresh(now_s):
+                is_match = need.where is None or node.fits(need.where, matches)
+                misfit = f"is too small for {replace(need, where=None).describe()}" if is_match else f"does not match {need.where}"
             continue
         until_s, why = job.excluded.get(node.name, (-math.inf, ""))
         if until_s > now_s:
@@ -207,10 +211,11 @@ def choose(job: Job, nodes: Iterable[NodeView], now_s: float, matches: Matches) 
         else:
             among += 1
             best = node if best is None or node.rank(need) > best.rank(need) else best
-    return (best, among) if best else _why_none(need, full, refused)
+    return (best, among) if best else _why_none(need, full, refused, misfit)
 
 
-def _why_none(need: Need, full: int, refused: list[str]) -> str:
+def _why_none(need: Need, full: int, refused: list[str], misfit: str) -> str:
+    """`misfit` says what is wrong with the node that the job names."""
     if full:
         return f"waiting: all {full} nodes that match are full" if full > 1 else "waiting: the only node that matches is full"
     if refused:
@@ -218,7 +223,7 @@ def _why_none(need: Need, full: int, refused: list[str]) -> str:
     if need.reservation:
         return f"waiting: no node that fits has reservation {need.reservation}; it may have ended"
     if need.node is not None:
-        return f"waiting: node {need.node} is not here, or is too small"
+        return f"waiting: node {need.node} {misfit}"
     return f"waiting: no node matches {need.describe()}"
 
 

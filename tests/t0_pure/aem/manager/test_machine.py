@@ -72,7 +72,9 @@ def test_a_submission_read_twice_counts_once():
     [
         ({"where": "gpu"}, "waiting: no node matches gpu"),
         ({"cpus": 64}, "waiting: no node matches cpus>=64"),
-        ({"node": "n9"}, "waiting: node n9 is not here, or is too small"),
+        ({"node": "n9"}, "waiting: node n9 is not here"),
+        ({"node": "n1", "where": "gpu"}, "waiting: node n1 does not match gpu"),
+        ({"node": "n1", "where": "n1", "cpus": 64}, "waiting: node n1 is too small for cpus>=64"),
         ({"where": "n1", "memory_bytes": 1 << 40}, "waiting: no node matches n1 and memory>=1048576M"),
     ],
 )
