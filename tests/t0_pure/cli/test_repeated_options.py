@@ -42,9 +42,9 @@ def test_files_add_up():
         scope("res:ro", "res:rw")
 
 
-def test_a_step_of_a_flow_keeps_the_on_of_all_steps():
+def test_the_on_of_a_flows_step_replaces_the_one_at_the_top():
     flow = file.read(b'on = "site==s1 or site==s2"\n[a]\nrun = "true"\non = "owner==a"\n[b]\nrun = "true"\n', "flow")
-    assert [step.chosen.where for step in flow.steps] == [BOTH, "site==s1 or site==s2"]
+    assert [step.chosen.where for step in flow.steps] == ["owner==a", "site==s1 or site==s2"]
 
 
 def test_a_kernel_keeps_every_on():

@@ -134,8 +134,6 @@ class _Reader:
     def _options(self, step: str) -> options.RunOptions:
         table = {"retry": RETRY, "count": 1, **self._common, **self._tables[step]}
         given = [(key, table[key]) for key in OPTIONS if key in table]
-        if "on" in self._common and "on" in self._tables[step]:
-            given.insert(0, ("on", self._common["on"]))
         for env in (self._common.get("env", {}), self._tables[step].get("env", {})):
             if not isinstance(env, dict) or not all(isinstance(value, str | int | float) for value in env.values()):
                 raise self._bad(step, "env", "env is a table of variables", 'write env = { NAME = "value" }')
