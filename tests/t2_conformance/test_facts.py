@@ -60,5 +60,6 @@ def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
     said = facts.static_facts("n1", tmp_path, tmp_path / "tags").keys() | facts.live_facts(tmp_path).keys()
     assert ATTRIBUTES.keys() - said == {
         "users", "reachable", "busy", "checkpoints", "trusts", "trees", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
+        "file_scopes", "site", "owner", "labels",
     }, "these are the daemon's"  # fmt: skip
     assert not said - ATTRIBUTES.keys()

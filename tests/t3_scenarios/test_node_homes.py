@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from kits.vo import issued_to
 from xtreemos.errors import NotFound
 from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
@@ -18,8 +19,9 @@ from xtreemos.xtreemfs.model import VolumePolicy, make_ino
 from xtreemos.xtreemfs.mrc.machine.model import new_volume_record
 from xtreemos.xtreemfs.ticket import Ticket, sign_ticket
 
+CHAIN = issued_to("alice").credentials.x509
 KEY = ec.generate_private_key(ec.SECP256R1())
-TICKET, NEWER = (sign_ticket(Ticket("demo", "alice", "*", 0, until, "job-1"), [b"chain"], KEY) for until in (1, 2))
+TICKET, NEWER = (sign_ticket(Ticket("demo", "alice", "*", 0, until, "job-1"), CHAIN, KEY) for until in (1, 2))
 
 
 class MountProcess:

@@ -124,7 +124,7 @@ def test_damaged_rows_of_the_table_keep_no_object_server_from_starting_and_hide_
         await osds.end("n1")
         table = LmdbTable(tmp_path / "n1" / "d0" / "marks")
         keys = [key for key, _value in table.scan(b"")]
-        assert {key[:1] for key in keys} == {b"m", b"f", b"t", b"d", b"u"}
+        assert {key[:1] for key in keys} == {b"m", b"f", b"t", b"d", b"u", b"s"}
         table.commit(dict.fromkeys(keys, junk) | {b"mshort": junk, b"u\xff\xfe": encode_taken(1 << 40, 5)})
         table.close()
         await osds.begin("n1")

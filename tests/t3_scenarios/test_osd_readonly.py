@@ -41,7 +41,7 @@ def fail(tmp_path):
     subprocess.run(["umount", "-l", place], check=True)
 
 
-@pytest.mark.log_warnings("a disk of this OSD failed|is failing|could not be audited|end of the audit")
+@pytest.mark.log_warnings("a disk of this OSD failed|is failing|could not be audited|end of the audit|the scrub's progress")
 def test_a_disk_that_has_become_read_only_is_read_on_and_takes_nothing(tmp_path, fail):
     async def use(osds):
         inos = [INO, make_ino(2, 1), make_ino(2, 2)]

@@ -191,6 +191,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.soak
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
     new = Grid(old.name)
