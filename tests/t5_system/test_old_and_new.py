@@ -141,7 +141,7 @@ def _check_attested(old: Grid, new: Grid) -> None:
         return [row["node"] for row in json.loads(new.out("xos nodes --json --where 'site!=s2'", node="n3"))]
 
     until(lambda: matching() == ["n1"], "only the upgraded node with a site matches")
-    assert old.out("job=$(xos sub -n --on site==s1 -- hostname); xos wait $job; xos logs $job", node="n2") == "n1\n"
+    assert old.out("job=$(xos sub --on site==s1 -- hostname); xos wait $job; xos logs $job", node="n2") == "n1\n"
 
 
 @pytest.mark.timeout(1200)
