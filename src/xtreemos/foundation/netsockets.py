@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import fcntl
 import os
 import socket
@@ -13,7 +12,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
-CLONE_NEWNET = 0x40000000
+from xtreemos.foundation import portable
+
 TUN = "/dev/net/tun"
 _TUNSETIFF = 0x400454CA
 _IFF_TUN_NO_PI = 0x1001
@@ -21,14 +21,11 @@ _IP_UNICAST_IF = 50
 _SIOCGIFMTU = 0x8921
 T = TypeVar("T")
 
-_libc = ctypes.CDLL(None, use_errno=True)
-
 
 def _made_in(netns: str, make: Callable[[], T]) -> T:
     def enter_and_make() -> T:
         with open(netns, "rb") as network:
-            if _libc.setns(network.fileno(), CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), netns)
+            portable.setns(network.fileno())
         return make()
 
     with ThreadPoolExecutor(1) as thread:  # it changes that thread for good, so the thread ends

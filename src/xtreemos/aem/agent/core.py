@@ -224,7 +224,7 @@ class AgentCore:
                     await self.pool.verify(other, run.spec.where)
                     await self._files_for_move(run.spec, node, other)
                     self._targets.setdefault(run, set()).add(other)
-                await self._expect(job, node, other)
+                    await self._expect(run.spec, node, other)
                 await self.pool.call(node, "job.follow", {"job": job, "node": other})
             except XosError as error:  # then the job stays where it is
                 log.info("job %s is not followed to node %s: %s", job, other, error)
@@ -236,12 +236,10 @@ class AgentCore:
         if await self.with_files(spec, other) is not spec and await self.with_files(spec, node) is spec:
             raise TryLater(f"node {other} is of an earlier version, and takes no ticket for a child that moves there")
 
-    async def _expect(self, job: str, node: str, other: str) -> None:
+    async def _expect(self, spec: JobSpec, node: str, other: str) -> None:
         """Give `other` the user's consent to the move of a job from `node`."""
-        if job not in self.runs:
-            return
         try:
-            await self.pool.call(other, "move.expect", {"spec": to_wire(self.runs[job].spec), "sender": node})
+            await self.pool.call(other, "move.expect", {"spec": to_wire(spec), "sender": node})
         except RemoteError as error:
             if error.code not in (NoSuchMethod.code, "not-for-you"):  # a node of an earlier version needs no consent
                 raise

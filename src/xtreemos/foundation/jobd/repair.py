@@ -98,7 +98,7 @@ class Repairs:
 
     def _raw_socket(self, family: int) -> socket.socket:
         with open("/proc/self/ns/net", "rb") as ours, open(self._network, "rb") as theirs:
-            portable.setns(theirs.fileno())  # jobd has one thread
+            portable.setns(theirs.fileno())  # not by `netsockets`, which starts a thread: jobd forks, and must have only one
             try:
                 return socket.socket(family, socket.SOCK_RAW | socket.SOCK_NONBLOCK, socket.IPPROTO_RAW)
             finally:

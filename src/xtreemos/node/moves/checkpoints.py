@@ -74,11 +74,11 @@ async def _blocking(work: Callable[..., T], *args: Any) -> T:
 class Checkpoints:
     """Of one node."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime]) -> None:
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], trust: Trust) -> None:
         self._saver = saver
         self._jobs = saver.jobs
         self._vos = vos
-        self._trust = Trust(saver.jobs.paths, saver.jobs.node, vos)
+        self._trust = trust
 
     async def shelf(self, whose: Whose) -> Shelf:
         """Return where a user's checkpoints are put."""

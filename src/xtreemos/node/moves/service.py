@@ -39,10 +39,10 @@ class MoveService:
     def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], manager_follows: Callable[[str], bool]) -> None:
         self._jobs = jobs
         self.saver = Saver(jobs)
-        self.checkpoints = Checkpoints(self.saver, vos)
+        self.trust = Trust(jobs.paths, jobs.node, vos)
+        self.checkpoints = Checkpoints(self.saver, vos, self.trust)
         self.leaving = Leaving(self.saver, vos, manager_follows)
         self.handing = Handing(self.saver, self.leaving)
-        self.trust = Trust(jobs.paths, jobs.node, vos)
         self._consents = Consents(vos)
         self._arriving = Arriving(self.saver, self.trust, self._consents)
         self._keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
