@@ -114,6 +114,11 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     object_bytes: int
     replicas: tuple[Replica, ...]
 
+    @property
+    def osds(self) -> set[str]:
+        """The object servers of all replicas."""
+        return {osd for replica in self.replicas for osd in replica.osds}
+
     def pieces(self, offset: int, length: int, replica: int = 0) -> Iterator[Piece]:
         """Cut a byte range of the file into what goes to one OSD in one piece.
 

@@ -187,7 +187,7 @@ class Losses:
             inode = state.find_inode(ino)
             if inode is not None and inode.is_file and (ino in writing or (inode.size and inode.version > since)):
                 layout = state.cold(ino).layout
-                if layout is not None and any(osd in replica.osds for replica in layout.replicas):
+                if layout is not None and osd in layout.osds:
                     found.append(ino)
             if len(found) == BATCH:
                 yield found

@@ -59,7 +59,7 @@ class Placement(NamedTuple):
     @property
     def osds(self) -> set[str]:
         """The machines that hold a part of these files."""
-        return {osd for replica in self.layout.replicas for osd in replica.osds}
+        return self.layout.osds
 
 
 class _Entry(NamedTuple):

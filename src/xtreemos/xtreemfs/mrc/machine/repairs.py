@@ -16,7 +16,7 @@ def copied(state: State, c: do.Copied) -> Layout | None:
     cold = state.cold(c.ino)
     if cold.layout is None or cold.layout.version != c.version or state.find_inode(c.ino) is None:
         return None
-    held = {osd for replica in cold.layout.replicas for osd in replica.osds}
+    held = cold.layout.osds
     if len(c.osds) != len(cold.layout.replicas[0].osds) or held & set(c.osds):
         return None
     stay = tuple(replica for replica in cold.layout.replicas if not set(replica.osds) & set(c.instead))

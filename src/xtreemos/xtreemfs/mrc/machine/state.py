@@ -305,12 +305,12 @@ class State:
             self.put_struck(osd, ino, None)
         if cold.layout is not None:
             width = max(len(replica.osds) for replica in cold.layout.replicas)
-            self._add_garbage(ino, width, {*cold.struck, *(() if is_kept else _osds_in(cold.layout))})
+            self._add_garbage(ino, width, {*cold.struck, *(() if is_kept else cold.layout.osds)})
 
     def add_garbage(self, ino: int, layout: Layout | None, width: int = 0) -> None:
         """Remember that a file's columns are to be deleted on its OSDs: those of its layout, or the first `width`."""
         if layout is not None:
-            self._add_garbage(ino, width or max(len(replica.osds) for replica in layout.replicas), _osds_in(layout))
+            self._add_garbage(ino, width or max(len(replica.osds) for replica in layout.replicas), layout.osds)
 
     def _add_garbage(self, ino: int, width: int, osds: Iterable[str]) -> None:
         osds = {*osds, *self.garbage(ino)}  # a file that a snapshot had, too, is deleted in two steps
@@ -441,10 +441,6 @@ class State:
         """Return (kind, name) of a principal's number, None if nobody has it."""
         data = self.kv.get(schema.NUMBER + schema.pack32(number)) if 0 <= number < 1 << 32 else None
         return (data[:1].decode(), data[1:].decode()) if data is not None else None
-
-
-def _osds_in(layout: Layout) -> set[str]:
-    return {osd for replica in layout.replicas for osd in replica.osds}
 
 
 def _osds_of(row: bytes) -> tuple[str, ...]:

@@ -125,7 +125,7 @@ class Snapshots:
         while rows := self._core.journal.store.kv.scan(start, end, SCAN_ROWS):
             for key, _value in rows:
                 layout = self._core.state.cold(schema.ino_of(key)).layout
-                found = {osd for replica in layout.replicas for osd in replica.osds} & old if layout is not None else set()
+                found = layout.osds & old if layout is not None else set()
                 if found:
                     raise FsError(
                         errno.EOPNOTSUPP,

@@ -98,7 +98,7 @@ class Copier:
             except XosError as error:
                 raise next(iter(failures.values()), error) from error
         for osd, failure in failures.items():
-            if file is not None and any(osd in replica.osds for replica in file.layout.replicas):
+            if file is not None and osd in file.layout.osds:
                 raise failure
 
     async def move(self, move: Move) -> None:
@@ -232,7 +232,7 @@ class Copier:
         core, ino, layout = self._core, file.inode.ino, file.layout
         if (record := core.volumes.get(file.inode.volume)) is None:
             return None
-        fleet, held = self._fleet(record.id), {osd for replica in layout.replicas for osd in replica.osds}
+        fleet, held = self._fleet(record.id), layout.osds
         excluded = {*fleet.silent, *fleet.lost, *fleet.barred, *held, *tried, *core.state.garbage(ino)}
         good = [one for one in placing.candidates(fleet.records.values(), excluded) if not core.is_shunned(one.node)]
         if len(layout.replicas[0].osds) == 1:
@@ -274,7 +274,7 @@ class Copier:
         """Tell whether nothing records the bytes on the target of a failed copy, so that nothing else would ever remove them."""
         ino = copy.file.inode.ino
         file = self.find(ino)
-        held = {osd for replica in file.layout.replicas for osd in replica.osds} if file is not None else set()
+        held = file.layout.osds if file is not None else set()
         return not any(osd in held or self._core.state.is_struck(osd, ino) for osd in copy.target.osds)
 
     async def _rounds(self, copy: Copy, lack: Lack, held_s: float) -> None:

@@ -111,7 +111,7 @@ class Repairing:
 
     def _is_at(self, ino: int, osd: str) -> bool:
         file = self._copier.find(ino)
-        return file is not None and any(osd in replica.osds for replica in file.layout.replicas)
+        return file is not None and osd in file.layout.osds
 
     # -- the clock -------------------------------------------------------------------------------------------------------
 
