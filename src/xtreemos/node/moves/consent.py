@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from xtreemos.aem.jobspec import JobSpec, from_wire
-from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, UsageError
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import NoSuchMethod, ServerCall
 from xtreemos.names import check_node
@@ -85,8 +85,7 @@ class Consents:
     async def placed(self, call: ServerCall) -> Any:
         """`move.placed {job, submission, node}` of a node: `{placed}`, whether the manager has that detached job on that node. Core nodes only."""
         runtime, submission = self._vos[call.caller.vo], call.params.get("submission")
-        if runtime.secrets is None:
-            raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
+        runtime.require_core()
         if not isinstance(submission, bytes):
             raise UsageError("the job's submission is missing")
         try:

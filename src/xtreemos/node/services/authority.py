@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.manager.client import JobsClient
-from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.errors import UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.placed import Question
 from xtreemos.names import check_service
@@ -48,8 +48,7 @@ class Authority:
 
     def _core(self, call: ServerCall) -> VoRuntime:
         runtime = self._vos[call.caller.vo]
-        if runtime.secrets is None:
-            raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
+        runtime.require_core()
         return runtime
 
     async def _find(self, call: ServerCall) -> Any:

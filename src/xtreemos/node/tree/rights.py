@@ -15,7 +15,7 @@ import msgspec
 from xtreemos.aem import family
 from xtreemos.aem.jobspec import from_wire
 from xtreemos.aem.manager.client import JobsClient
-from xtreemos.errors import NotFound, PermissionRefused, RemoteError, TryLater, UsageError, XosError
+from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, NoSuchMethod, ServerCall
 from xtreemos.foundation.accounts import Account
 from xtreemos.node.jobs.local import LocalJobs
@@ -117,8 +117,7 @@ class Rights:
     async def issue(self, call: ServerCall) -> Any:
         """`job.credentials {job, keys, proofs, submission?, ticket?}` of a node: `{credentials, document}` by which a job that runs there starts jobs. Core nodes only."""
         runtime = self._vos[call.caller.vo]
-        if runtime.secrets is None:
-            raise NotFound(f"node {runtime.node} is no core node of VO {runtime.vo}", "ask a core node")
+        runtime.require_core()
         try:
             asked = msgspec.convert(call.params, Asked)
             keys, proofs = PublicKeys.from_bytes(asked.keys), Proofs.from_bytes(asked.proofs)

@@ -27,7 +27,7 @@ from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
 from xtreemos.aem.manager.role import roles_shown
 from xtreemos.aem.manager.signed import Submission, peek_chain, verify_submission
-from xtreemos.errors import RemoteError, TryLater, XosError
+from xtreemos.errors import NotFound, RemoteError, TryLater, XosError
 from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric, Settings
@@ -239,6 +239,11 @@ class VoRuntime:
             lost_after_s=self.lost_after_s,
             clock_s=boot_clock_s,
         )
+
+    def require_core(self) -> None:
+        """Raise NotFound unless this node is a core node of the VO."""
+        if self.secrets is None:
+            raise NotFound(f"node {self.node} is no core node of VO {self.vo}", "ask a core node")
 
     async def served_cda(self, within_s: float = SERVED_S) -> Cda:
         """Return the CDA of a core node, which offers it some seconds after its start. TryLater: it does not reach the other core nodes."""
