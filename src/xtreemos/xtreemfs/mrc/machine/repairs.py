@@ -36,7 +36,7 @@ def replace_kept(state: State, c: do.ReplaceKept) -> Layout | None:
     if file is None or file.is_live or kept is None or file.layout.version != c.version:
         return None
     old = file.layout.replicas
-    taken = {osd for replica in old for osd in replica.osds} | set(state.garbage(c.ino))
+    taken = file.layout.osds | set(state.garbage(c.ino))
     if c.osds and (len(c.osds) != len(old[0].osds) or taken & set(c.osds)):
         return None
     gone = tuple(replica for replica in old if set(replica.osds) & set(c.instead))
