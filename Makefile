@@ -23,7 +23,7 @@ SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)
 	@for suite in $(SUITES); do tools/fresh.sh --suite $$suite || exit 1; done
 
-package: setup  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13 and Ubuntu 24.04
+package: setup  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13 and Ubuntu 24.04; ARCH=arm64 for that processor
 	@tools/package.sh
 
 trial: package  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
@@ -46,9 +46,12 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/fs_home.py
 	@$(PYTHON) bench/released.py
 	@$(PYTHON) bench/moves.py
+	@$(PYTHON) bench/images.py
 	@$(PYTHON) bench/shell.py
 	@$(PYTHON) bench/network.py
+	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/fs_size.py
+	@$(PYTHON) bench/vo.py
 
 soak: setup  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds
 	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(CASE)

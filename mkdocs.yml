@@ -22,12 +22,17 @@ nav:
   - Use:
       - Running programs: use/programs.md
       - Files: use/files.md
+      - Software images: use/images.md
+      - GPUs: use/gpus.md
       - The grid shell: use/shell.md
       - Parallel jobs and services: use/network.md
       - Workflows and unattended jobs: use/flows.md
       - Jobs that start jobs: use/trees.md
       - Migration and checkpoints: use/moving.md
       - Sharing the grid: use/sharing.md
+      - Usage: use/usage.md
+      - Learned needs and data locality: use/needs.md
+      - Temporary and isolated VOs: use/temporary.md
       - Reservations: use/reservations.md
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
@@ -45,6 +50,9 @@ nav:
   - Run:
       - Owners of machines: run/owners.md
       - Administrators of a VO: run/vo.md
+      - Rules and budgets: run/rules.md
+      - Ways of logging in: run/login.md
+      - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md

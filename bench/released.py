@@ -1,4 +1,4 @@
-"""This version beside a released one: the cost of a start of `true`, the pause of a move, and the time of 1 GiB through pipes.
+"""This version beside a released one: the cost of a start of `true` and of an array's task, the pause of a move, and the time of 1 GiB through pipes.
 
 Each version has a lab; they take turns. All that the node's cgroup uses counts, also for sandboxes that are prepared for later.
 """
@@ -23,14 +23,15 @@ FIRST, NEWEST = "8ca72deb", "e7f427b9"
 MOVES = 4
 MOVE = "pause of a move"
 STARTS = 100
+TASKS = 2000
 GIB = "dd if=/dev/zero bs=1M count=1024 status=none"
 SINK = "dd of=/dev/null bs=1M status=none"
 RUN = "xos run --node n2 --"
 
 
-def used_ms(name: str) -> float:
-    """Return the CPU time of a lab's node n2 so far."""
-    words = (groups.lab_group(groups.trees()[0], name) / "n2/cpu.stat").read_text().split()
+def used_ms(name: str, node: str = "n2") -> float:
+    """Return the CPU time of a lab's node so far."""
+    words = (groups.lab_group(groups.trees()[0], name) / node / "cpu.stat").read_text().split()
     return int(words[words.index("usage_usec") + 1]) / 1000
 
 
@@ -48,6 +49,13 @@ def start_ms(checkout: Path, name: str) -> float:
     before = used_ms(name)
     as_user(checkout, name, f"for n in $(seq {STARTS}); do {RUN} true; done")
     return (used_ms(name) - before) / STARTS
+
+
+def both_ms(script: str, count: int, checkout: Path, name: str) -> float:
+    """Return the CPU time of both nodes for each of a script's jobs. The agent and the manager run on n1."""
+    before = used_ms(name, "n1") + used_ms(name)
+    as_user(checkout, name, script)
+    return (used_ms(name, "n1") + used_ms(name) - before) / count
 
 
 def pipe_ms(script: str, checkout: Path, name: str) -> float:
@@ -72,6 +80,8 @@ def pause_ms(checkout: Path, name: str) -> float:
 
 MEASURES: dict[str, Callable[[Path, str], float]] = {
     "CPU time of a start": start_ms,
+    "CPU time of a start, on both nodes": partial(both_ms, f"for n in $(seq {STARTS}); do {RUN} true; done", STARTS),
+    "CPU time of an array's task, on both nodes": partial(both_ms, f"xos wait $(xos sub --node n2 --count {TASKS} -- true)", TASKS),
     "time of a start": partial(wait_ms, ""),
     "time of a start in a new sandbox": partial(wait_ms, "--memory 1G"),
     MOVE: pause_ms,
@@ -86,8 +96,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--release", choices=(FIRST, NEWEST), default=NEWEST)
+    parser.add_argument("--only", default="", metavar="TEXT", help="only the rows whose titles contain this text")
     chosen = parser.parse_args()
     rounds, measures = chosen.rounds, {title: one for title, one in MEASURES.items() if (title, chosen.release) != (MOVE, FIRST)}
+    measures = {title: one for title, one in measures.items() if chosen.only in title}
     released = Path(subprocess.run([ROOT / "tools/released.sh", chosen.release], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     labs = {f"cpu{os.getpid()}-ours": ROOT, f"cpu{os.getpid()}-released": released}
     with contextlib.ExitStack() as stack:
@@ -98,7 +110,7 @@ def main() -> None:
         for title, measure in measures.items():
             samples = [[measure(checkout, name) for name, checkout in labs.items()] for _ in range(1 + rounds)][1:]
             ours, theirs = map(statistics.median, zip(*samples, strict=True))
-            print(f"| {title} | {ours:,.1f} ms | {theirs:,.1f} ms | {ours / theirs:.2f} |", flush=True)
+            print(f"| {title} | {ours:,.2f} ms | {theirs:,.2f} ms | {ours / theirs:.2f} |", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Figures of the VO room on this machine: credential issue, log-ins beside the password hash, verification, policy, lookups.
+"""Figures of the VO room on this machine: credential issue, log-ins beside the password hash, verification, policy, large VOs.
 
     .venv/bin/python bench/vo.py
 
@@ -15,18 +15,25 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import msgspec
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "src"))
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests"))
 
 from kits.kv import MemoryBucket
+from kits.vo import ROOT, World
 from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.accounts import Accounts
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.people.accounts import Guests
 from xtreemos.vo import founding, ssh, tokens, x509
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.cda import Cda
 from xtreemos.vo.credentials import Issuer, SessionKeys
-from xtreemos.vo.model import Session
+from xtreemos.vo.model import PublicUser, Session, User
 from xtreemos.vo.passwords import Passwords
 from xtreemos.vo.policy import Policies, Request, decide
 from xtreemos.vo.registry import Registry
@@ -80,6 +87,54 @@ async def logins(folder: Path, secrets: founding.VoSecrets) -> None:
     audit.close()
 
 
+async def members(folder: Path, count: int) -> dict[str, float]:
+    """Return milliseconds of process time for each step in a VO with `count` members."""
+    world, took = World(folder), {}
+    for number in range(count):
+        await world.registry.users.put(f"u{number}", User(name=f"u{number}", state="active"))
+
+    async def measure(name: str, calls: list[tuple[str, Caller, dict[str, Any]]]) -> None:
+        began = time.process_time()
+        for call in calls:
+            await world.cda.call(*call)
+        took[name] = (time.process_time() - began) * 1000 / len(calls)
+
+    await measure("first list after a start", [("members", ROOT, {"limit": 50})])
+    await measure("invite", [("invite", ROOT, {"user": f"new{number}"}) for number in range(WAVE)])
+    await measure("a page of 50 members", [("members", ROOT, {"limit": 50, "after": "u"})] * WAVE)
+    world.passwords.close()
+    world.audit.close()
+    return took | node_updates(folder, count)
+
+
+def node_updates(folder: Path, count: int) -> dict[str, float]:
+    """Return the same for the accounts on a node. A log-out does not reach them."""
+    paths, accounts, took = NodePaths(folder), Accounts(folder / "accounts.sqlite"), {}
+    paths.run.mkdir()
+    users = {f"u{number}": PublicUser(name=f"u{number}", state="active") for number in range(count)}
+    runtime: Any = SimpleNamespace(users=users, synced=SimpleNamespace(is_set=lambda: True))
+    guests = Guests(paths, accounts)
+    for name, user in (
+        ("node: first accounts", "first"),
+        ("node: a new member", "second"),
+        ("node: other roles, suspension", "u0"),
+    ):
+        users[user] = PublicUser(name=user, state="suspended")
+        began = time.process_time()
+        if not guests.is_current("demo", user, users[user]):
+            guests.update({"demo": runtime})
+        took[name] = (time.process_time() - began) * 1000
+    accounts.close()
+    return took
+
+
+def sizes() -> None:
+    with tempfile.TemporaryDirectory() as small, tempfile.TemporaryDirectory() as large:
+        few, many = asyncio.run(members(Path(small), 100)), asyncio.run(members(Path(large), 10_000))
+    for name in few:
+        print(f"{name:<44} {few[name]:>10.2f} ms with 100 members, {many[name]:.2f} ms with 10,000")
+
+
 def main() -> None:
     now = int(time.time())
     vo = founding.found_vo("demo", now)
@@ -97,6 +152,7 @@ def main() -> None:
     rate("three-sided decision, 3 small sets", lambda: decide(request, *sets))
     with tempfile.TemporaryDirectory() as folder:
         asyncio.run(logins(Path(folder), vo.secrets))
+    sizes()
     passwords = Passwords()
     stored = asyncio.run(passwords.hash("correct horse"))
     rate("argon2id, production parameters", lambda: asyncio.run(passwords.verify(stored, "correct horse")))

@@ -1,5 +1,5 @@
 #!/bin/bash
-# Puts crun and CRIU of a newer suite into a private prefix: private-crun.sh PREFIX. The machine's own packages are not touched.
+# Puts crun and CRIU of a newer suite into a private prefix: private-crun.sh PREFIX [ARCHITECTURE]. The machine's own packages are not touched.
 #
 # The mirror, its key and the way to it come from the machine's own apt configuration. apt resolves the packages against an empty
 # status file, so the prefix gets the loader and all libraries too. Layout: libexec/{crun,criu}, lib/ (with the loader as ld.so),
@@ -9,6 +9,7 @@
 # restore a sandbox that hides a folder.
 set -euo pipefail
 prefix=$(realpath -m "$1")
+architecture=${2:-$(dpkg --print-architecture)}
 here=$(dirname "$(realpath "$0")")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -29,6 +30,7 @@ for one in $crun_suite $suite; do echo "deb [signed-by=/usr/share/keyrings/$keyr
 private_apt() {
 	apt-get -q -y -o Dir::Etc::sourcelist="$work/sources.list" -o Dir::Etc::sourceparts=- -o Dir::State::Lists="$work/lists" \
 		-o Dir::State::status="$work/status" -o Dir::State::extended_states="$work/extended" -o Dir::Cache="$work/cache" \
+		-o APT::Architecture="$architecture" -o APT::Architectures="$architecture" \
 		-o APT::Install-Recommends=0 -o Acquire::Languages=none -o Debug::NoLocking=1 -o APT::Sandbox::User="$(id -un)" "$@"
 }
 private_apt update
@@ -42,7 +44,9 @@ find "$work/root" -regex '.*/lib/[^/]*-linux-gnu[^/]*/lib[^/]*\.so[^/]*' \( -typ
 cp -L "$(find "$work/root" -name 'ld-linux*.so*' | head -n 1)" "$prefix.new/lib/ld.so"
 gcc -O2 -Wall -Wextra -Werror -static "$here/prefixed.c" -o "$prefix.new/bin/crun"
 cp "$prefix.new/bin/crun" "$prefix.new/bin/criu"
-"$prefix.new/bin/crun" --version
-"$prefix.new/bin/criu" --version
+if [ "$architecture" = "$(dpkg --print-architecture)" ]; then
+	"$prefix.new/bin/crun" --version
+	"$prefix.new/bin/criu" --version
+fi
 rm -rf "$prefix"
 mv "$prefix.new" "$prefix"

@@ -174,7 +174,7 @@ def _row(name: str, who: str, takes: str, told: str) -> str:
 def _of_cda() -> Iterator[str]:
     """Rows of the methods of the CDA: its tables can be made without one, for only their handlers use it."""
     rows: dict[str, Any] = {}
-    for found in pkgutil.iter_modules(vo.__path__, "xtreemos.vo."):
+    for found in pkgutil.walk_packages(vo.__path__, "xtreemos.vo."):
         make = getattr(importlib.import_module(found.name), "table", None)
         if make is not None:
             rows |= make(*[MagicMock()] * make.__code__.co_argcount)

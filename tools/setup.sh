@@ -148,9 +148,49 @@ install_s3_server() {
 		{ stamp s3 failed; say "the tests of backups to S3 are skipped (build/s3.log); remove build/stamps/s3 to try again"; }
 }
 
+# --- an OpenID provider for the tests of log-in: Debian has no certified one -------------------------------------------------
+install_openid_provider() {
+	local want
+	want=$(sum tests/kits/provider/package-lock.json)
+	stamped provider "$want" || stamped provider "failed $want" || ! command -v npm >/dev/null && return
+	say "installing oidc-provider from npm into build/provider"
+	mkdir -p build/provider
+	cp tests/kits/provider/package{,-lock}.json build/provider/
+	if npm ci --prefix build/provider --ignore-scripts --no-audit --no-fund >build/provider.log 2>&1 </dev/null; then
+		stamp provider "$want"
+	else
+		stamp provider "failed $want"
+		say "the tests with an OpenID provider are skipped (build/provider.log); remove build/stamps/provider to try again"
+	fi
+}
+
+# --- skopeo for images; umoci, siftool and a registry for their tests---------------------------------------------------------
+# Unpacked, not installed: the registry's package starts a server on all addresses, and skopeo's brings network plug-ins.
+install_image_tools() {
+	local names="skopeo umoci docker-registry siftool" deb name missing=()
+	stamped images "$names" || stamped images failed && return
+	apt_update
+	say "unpacking $names into build/images"
+	rm -rf build/images && mkdir -p build/images/debs
+	# shellcheck disable=SC2086
+	(cd build/images/debs && apt-get -q download $names) >build/images.log 2>&1 ||
+		{ stamp images failed; say "the tests of images are skipped (build/images.log); remove build/stamps/images to try again"; return; }
+	for deb in build/images/debs/*.deb; do
+		dpkg-deb -x "$deb" build/images
+		for name in $(dpkg-deb -f "$deb" Depends | tr ',' '\n' | awk '$1 ~ /^lib/ { print $1 }'); do
+			installed "$name" || missing+=("$name")
+		done
+	done
+	rm -r build/images/debs
+	[ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
+	stamp images "$names"
+}
+
 install_packages
 install_python
 build_native
 install_command
 install_crun
 install_s3_server
+install_openid_provider
+install_image_tools

@@ -85,15 +85,20 @@ class Slurm:
             ["ip", "link", "set", "v1", "up"],
             ["munged", "--force", f"--key-file={key}", "--socket=/run/munge.sock", "--pid-file=/run/munged.pid", f"--log-file={work}/munged.log",
              f"--seed-file={work}/munged.seed", "--num-threads=10"],
-            ["slurmctld", "-f", str(work / "slurm.conf"), "-c"],
-            *(["slurmd", "-f", str(work / "slurm.conf"), "-N", node] for node in self.nodes),
         ):  # fmt: skip
             box.call(command)
+        self.start_accounting(box)
+        box.call(["slurmctld", "-f", str(work / "slurm.conf"), "-c"])
+        for node in self.nodes:
+            box.call(["slurmd", "-f", str(work / "slurm.conf"), "-N", node])
         self.drivers.append(Driver(box.inside(["env", f"SLURM_CONF={work}/slurm.conf"])))
         until_idle = (
             'for i in $(seq 150); do [ "$(sinfo -h -o %T)" = idle ] && exit 0; read -t 0.2 < /dev/zero; done; sinfo; exit 1'
         )
         box.call(["env", f"SLURM_CONF={work}/slurm.conf", "bash", "-c", until_idle])
+
+    def start_accounting(self, box: Box) -> None:
+        """Start the daemons that the controller needs besides munged. These configurations need none."""
 
     def entries(self) -> list[Entry]:
         size, driver = self.sizes, self.drivers[0]

@@ -23,6 +23,7 @@ CUTS = f"{PYTHON} -m instruments.fsjepsen append files register names locked rep
 INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
+SHARING = f"{PYTEST} -rP tests/t4_simulation/test_shared_grid_sim.py"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 
 # fmt: off
@@ -30,6 +31,7 @@ CASES = (
     # Tests of `make test` with new random examples, and the variants that `make test` leaves out.
     Case("explore", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure tests/t1_wire tests/t2_conformance", 60),
     Case("simulation", f"XOS_SIM_FIRST={DAY}00000 {SIMULATION_SIZES} {PYTEST} tests/t4_simulation", 360, 20),
+    Case("sharing", f"XOS_SIM_FIRST={DAY}00 XOS_SHARING_SEEDS=<5|1> XOS_SHARING_JOBS=10000 {SHARING}", 60, 15),
     Case("marked", f"{PYTEST} -m soak", 180),
 
     # Other projects' programs and tests on a grid.
@@ -48,6 +50,7 @@ CASES = (
     Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS} -k crun", 20),
     Case("install-conda", f"{INSTALLS} -k conda", 30),
     Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS} -k arm64", 20),
+    Case("arm64-client", f"{INSTALLS_PACKAGES} && make package ARCH=arm64 && XOS_INSTALLS=1 {T5}/test_arm64_client.py", 40),
 
     # Jobs and services under faults.
     Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
@@ -55,6 +58,7 @@ CASES = (
     Case("run-kills", f"XOS_STARTS=<2000|120> {T5}/test_run_kills.py", 60, 15),
     Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
     Case("demos", f"XOS_DEMOS=1 {T5}/test_demos.py", 45),
+    Case("vo-life", f"XOS_STORY=1 {T5}/test_vo_life.py", 30),
     Case("years", f"XOS_EACH_YEAR=1 {T5}/test_years.py", 70),
     Case("kept-faults", f"XOS_KEEP_ROUNDS=<200|2> {T5}/test_kept_faults.py", 480, 30),
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),

@@ -16,7 +16,8 @@ LAST_GRID_UID = 2147483647 - 1
 _NAME = re.compile(r"[a-z_][a-z0-9_-]{0,30}")
 _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
 _SID = re.compile(r"[0-9a-f]{32}")
-_JOB = re.compile(r"j[a-z2-7]{12}")
+JOB_PATTERN = r"j[a-z2-7]{12}"
+_JOB = re.compile(JOB_PATTERN)
 _CHECKPOINT = re.compile(r"[cj][a-z2-7]{12}")
 _RESERVATION = re.compile(r"r[a-z2-7]{12}")
 _ARRAY = re.compile(r"(j[a-z2-7]{9})(?:\.([0-9]{1,5}))?")
@@ -24,6 +25,9 @@ _BASE32 = "abcdefghijklmnopqrstuvwxyz234567"
 SHARES = (0.001, 10_000.0)
 """The least and the greatest share of a member or group."""
 ARRAY_TASKS_MAX = 10_000
+TEMPORARY_FACT = "temporary_vos"
+"""The attribute of nodes that know temporary VOs. Their jobs ask for it, so older nodes never get one."""
+ISOLATION_FACT = "isolation"
 DEPTH_MAX = 8
 """Ancestors of one job."""
 KEEP_S_MIN = 1.0
@@ -105,6 +109,20 @@ def is_reservation(text: str) -> bool:
 def check_reservation(text: str) -> str:
     """Return `text` if it is the id of a reservation; raise BadName otherwise."""
     return _check("reservation", _RESERVATION, text, "see `xos reserve`")
+
+
+def check_temporary(text: str) -> str:
+    """Return `text` if it may name a temporary VO, and so its volume; raise BadName otherwise."""
+    _check("name of a temporary VO", _NAME, text, "use 1 to 31 of a-z, 0-9, _ and -, starting with a letter or _")
+    if text in ("home", "images") or text.startswith(("home-", "checkpoints-", "images-")):
+        raise BadName(f"{text!r} is reserved", "choose another name for the temporary VO")
+    return text
+
+
+def check_within(text: str) -> str:
+    """Return `text` if it is NAME or NAME.ID of a temporary VO; raise BadName otherwise."""
+    check_temporary(re.sub(r"\.[0-9a-f]{16}\Z", "", text))
+    return text
 
 
 def check_sid(text: str) -> str:

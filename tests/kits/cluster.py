@@ -39,6 +39,13 @@ class Cluster(Bench):
         self._obey(self.on(Submitted(seq, user, job, b"record", spec)))
         return list(spec.tasks())
 
+    def report_parts(self, job, how, reason=""):
+        """Report as the driver of a parallel job does. A driver whose parts found no room ends."""
+        row = self.rows[job]
+        if how == "no-room":
+            del self.running[row.node][job, row.attempt]
+        self._obey(self.ask("parts", user=row.user, job=job, attempt=row.attempt, how=how, reason=reason))
+
     def reason(self, job):
         return answer_of(self.ask("status", admin=True, jobs=[job])).result["jobs"][0]["reason"]
 

@@ -135,6 +135,12 @@ class MemoryBucket:
     async def keys(self, pattern: str = ">") -> list[str]:
         return [entry.key for entry in await self.entries(pattern)]
 
+    async def next_after(self, pattern: str, revision: int) -> Entry | Deleted | None:
+        await asyncio.sleep(0)
+        self._check()
+        newer = [(slot.revision, key) for key, slot in self._slots.items() if slot.revision > revision and matches(pattern, key)]
+        return (self._entry(min(newer)[1]) or Deleted(min(newer)[1], min(newer)[0])) if newer else None
+
     def watch(self, pattern: str = ">") -> AsyncGenerator[WatchEvent, None]:
         check_pattern(pattern)
         return self._watch(pattern)

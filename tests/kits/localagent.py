@@ -335,7 +335,10 @@ def _become(hello: Hello, argv: list[bytes]) -> NoReturn:
 
 
 class LocalAgent:
-    """Answers `run [-n] [-T] -- PROG ARGS`, `whoami`, `ps` (prints its environment's N lines), `nodes CODE`; refuses the rest; never answers `wait`."""
+    """Answers `run [-n] [-T] -- PROG ARGS`, `whoami`, `ps` (prints its environment's N lines), `nodes CODE`; refuses the rest.
+
+    `wait FILE` creates the file and is never answered.
+    """
 
     def __init__(self) -> None:
         self.runs: dict[str, LocalRun] = {}
@@ -354,6 +357,7 @@ class LocalAgent:
         if command == b"whoami":
             return Done(3, b"alice\n", b"to stderr\n")
         if command == b"wait":
+            os.close(os.open(words[0], os.O_CREAT | os.O_CLOEXEC, 0o600))
             await asyncio.get_running_loop().create_future()
         raise TryLater("no node takes it", "try again")
 

@@ -38,6 +38,7 @@ class Bench:
         self.records = {}
         self.withdrawn = {}
         self.removed = set()
+        self.erased = set()
         self.excluded = set()
         self.revoked = set()
         """The times of the submissions whose signers are revoked."""
@@ -53,7 +54,8 @@ class Bench:
             epoch=epoch, seq=seq, rows=self.rows.values(), records=live, matches=matches, withdrawn_at=lambda user: self.withdrawn.get(user, 0),
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
-            share=lambda user: self.shares.get(user, Share(user)), usage=self.usage,
+            share=lambda user: self.shares.get(user, Share(user)), usage=self.usage, is_member=lambda user: user not in self.removed,
+            erased=self.erased,
             revocations=model.Revocations(self.revoked.__len__, lambda _record, at: at in self.revoked),
         )  # fmt: skip
 

@@ -151,7 +151,11 @@ class NodeKit(JobHook):
         """Return the node's service for migrations and checkpoints."""
         parts = Parts(self.jobs, vos, lambda: NodeConfig(name="n1", address="127.0.0.1"))
         quiet = Serving(self.jobs, vos).quiet
-        return MoveService(self.jobs, vos, lambda _vo: True, cut_off=parts.cut_off, quiet=quiet, has_files=False)
+
+        async def no_images(_start, image):
+            raise AssertionError(f"this node has no image process for {image}")
+
+        return MoveService(self.jobs, vos, lambda _vo: True, cut_off=parts.cut_off, quiet=quiet, show=no_images, has_files=False)
 
     def admit(self, _spec: Any) -> None:
         if self.refusal is not None:

@@ -32,6 +32,7 @@ from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.model import Batch, Capacity, Cause, Outcome, Row, State, decode, has_failed
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT
 from xtreemos.aem.manager.signed import Submission, sign_submission, verify_submission
+from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import Caller
@@ -83,8 +84,8 @@ def _record_with(number: int, course: Course, retry: int, count: int = 1) -> byt
 @functools.lru_cache(maxsize=4096)
 def _verify(record: bytes, _stored_at: float = 0.0) -> Submission:
     assert x509 is not None
-    user = signed.peek_spec(record).user
-    return verify_submission(record, lambda _chain, _at: Caller("user", vo="demo", name=user))
+    spec = signed.peek_spec(record)
+    return verify_submission(record, lambda _chain, _at: Caller("user", vo=spec.vo, name=spec.user))
 
 
 def _matches(where: str, facts: dict[str, Any]) -> bool:
@@ -250,6 +251,7 @@ class SimManager:
             matches=_matches,
             login_roles=lambda _user, _role: frozenset(),
             is_removed=self.world.removed.__contains__,
+            share=lambda user: self.world.shares.get(user, Share(user)),
             clock_s=self.world.now_s,
             wall_at=self.world.now_s,
         )
@@ -336,11 +338,14 @@ class Checker:
         for job in submitted:
             if job not in rows or rows[job].state is not State.ENDED:
                 raise Violation(f"submitted job {job} did not end: {rows.get(job)}")
+        starts: dict[str, list[Key]] = {}
+        for key in self.launched:
+            starts.setdefault(key[0], []).append(key)
         for job, row in rows.items():
             if job not in submitted:
                 raise Violation(f"{job} was never submitted")
             if row.state is State.ENDED:
-                self._check_end(row)
+                self._check_end(row, starts.get(job, []))
             if job in self.courses:
                 self._check_course(row, rows)
         for job, live in self.live.items():
@@ -348,8 +353,7 @@ class Checker:
                 raise Violation(f"{job} ended in the books and lives as {live}")
         return rows
 
-    def _check_end(self, row: Row) -> None:
-        starts = [key for key in self.launched if key[0] == row.job]
+    def _check_end(self, row: Row, starts: list[Key]) -> None:
         if row.job in self.called_off and any(attempt > self.called_off[row.job] for _job, attempt in starts):
             raise Violation(f"{row.job} was started as {starts} although attempt {self.called_off[row.job]} was called off")
         if len(starts) > 1 + (row.restarts or row.retry):
@@ -409,6 +413,7 @@ class World:
         self.client = JobsClient(SimPort(self.fabric, "c0"), "alice", clock_s=self.now_s)
         self.removed: set[str] = set()
         """Nodes that were taken out of the VO."""
+        self.shares: dict[str, Share] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self.failed: BaseException | None = None
         self.story: list[str] = []

@@ -74,23 +74,41 @@ xos fs lost n2 --json
 xos fs snapshot data first --json
 xos fs snapshots data --json
 xos fs shares --json
+xos image ls --json
 xos topics shares --json
 xos vo list --json
 xos vo show --json
 xos vo members --json
 xos vo sessions --json
+xos vo until --json
+xos vo form add --json
+xos vo form list --json
+xos vo applications --json
 xos vo invite carol --json
 xos vo policy --json
+xos vo policy history --json
+xos vo policy test --json
+xos vo budget --json
+xos why --json -- true
 xos vo catalogue --json
+xos vo image --json
 xos vo keep 7d --json
 xos vo lost-after 10m --json
 xos vo share --json
+xos vo temporary --json
+xos vo isolate --json
+xos usage --json
+xos vo provider ls --json
+xos vo robot ls --json
+xos vo dissolve demo --undo --json
+xos vo erase carol --yes --json
 xos vo resource list --json
 xos vo resource invite --json
 """
 AS_ROOT = """
 xos whoami
 xos status --json
+xos usage --here --json
 xos fs scrub --json
 xos fs mount --json
 xos vo audit demo --json

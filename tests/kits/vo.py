@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.fabric.kv import Entry
 from xtreemos.vo import founding, tokens
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.cda import Cda
@@ -57,26 +58,33 @@ class Clock:
 
 
 @dataclass
-class _Entry:
-    key: str
-    value: bytes
-    revision: int
-
-
-@dataclass
 class DictBucket:
     """Compare-and-set over a dict; every call yields once, so that tasks race as they would over a network."""
 
     items: dict = field(default_factory=dict)
     revision: int = 0
+    reads: int = 0
+    """Records that were fetched, or looked for."""
+
+    async def next_after(self, pattern, revision):
+        await asyncio.sleep(0)
+        self.reads += 1
+        newer = []
+        for entry in reversed(self.items.values()):  # in the order of their revisions
+            if entry.revision <= revision:
+                break
+            newer += [entry] if fnmatch.fnmatchcase(entry.key, pattern) else []
+        return newer[-1] if newer else None
 
     async def get(self, key):
         await asyncio.sleep(0)
+        self.reads += 1
         return self.items.get(key)
 
     def _set(self, key, value):
         self.revision += 1
-        self.items[key] = _Entry(key, value, self.revision)
+        self.items.pop(key, None)
+        self.items[key] = Entry(key, value, self.revision)
         return self.revision
 
     async def create(self, key, value, ttl_s=None):
@@ -104,7 +112,9 @@ class DictBucket:
     async def keys(self, pattern=">"):
         await asyncio.sleep(0)
         glob = pattern.replace(">", "*")
-        return sorted(key for key in self.items if fnmatch.fnmatchcase(key, glob))
+        found = sorted(key for key in self.items if fnmatch.fnmatchcase(key, glob))
+        self.reads += len(found)
+        return found
 
     async def entries(self, pattern=">"):
         return [self.items[key] for key in await self.keys(pattern)]

@@ -2,15 +2,9 @@
 
 from __future__ import annotations
 
-import os
-import stat
-
-import pytest
-
 from xtreemos.aem.scheduling.attributes import probe_all
 from xtreemos.foundation import facts
 from xtreemos.foundation.attributes import ATTRIBUTES
-from xtreemos.foundation.gpus import Device, gpu_count, gpu_devices
 from xtreemos.foundation.query import parse
 
 
@@ -38,30 +32,13 @@ def test_live_facts_are_within_the_static_ones(tmp_path):
     assert live["load"] >= 0
 
 
-@pytest.mark.root
-@pytest.mark.parametrize(
-    ("names", "count", "given"),
-    [
-        ((), 0, []),
-        (("kfd", "nvidiactl", "null"), 0, []),
-        (("nvidia0", "nvidia1", "nvidiactl", "nvidia-uvm", "dri/card0", "dri/renderD128", "null"), 2,
-         ["dri/renderD128", "nvidia-uvm", "nvidia0", "nvidia1", "nvidiactl"]),
-        (("kfd", "dri/card0", "dri/renderD128"), 1, ["dri/renderD128", "kfd"]),
-    ],
-)  # fmt: skip
-def test_gpus_are_counted_and_given_with_what_they_need(tmp_path, names, count, given):
-    (tmp_path / "dri").mkdir()
-    for minor, name in enumerate(names):
-        os.mknod(tmp_path / name, 0o600 | stat.S_IFCHR, os.makedev(195, minor))
-    assert gpu_count(tmp_path) == count
-    assert list(gpu_devices(tmp_path)) == [Device(f"/dev/{name}", 195, names.index(name)) for name in given]
-
-
 def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
     said = facts.static_facts("n1", tmp_path, tmp_path / "tags").keys() | facts.live_facts(tmp_path).keys()
     said |= probe_all().keys() & ATTRIBUTES.keys()  # an agent learns the other names from the nodes
     assert ATTRIBUTES.keys() - said == {
         "users", "reachable", "busy", "checkpoints", "trusts", "trees", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
-        "file_scopes", "site", "owner", "labels",
+        "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy",
+        "temporary_vos", "isolation",
+        "programs",
     }, "these are the daemon's"  # fmt: skip
     assert not said - ATTRIBUTES.keys()

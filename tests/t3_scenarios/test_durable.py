@@ -187,6 +187,13 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
                     found.append(vo)
             return found
 
+        async def comes_to(expected):
+            """The server may answer an account's update before it has applied the update to the other accounts' imports."""
+            deadline = time.monotonic() + WAIT_S
+            while (found := await hearers()) != expected and time.monotonic() < deadline:
+                await asyncio.sleep(0.05)
+            return found == expected
+
         await accept("bio")
         await grid.publish_topics(account=keys["chem"])
         for vo, key in keys.items():
@@ -197,7 +204,7 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
         try:
             assert await hearers() == ["bio"]
             await accept("chem")
-            assert await hearers() == ["chem", "bio"]
+            assert await comes_to(["chem", "bio"])
             ours = topiclinks.take_back(ours, "sim", "chem", now)
             await grid.publish_topics(links=ours)
             assert await hearers() == ["bio"]
@@ -206,7 +213,7 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
             await grid.publish_topics(links=topiclinks.take_back(ours, "sim", "bio", now))
             assert await hearers() == []
             await grid.publish_topics(links=topiclinks.give(ours, "sim", "chem", keys["chem"].public, signer=grid.topics, now=now))
-            assert await hearers() == ["chem", "bio"], "their halves still hold"
+            assert await comes_to(["chem", "bio"]), "their halves still hold"
             await grid.publish_topics(account=keys["bio"])
             assert await hearers() == ["chem"]
         finally:

@@ -102,7 +102,11 @@ class Grid:
         self.pool = NodePool(self.trust, lambda: alice.identity, functools.partial(nodes.gather, fabric), registry=self._registry)
         self.standing, self.managed = "", []
         self.agent = AgentCore(
-            vo="demo", user="alice", grid=Path(), pool=self.pool, registry=SimpleNamespace(standing_on=self._standing)
+            vo="demo",
+            user="alice",
+            grid=Path(),
+            pool=self.pool,
+            registry=SimpleNamespace(standing_on=self._standing, default_image=lambda: asyncio.sleep(0, "")),
         )
         detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
         self.finder = JobFinder(self.agent, detached)

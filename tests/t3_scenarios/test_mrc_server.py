@@ -547,7 +547,7 @@ def test_a_session_that_came_while_the_servers_disk_was_full_can_make_files_when
                 a.cut()
                 await until(lambda: not grid.server.leasing.table.is_live(a.id))
             for _time in range(2):
-                with pytest.raises(RemoteError, match="disk is full"):
+                with pytest.raises(RemoteError, match="disk is full on n1"):
                     await grid.again(came)
         b = await grid.again(came)
         assert b.welcome.life > a.welcome.life

@@ -111,3 +111,30 @@ def test_a_standing_on_holds_for_jobs_children_and_other_log_ins_until_it_is_cle
         assert grid.out("xos vo standing-on --clear") == "you have no standing --on\n"
     for node in ("n1", "n2"):
         until(lambda node=node: grid.sh("xos run -n --node n1 -- true", node=node).returncode == 0, "every log-in knows")
+
+
+def test_a_large_file_draws_foreground_and_detached_jobs_to_its_site(grid, n2_at_s2):
+    large = "/xos/demo/t5-near/large.dat"
+
+    def why(words):
+        return json.loads(grid.out(f"xos {words}"))
+
+    def is_drawn():
+        return why(f"run --why --json -- wc -c {large}")["scorer"] == "at_the_site_of_its_data"
+
+    def drawn_job():
+        job = grid.out(f"xos sub -n --time 1h -- true {large}").strip()
+        grid.out(f"xos wait {job}")
+        found = why(f"ps --json --why {job}")
+        return found if found["scorer"] == "at_the_site_of_its_data" else None
+
+    try:
+        until(lambda: grid.sh("xos fs mkvol t5-near --copies 1 --disks site==s2").returncode == 0, "the volume is made")
+        until(lambda: grid.sh(f"echo text >{large} && truncate -s 65M {large} && sync {large}").returncode == 0, "the file is made")
+        until(is_drawn, "the agent knows the layout and the site")
+        assert grid.out(f"xos run -n -- sh -c 'hostname; : {large}'") == "n2\n"
+        found = until(drawn_job, "the manager knows the site")
+        assert found["nodes"] == ["n2"]
+        assert {need["option"]: need["source"] for need in found["needs"] if need["value"]} == {"--time": "option", "data": "files"}
+    finally:
+        grid.sh("xos fs rmvol t5-near --force --yes")

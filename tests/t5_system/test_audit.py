@@ -52,7 +52,21 @@ def test_a_refused_program_is_in_the_audit_with_the_reason_also_after_the_daemon
     until(lambda: decisions(grid, "n2", "echo"), "and it goes on")
 
 
-def test_only_root_of_the_node_reads_the_audit(grid):
-    done = grid.sh("xos vo audit demo")
+def test_an_administrator_reads_and_verifies_the_audit_of_all_machines(grid):
+    grid.out("cp /bin/true ./told-d; xos run --node n1 -- ./told-d; xos run --node n2 -- ./told-d; rm told-d")
+
+    def nodes(words=""):
+        rows = json.loads(grid.out(f"xos vo audit --json -n 1000 --since 1h --who alice --what program {words}"))
+        return {row["node"] for row in rows if row["detail"]["program"] == "told-d"}
+
+    until(lambda: nodes() == {"n1", "n2"}, "both machines have written their entries")
+    assert nodes("--node n2") == {"n2"}
+    verified = json.loads(grid.out("xos vo audit demo --verify --json"))
+    assert [(row["node"], "the chain is whole" in row["verified"]) for row in verified] == [("n1", True), ("n2", True)]
+    assert "audit.search" in grid.out("xos vo audit demo --what audit --since 1h", user=None, node="n2"), "the owner sees who has read"
+
+
+def test_a_member_does_not_read_the_audit(grid):
+    done = grid.sh("xos vo audit demo", user="bob")
     assert (done.returncode, done.stdout) == (77, b"")
     assert grid.sh("xos vo audit demo -n -5", user=None).returncode == 2

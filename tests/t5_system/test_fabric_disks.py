@@ -6,18 +6,26 @@ import asyncio
 import contextlib
 import subprocess
 import time
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
 from kits.nats import NatsGrid
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
+from xtreemos.errors import TryLater
 from xtreemos.fabric import diskroom, jwt, subjects
 from xtreemos.fabric.connection import Credentials, Fabric
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.fabric.kv import ensure_bucket
 from xtreemos.fabric.natsserver import written_bytes_max
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
-from xtreemos.fabric.stream import append, stream_info
+from xtreemos.fabric.stream import append, ensure_stream, stream_info, stream_names
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.admin import Admin
+from xtreemos.node.config import NodeConfig
+from xtreemos.node.vo import joining
+from xtreemos.vo.founding import found_grid
 
 DISK_BYTES = 24 << 20
 FREE = jwt.AccountLimits()
@@ -112,5 +120,25 @@ def test_of_three_servers_the_one_with_the_full_disk_stores_no_more_until_it_sta
             await grid.servers[0].restart()
             while any((await system.health(3)).values()):
                 await asyncio.sleep(0.05)
+
+    asyncio.run(claim())
+
+
+def test_a_vo_without_storage_is_told_how_much_is_needed_where_and_leaves_nothing(tmp_path, disk, monkeypatch):
+    async def claim():
+        async with NatsGrid(tmp_path) as grid:
+            system, limit = await grid.system_account(), written_bytes_max(grid.servers[0].config)
+            await ensure_stream(await grid.connect(), {"name": "ALL", "subjects": ["all"], "max_bytes": limit - 1000})
+            async with await found_vo(grid, system, "phys") as fabric:
+                kept_open = MagicMock(wraps=fabric, cluster_size=1, close=AsyncMock())
+                monkeypatch.setattr(joining, "connect_fabric", AsyncMock(return_value=kept_open))
+                core = SimpleNamespace(grid=found_grid("grid", 0), system=MagicMock(servers=system.servers, push_account=AsyncMock()))
+                node = MagicMock(config=NodeConfig(name="n1", address="127.0.0.1", core=True), paths=NodePaths(tmp_path / "node"))
+                node.vo_folder.return_value = folder = node.paths.private / "vo" / "phys"
+                with pytest.raises(TryLater, match=r"needs 1 MB .* reserved on n1 \d+ of \d+ MB") as refusal:
+                    await Admin(node, MagicMock(core=core), None)._vo_create(SimpleNamespace(params={"vo": "phys", "admin": "carol"}))
+                assert "on n1, one at a time: have 10" in refusal.value.hint
+                assert not folder.exists()
+                assert await stream_names(fabric) == []
 
     asyncio.run(claim())

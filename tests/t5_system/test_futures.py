@@ -82,7 +82,7 @@ with Grid(initializer=boom) as grid:
     assert lines[1].startswith("argument 1 of fit cannot be sent: it['lock'] is a lock")
     assert lines[2].startswith("the result, a lock, cannot be sent")
     assert "no node matches" in lines[3]
-    assert all(f"{node}: nosuchpython: command not found" in lines[4] for node in ("n1", "n2"))
+    assert all(f"node {node} has no program nosuchpython" in lines[4] for node in ("n1", "n2"))
     assert "of memory" in lines[5]
     assert "no licence" in lines[6]
     assert lines[6].endswith("True")

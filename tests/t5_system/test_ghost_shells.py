@@ -8,7 +8,7 @@ import signal
 
 import pytest
 
-from kits.ghost import PROMPT, Shell, core_files, has_taken, state, until, watches_signals
+from kits.ghost import PROMPT, Shell, core_files, has_taken, state, until
 
 
 @pytest.fixture
@@ -261,11 +261,15 @@ def test_ctrl_z_stops_a_whole_script(shell):
     shell.do("kill -9 %1")
 
 
-def test_ctrl_c_twice_while_no_node_answers_ends_the_ghost(shell):
+def wait_unanswered(shell, folder):
+    """Start a command that the agent accepts and never answers. Before the agent has accepted it, one Ctrl-C ends the ghost."""
+    shell.sendline(f"xos wait {folder}/accepted")
+    until((folder / "accepted").exists)
+
+
+def test_ctrl_c_twice_while_no_node_answers_ends_the_ghost(shell, tmp_path):
     """The first one is kept for the program, which may be running already; the second gives up."""
-    shell.sendline("xos wait j1")
-    until(lambda: os.tcgetpgrp(shell.child_fd) != shell.pid)
-    until(lambda: watches_signals(os.tcgetpgrp(shell.child_fd)))
+    wait_unanswered(shell, tmp_path)
     shell.send("\x03")
     shell.expect_exact("^C")
     until(lambda: has_taken(os.tcgetpgrp(shell.child_fd), signal.SIGINT))
@@ -274,10 +278,8 @@ def test_ctrl_c_twice_while_no_node_answers_ends_the_ghost(shell):
     assert shell.code() == 130
 
 
-def test_ctrl_z_while_no_node_answers_stops_the_ghost(shell):
-    shell.sendline("xos wait j1")
-    until(lambda: os.tcgetpgrp(shell.child_fd) != shell.pid)
-    until(lambda: watches_signals(os.tcgetpgrp(shell.child_fd)))
+def test_ctrl_z_while_no_node_answers_stops_the_ghost(shell, tmp_path):
+    wait_unanswered(shell, tmp_path)
     shell.send("\x1a")
     assert "Stopped" in shell.answer()
     shell.do("kill -9 %1")

@@ -550,6 +550,17 @@ def test_suspend_character_stops_the_job_and_continue_resumes_it(kit, client):
     assert out.count(b"hi\r\n") == 2  # the echo and cat's
 
 
+def test_a_frozen_job_is_thawed_when_an_xosd_of_an_earlier_version_takes_over(kit, client):
+    job = kit.start(client, ["sleep", "1000"])
+    client.call("suspend", {"job": job, "on": True})
+    for params, freezer in (({"suspends": True}, "1"), (None, "0")):
+        with contextlib.closing(kit.client()) as daemon:
+            next(daemon.frames(daemon.open("watch", params)))
+        assert kit.space.run("cat", f"/sys/fs/cgroup/xtreemos-{kit.tag}/{job}/cgroup.freeze").strip() == freezer
+    client.call("signal", {"job": job, "signal": 9})
+    until(lambda: state_of(client, job)["exit"])
+
+
 def test_terminal_output_is_complete_when_the_job_ends(kit):
     outcome = kit.run_job(["seq", "20000"], stdio="pty")
     assert bytes(outcome.out[1]) == b"".join(b"%d\r\n" % i for i in range(1, 20001))
@@ -654,6 +665,7 @@ def test_bad_frames_cost_the_connection_and_nothing_else(kit, client):
         ("start", None),
         ("attach", {}),
         ("signal", {"job": "x", "signal": 99}),
+        ("suspend", {"job": "x", "on": True}),
         ("start", {"job": "x", "bundle": "/q/bundle", "stdio": "fds"}),
     ):
         with pytest.raises(RemoteError):

@@ -269,7 +269,7 @@ def node(bench, monkeypatch):
     async def ready(_paths):
         return {}
 
-    monkeypatch.setattr(start, "_wait_ready", ready)
+    monkeypatch.setattr(start, "wait_ready", ready)
     return paths
 
 

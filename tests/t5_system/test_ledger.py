@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 
 from kits.grid import USER, until
 from xtreemos.aem.scheduling.model import memory_text
+from xtreemos.node.jobs.protection import jobs_memory_bytes
 
 
 def n2(grid):
@@ -30,6 +32,7 @@ def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_othe
         )
 
     until(lambda: booked_mib(grid) == 0, "no job of an earlier test books memory")
+    assert n2(grid)["ledger"]["capacity"]["memory_bytes"] == jobs_memory_bytes(n2(grid)["memory"])
     try:
         with run("-- sh -c 'echo ready; read go; xos run -n --node n2 -- echo child'") as first:
             assert first.stdout.readline() == "ready\n"
@@ -87,3 +90,45 @@ def test_waiting_jobs_are_served_by_the_shares_that_an_administrator_sets(grid):
         grid.sh(f"xos vo share {USER} default")
         grid.kill_all("bob")
         grid.kill_all()
+
+
+HOG = """import os, time
+is_parent = os.fork()
+held = b"x" * (140 << 20)
+os.write(1, b"ready\\n")
+time.sleep(1000)
+"""
+
+
+def test_the_memory_that_all_processes_of_a_detached_job_used_is_booked_for_the_next_run(grid):
+    def samples(job):
+        return len(json.loads(grid.out(f"xos stat --json {job}"))["points"])
+
+    grid.home("n1", "hog.py").write_text(HOG)
+    until(lambda: booked_mib(grid) == 0, "no job of an earlier test books memory")
+    try:
+        job = grid.out("xos sub --node n2 -- python3 hog.py").strip()
+        until(lambda: grid.sh(f"xos logs {job}").stdout.count(b"ready") == 2, "both processes have their memory")
+        before = samples(job)
+        until(lambda: samples(job) > before + 1, "the node has taken a sample since")
+        assert booked_mib(grid) == 0
+        said = grid.out(f"xos kill {job}; xos wait {job}; xos run --why -- python3 ./hog.py")
+        learned_mib = int(re.search(r"--memory (\d+)M +\(1 earlier run; booked, not a limit\)", said)[1])
+        assert 320 <= learned_mib <= 512
+
+        command = grid.inside("n1", "bash", "-c", "exec xos run -n --node n2 -- python3 hog.py", user=USER)
+        with subprocess.Popen(command, env=grid.env, stdout=subprocess.PIPE, text=True) as second:
+            try:
+                assert second.stdout.readline() == "ready\n"
+                assert booked_mib(grid) == learned_mib
+                [job] = [row["job"] for row in grid.ps() if row["state"] == "running" and "hog.py" in row["command"]]
+                assert second.stdout.readline() == "ready\n"
+                before = samples(job)
+                until(lambda: samples(job) > before + 1, "the node has taken a sample since")
+            finally:
+                grid.kill_all()
+        assert "hog.py  (2 earlier runs)" in grid.out("xos needs")
+        assert "--memory none" in grid.out("xos needs --forget hog.py && xos run --why -- python3 hog.py")
+    finally:
+        grid.kill_all()
+        grid.out("xos needs --forget-all")

@@ -88,15 +88,17 @@ if not os.fork():
     b"x" * (200 << 20)
     os._exit(0)
 print(os.waitstatus_to_exitcode(os.wait()[1]))
+open("cores", "w").write(str(os.sched_getaffinity(0)))
 """
     said = run(
         grid,
         r"""
-        cat >program.py; job=$(xos sub --node n2 --memory 64M -- python3 program.py </dev/null); job_of >/dev/null
+        cat >program.py; job=$(xos sub --node n2 --memory 64M --cpus 1 -- python3 program.py </dev/null); job_of >/dev/null
         xos logs -f $job >followed 2>&1 &
         for node in n1 n2 n1; do xos migrate $job $node >&2; done
         touch go; wait $!; xos wait $job || echo $?  # the memory kill of its child fails the job
         xos logs $job | cmp - followed; cat followed log
+        xos run --node n1 --cpus 1 -- python3 -c 'import os; print(os.sched_getaffinity(0), end="")' | cmp - cores  # n2 begins at another core
         """,
         stdin=program.encode(),
     )

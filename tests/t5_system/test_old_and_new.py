@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from kits import released
+from kits import images, released
 from kits.grid import ROOT, Grid, until
 from kits.services import furnish
 from kits.years import shift_server
@@ -157,6 +157,8 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     _check_status(new, "n3", {"n1": True, "n2": False})
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
+    assert b"run an earlier version, which keeps no usage" in new.sh("xos usage", node="n3").stderr
+    assert json.loads(new.out("xos usage --here --json", user=None, node="n3"))["total"]["core_hours"] > 0, "flat groups count"
     first = new.out("xos sub -- true", node="n3").strip()
     for option in ("--label scan", "--count 2 --at-once 1"):
         refused = new.sh(f"xos sub {option} -- true", node="n3")
@@ -177,6 +179,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     _upgrade(new, "n1")
     _check_status(new, "n1", {"n2": False})
     _check_attested(old, new)
+    assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
     follower = new.out(f"xos sub --after {running}:any -- test -e go", node="n3").strip()
@@ -193,6 +196,40 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         new.out("xos down && mv /var/lib/xtreemos/node/fs/demo/osd /var/lib/xtreemos/osd.newer", user=None, node="n3")
         _upgrade(old, "n3")
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [released.NEWEST])
+def test_an_old_node_takes_no_job_of_a_temporary_or_isolated_vo(old):
+    new = Grid(old.name)
+    _upgrade(new, "n3")
+    assert b"earlier version" in new.sh("xos vo isolate on", node="n3").stderr
+    _upgrade(new, "n1")
+    script = """
+        cd; xos vo create lab --for $(xos sub --node n3 sleep 600) > /dev/null
+        xos run --within lab --node n2 echo ran 2>&1 | grep -o 'does not match'
+        xos run --node n2 echo ran
+        xos vo isolate on 2>&1 | grep -o 'open: n2'"""
+    assert new.out(script, node="n3") == "does not match\nran\nopen: n2\n"
+    until(lambda: b"the VO refuses" in old.sh("cd; xos run --node n2 true", node="n2").stderr, "n2 refuses its own old agent")
+    script = "cd; jobs=$(xos sub --count 6 printenv XOS_NODE); xos wait $jobs; for job in $jobs; do xos logs $job; done"
+    assert set(new.out(script + "; xos run printenv XOS_NODE", node="n3").split()) <= {"n1", "n3"}
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [released.NEWEST])
+def test_a_job_in_an_image_runs_only_on_upgraded_nodes_also_under_an_old_manager(old):
+    images.tool("skopeo")
+    new = Grid(old.name)
+    _upgrade(new, "n3")
+    images.write_layout(new.file("n3", "/var/tmp/oci"), "1", [images.layer(images.programs("dash"))])
+    script = """
+        export XOS_IMAGE=oci:/var/tmp/oci:1; cd
+        xos run --node n2 dash -c 'echo ran' 2>&1 | grep -o 'does not match'
+        jobs=$(xos sub --count 6 dash -c 'echo $XOS_NODE /usr/bin/*'); xos wait $jobs; for job in $jobs; do xos logs $job; done"""
+    assert new.out(script, node="n3") == "does not match\n" + "n3 /usr/bin/dash\n" * 6
 
 
 @pytest.mark.timeout(600)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
+import os
 import re
+import shutil
 
 import pytest
 
@@ -30,6 +34,15 @@ def test_the_first_part_runs_the_program_and_reaches_the_others_by_name(grid):
 def test_open_mpi_needs_no_setting(grid):
     program = "from mpi4py import MPI; sum = MPI.COMM_WORLD.gather(MPI.Get_processor_name()); sum and print(*sum)"
     assert grid.out(f"{BOTH} -- mpirun -N 1 /usr/bin/python3 -c '{program}'") == "p0 p1\n"
+
+
+@pytest.mark.parametrize("launcher", ["mpirun.openmpi", "mpiexec.hydra"])
+def test_mpi_starts_a_rank_on_each_booked_core(grid, launcher):
+    if not shutil.which(launcher):
+        pytest.skip(f"{launcher} is not installed")
+    count = min(2, len(os.sched_getaffinity(0))) if launcher == "mpiexec.hydra" else 1  # neither is the launcher's default
+    rank = "sh -c 'echo $(hostname):$(env -u OMP_NUM_THREADS nproc)'"
+    assert sorted(grid.out(f"{BOTH} --cpus {count} -- {launcher} {rank}").split()) == [f"p0:{count}"] * count + [f"p1:{count}"] * count
 
 
 @pytest.mark.parametrize(
@@ -109,6 +122,83 @@ def test_a_detached_one_is_a_job_whose_children_are_the_parts(grid):
     assert re.fullmatch(r"\S+ +2 nodes +running .*M sh -c echo \$WORD .*\(p0 on n., p1 on n.\)", row)
     assert lines[3].startswith("command  sh -c echo $WORD")
     assert re.fullmatch(r"parts    p0 on n., p1 on n.", lines[4])
+
+
+@contextlib.contextmanager
+def slots_of_n2(grid, count):
+    def slots():
+        done = grid.sh("xos nodes --json --where node==n2")
+        return not done.returncode and next((row["ledger"]["capacity"]["slots"] for row in json.loads(done.stdout)), 0)
+
+    def restart_with(text, wanted):
+        settings.write_text(text)
+        grid.out("xos up --restart", user=None, node="n2")
+        until(lambda: slots() == wanted and not grid.sh("r -- true").returncode, f"n2 has {wanted} slots")
+
+    settings = grid.file("n2", "/var/lib/xtreemos/node/node.json")
+    before = settings.read_text(), until(slots, "n2 answers")
+    try:
+        restart_with(json.dumps(json.loads(before[0]) | {"slots": count}), count)
+        yield
+    finally:
+        restart_with(*before)
+
+
+def large_memory(grid):
+    """Return the option of a job of which each node has room for one."""
+    size = json.loads(grid.out("xos nodes --json --where node==n1"))[0]["ledger"]["capacity"]["memory_bytes"]
+    return f"--memory {size * 6 // 10 >> 20}M"
+
+
+def check_that_n2_is_held(grid, filling):
+    """`filling`: the option by which one job fills n2. The rival would keep n2 for good, and fits there while n1 is still full."""
+    large, filler = large_memory(grid), f"xos sub --node n2 {filling} -- sleep 600"
+    try:
+        on_n1, on_n2 = grid.out(f"xos sub --node n1 {large} -- sleep 600; {filler}").split()
+        until(lambda: grid.out(f"xos ps {on_n1} {on_n2}").count(" running ") == 2, "both nodes are full")
+        wide, rival = grid.out(f"xos sub --nodes 2 {large} -- echo wide; {filler}").split()
+        assert "trees" not in grid.out(f"xos ps --why {wide}; xos kill -9 {on_n2}")
+        until(lambda: "it is held for a parallel job of alice" in grid.out(f"xos ps {rival}"), "the rival leaves n2 free")
+        assert grid.out(f"xos kill -9 {on_n1}; xos wait {wide}; xos logs {wide}") == "wide\n"
+        until(lambda: " running " in grid.out(f"xos ps {rival}"), "the hold has ended")
+    finally:
+        grid.kill_all()
+
+
+def test_a_node_is_held_for_a_wide_job_until_its_parts_have_started(grid):
+    check_that_n2_is_held(grid, large_memory(grid))
+
+
+def test_a_job_lends_its_booking_to_the_parts_that_it_starts(grid):
+    large = large_memory(grid)
+    assert grid.out(f"xos run --node n2 {large} -- {BOTH} {large} -- hostname") == "p0\n"
+
+
+@pytest.mark.soak
+def test_a_driver_lends_the_only_slot_of_a_node_to_its_part_and_that_slot_is_held(grid):
+    with slots_of_n2(grid, 1):
+        assert grid.sh("xos wait $(xos sub --nodes 1 --on node==n2 -- true)").returncode == 0
+        check_that_n2_is_held(grid, "")
+
+
+@pytest.mark.soak
+def test_a_parallel_job_starts_behind_an_array_that_fills_each_free_slot(grid):
+    with slots_of_n2(grid, 2):
+        try:
+            grid.out("xos sub --node n2 --count 300 -- sleep 7")
+            assert grid.out("job=$(xos sub --nodes 2 -- hostname); xos wait $job; xos logs $job", user="bob") == "p0\n"
+            assert grid.out(f"{BOTH} -- hostname", user="bob") == "p0\n"
+        finally:
+            grid.kill_all()
+
+
+@pytest.mark.parametrize("start", [f"{BOTH} -- true {{}}", "xos wait $(xos sub --nodes 2 -- true {})"])
+def test_one_that_has_ended_well_is_one_entry(grid, start):
+    mark = os.urandom(4).hex()
+    grid.out(start.format(mark))
+    until(lambda: all(row["exit"] for row in grid.ps()), "no part is left")
+    [row] = grid.out(f"xos ps -a | grep {mark}").splitlines()
+    assert re.match(r"\S+ +(alice +)?2 nodes +exit 0 ", row)  # an administrator sees users once another one has had a job
 
 
 def test_a_detached_one_that_wants_more_nodes_than_there_are_waits_in_the_queue(grid):

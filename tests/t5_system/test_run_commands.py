@@ -65,6 +65,43 @@ def test_ps_a_shows_administrators_everybodys_jobs_and_others_their_own(grid):
         assert foreground.wait() != 0
 
 
+def test_an_administrator_ends_a_members_jobs_by_id_and_reads_no_output(grid):
+    job = grid.out("xos sub --node n2 -- sh -c 'echo $((6 * 7))secret >&2; exec sleep 304'", user="bob").strip()
+    array = grid.out("xos sub --count 3 --on site==nowhere -- true", user="bob")[:10]
+    hers = grid.out("xos sub --on site==nowhere -- true").strip()
+    try:
+        until(lambda: b"42secret" in grid.sh(f"xos logs {job}", user="bob").stderr)
+        assert "waiting" in grid.out(f"xos ps --why {array}")
+        assert "n2" in grid.out(f"xos ps --why {job}")
+        assert "42secret" not in grid.out(f"xos stat --json {job}")
+        for user, words in (
+            *(("bob", f"{command} {hers}") for command in ("kill", "ps --why", "stat")),
+            *(("alice", f"{command} {job}") for command in ("logs", "kill --all", "run -- xos kill")),
+        ):
+            assert b"of yours" in grid.sh(f"xos {words}", user=user).stderr, words
+        assert b"may only end it" in grid.sh(f"xos kill -STOP {job}").stderr
+        grid.out(f"xos kill {job} {array}.1 && xos kill {array}")
+        for name in (job, f"{array}.1", f"{array}.2"):
+            assert b"administrator alice asked to end it" in grid.sh(f"xos wait {name}", user="bob").stderr
+        until(lambda: f"signal 15 to job {job}" in grid.out("xos vo audit --what job.kill"))
+    finally:
+        grid.kill_all("bob")
+        grid.kill_all("alice")
+
+
+def test_an_administrator_is_told_what_to_do_about_a_members_foreground_job(grid):
+    command = grid.inside("n1", "xos", "run", "--", "sh", "-c", "echo $XOS_JOB; cat", user="bob")
+    with subprocess.Popen(command, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as running:
+        said = grid.sh(f"xos kill {running.stdout.readline().strip()}").stderr
+    assert re.search(rb"is a foreground job of bob.*xos vo suspend bob", said), said
+
+
+def test_a_job_that_asks_for_the_owners_memory_too_is_told_what_it_can_use(grid):
+    [size] = [row["memory"] for row in json.loads(grid.out("xos nodes --json")) if row["node"] == "n2"]
+    done = grid.sh(f"xos run --node n2 --memory {size >> 20}M -- true")
+    assert (done.returncode, done.stderr.count(b"can use only about")) == (0, 1), done
+
+
 def test_plain_ps_shows_the_ghost_under_the_program_s_command_line(grid, shell):
     shell.begin("sleep 301", end="&")
     assert shell.do("ps -o args= -p $!").startswith("sh -c echo JOB=")

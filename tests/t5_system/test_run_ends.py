@@ -85,9 +85,9 @@ def test_a_program_that_is_not_there_or_not_executable_fails_as_in_a_shell(grid)
     done = grid.sh("r nosuchprogram; echo $?; r -- /etc/passwd; echo $?; r -- /nosuch/x; echo $?; r -- /tmp; echo $?")
     assert done.stdout.split() == [b"127", b"126", b"127", b"126"]
     assert done.stderr.decode().splitlines() == [
-        "xos: nosuchprogram: command not found",
+        "xos: node n2 has no program nosuchprogram; choose other nodes, or bring the software with --image",
         "xos: /etc/passwd: Permission denied",
-        "xos: /nosuch/x: No such file or directory",
+        "xos: node n2 has no program /nosuch/x; choose other nodes, or bring the software with --image",
         "xos: /tmp: Permission denied",
     ]
 

@@ -115,7 +115,7 @@ print(xosaga.vos(), [(one.user, one.state) for one in xosaga.members()])
 job = "{job}"
 while "exit" not in xosaga.why(job): pass
 print(xosaga.why(job))
-for call in (lambda: xosaga.nodes("cpus>>1"), lambda: xosaga.why("jnosuch"), lambda: xosaga.audit("demo")):
+for call in (lambda: xosaga.nodes("cpus>>1"), lambda: xosaga.why("jnosuch"), lambda: xosaga.audit("other")):
     try: call()
     except xosaga.XosError as error: print(error.exit_code)
 """)

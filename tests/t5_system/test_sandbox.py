@@ -2,7 +2,6 @@
 
 import ctypes
 import os
-import stat
 import subprocess
 import tempfile
 from dataclasses import replace
@@ -11,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kits.jobd import UID, JobKit
-from xtreemos.foundation.gpus import gpu_devices
+from xtreemos.foundation.gpus import Device
 from xtreemos.foundation.sandbox import Bind, make_root, probe_system
 
 PY = "/usr/bin/python3"
@@ -222,10 +221,8 @@ def test_new_keyring_is_the_jobs_own(kit):
     assert result.stdout.strip() == "0"  # the test process itself was not given it either
 
 
-def test_a_gpu_of_the_machine_can_be_used(kit, tmp_path):
+def test_a_gpu_of_the_machine_can_be_used(kit):
     """The stand-in has the numbers of /dev/full, which no other file of the sandbox at this path has."""
-    (tmp_path / "dri").mkdir()
-    os.mknod(tmp_path / "dri/renderD128", 0o600 | stat.S_IFCHR, os.makedev(1, 7))
-    system = replace(probe_system(), devices=gpu_devices(tmp_path))
+    system = replace(probe_system(), devices=(Device("/dev/dri/renderD128", 1, 7),))
     script = "try: os.write(os.open('/dev/dri/renderD128', os.O_RDWR), b'x')\nexcept OSError as error: print(errno.errorcode[error.errno])"
     assert inside(kit, script, spec={"system": system}) == "ENOSPC"

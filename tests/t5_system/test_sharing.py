@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kits.cputime import SPIN, share_of_first
 from kits.grid import until
 
 JOBS = "/sys/fs/cgroup/xtreemos-n2"
-SPIN = f"taskset -c {min(os.sched_getaffinity(0))} sh -c 'echo ready; while :; do :; done'"
-MEASURED_US = 700_000
 
 
 def as_root(grid, script):
@@ -30,18 +31,6 @@ def begin(grid, user, command, *, count=1, options=""):
 def used_us(grid, *users):
     files = " ".join(f"{JOBS}/vo=demo/user={user}/cpu.stat" for user in users)
     return [int(word) for word in as_root(grid, f"sed -n 's/^usage_usec //p' {files}").split()]
-
-
-def share_of_first(read_us):
-    """Return the first counter's part of the CPU time that all counters gain."""
-    before = read_us()
-
-    def gained():
-        gains = [now - then for now, then in zip(read_us(), before, strict=True)]
-        return gains if sum(gains) > MEASURED_US else None
-
-    gains = until(gained, "enough CPU time")
-    return gains[0] / sum(gains)
 
 
 @pytest.fixture
@@ -101,3 +90,78 @@ def test_when_memory_runs_out_the_user_above_his_booking_is_killed_and_told_why(
         done = both.sh(f"xos wait {greedy}")
     assert done.returncode == 137
     assert b"node out of memory" in done.stderr
+
+
+CORES = "sed -n 's/^Cpus_allowed_list:.//p' /proc/self/status"
+TELLS_CORES = f'sh -c "echo ready; while :; do {CORES}; sleep 0.1; done"'
+
+
+def cores_of(grid, job):
+    return until(lambda: grid.out(f"xos logs --stdout {job}").split()[1:], f"the cores of {job}")[-1]
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="needs two cores")
+def test_booked_cores_are_a_jobs_own_also_after_a_restart_of_the_daemon_and_further_jobs_wait(both):
+    all_cores = os.sched_getaffinity(0)
+    (first,) = begin(both, "alice", TELLS_CORES, options="--cpus 1")
+    try:
+        as_root(both, "xos up --overbook 1")  # this restarts xosd
+        rest = f"--cpus {len(all_cores) - 1} -- python3 -c 'import os; print(*os.sched_getaffinity(0))'"
+        others = until(lambda: both.sh(f"xos run --node n2 {rest}").stdout, "n2 takes jobs").split()
+        assert sorted(map(int, [cores_of(both, first), *others])) == sorted(all_cores)
+        waiting = both.out(f"xos sub --node n2 --cpus {len(all_cores)} -- true").strip()
+        until(lambda: f"has booked 1 of its {len(all_cores)} cores" in both.out(f"xos stat {waiting}"), "the reason")
+        assert both.sh(f"xos kill -9 {first}; xos wait {waiting}").returncode == 0
+        whole = f"xos run --node n2 --cpus {len(all_cores)} --"
+        assert both.out(f"{whole} yes | {whole} head -1") == "y\n"
+    finally:
+        as_root(both, "xos up --overbook 16")
+        until(lambda: both.sh("xos run --node n2 -- true").returncode == 0, "n2 takes jobs")
+
+
+def test_the_owners_memory_limit_bounds_bookings_and_use(grid):
+    def lend(size, is_lent):
+        as_root(grid, f"xos up --memory {size}")
+        until(lambda: is_lent(grid.sh("xos run --node n2 --memory 600M -- true")), f"n2 lends {size}")
+
+    assert "no size of at least 128M" in as_root(grid, "! xos up --memory 4000 2>&1")
+    try:
+        lend("512M", lambda done: b"has 512M of memory" in done.stderr)
+        assert grid.sh("xos run --node n2 --memory 512M -- true").stderr == b""
+        assert b"node out of memory" in grid.sh("""xos run --node n2 -- python3 -c 'b"x" * (700 << 20)'""").stderr
+    finally:
+        lend("auto", lambda done: done.returncode == 0)
+
+
+def test_a_bad_overbooking_factor_is_refused(grid):
+    assert "is not between 1 and 1000" in as_root(grid, "! xos up --overbook 0.5 2>&1")
+
+
+def test_a_foreground_job_waits_for_its_turn_and_starts_before_the_queue_of_a_heavier_user(both):
+    """One of the jobs fits into the memory of n2. Bob's share outweighs whatever earlier tests have used."""
+    size = json.loads(both.out("xos nodes --json --where node==n2"))[0]["ledger"]["capacity"]["memory_bytes"]
+    options = f"--node n2 --memory {size * 6 // 10 >> 20}M"
+    both.out("xos vo share bob 10000")
+    try:
+        first, second = both.out(f"for _ in 1 2; do xos sub {options} -- sleep 600; done").split()
+        until(lambda: "running" in both.out(f"xos ps {first}"), "the start of the first job")
+        with ThreadPoolExecutor(1) as pool:
+            run = pool.submit(both.sh, f"xos run {options} -- echo ran", user="bob")
+            try:
+                until(lambda: "it is the turn of bob" in both.out("xos ps", user="bob"), "bob's place in the order")
+                assert "turn of bob, and alice is number 2" in both.out(f"xos ps --why {second}")
+            finally:
+                both.out(f"xos kill -9 {first}")
+            assert run.result().stdout == b"ran\n"
+        until(lambda: "running" in both.out(f"xos ps {second}"), "the start of the second job")
+    finally:
+        both.out("xos vo share bob default")
+
+
+def test_a_task_of_an_array_that_the_node_kills_for_memory_is_told_why_and_its_neighbour_is_not(both):
+    task = 'if [ $XOS_INDEX = 1 ]; then python3 -c "b\\"x\\" * (600 << 20)"; s=$?; touch /tmp/$0; exit $s; fi; until rm /tmp/$0; do sleep 0.1; done 2>&-'
+    with memory_for_jobs(both, "300M"):
+        array = both.out(f"xos sub --node n2 --count 2 -- sh -c '{task}' killed-$$").split()[0][:-3]
+        assert both.sh(f"xos wait {array}").returncode
+    ends = [row["exit"] for row in json.loads(both.out(f"xos ps --json {array}"))]
+    assert {(end["code"], end.get("reason")) for end in ends} == {(0, None), (137, "node out of memory")}

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from kits.cputime import SPIN, share_of_first
 from kits.grid import WALL_DOWN, WALL_UP, own_lab, until
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300)]
@@ -35,6 +36,19 @@ ASK = """if True:
     print("document" in asyncio.run(ask()))
 """
 """Ask n2 for the VO's document as soon as it listens."""
+
+
+AS_OTHER_GRID = """if True:
+    import asyncio, sys
+    from xtreemos.node.vo.other_vos import OtherVos
+    from xtreemos.node.vo.web import Web
+    from xtreemos.vo.tokens import parse_token
+
+    link = parse_token(sys.argv[1])
+    others = OtherVos(Web(lambda: [f"https://{endpoint}" for endpoint in link.endpoints]), {})
+    print(asyncio.run(others.ask(link, "confirm_member", {"voucher": "", "audience": bytes(32)}))["refusal"])
+"""
+"""Ask a VO by its link alone, as a core node does that does not serve it."""
 
 
 def status(grid):
@@ -92,6 +106,58 @@ def test_members_of_one_vo_do_not_learn_whose_programs_of_the_other_run_on_a_nod
     until(lambda: users() == ["alice"], "alice's job runs")
     assert users(CAROL, user=None) == []
     both.out(f"xos kill {job}")
+
+
+def test_a_member_of_a_trusted_vo_logs_in_by_that_membership(both):
+    link = both.out("xos vo trust").strip()
+    assert "not for this VO" in both.out(f"{sys.executable} -c '{AS_OTHER_GRID}' {link}", user=None)
+    assert b"does not trust" in both.sh("xos login chem --from demo", user="bob").stderr
+    both.out(f"{CAROL} xos vo trust {link} --anybody", user=None)
+    try:
+        assert "logged in as bob@chem" in both.out("xos login chem --from demo", user="bob")
+        assert both.out("cd /; xos run --vo chem --node n2 -- sh -c 'echo $XOS_VO'", user="bob") == "chem\n"
+        assert "is confirmed" in both.out(f"{CAROL} xos vo provider check bob", user=None)
+    finally:
+        both.sh("xos logout --vo chem", user="bob")
+        both.sh(f"{CAROL} xos vo provider rm demo; xos vo remove bob", user=None)
+
+
+def test_the_owners_shares_divide_the_room_and_the_processors_of_a_full_node(both):
+    """Three of the jobs fit into the memory of n2."""
+    who = {"demo": ("", "alice"), "chem": (CAROL, None)}
+
+    def out(vo, command):
+        return both.out(f"{who[vo][0]} {command}", user=who[vo][1])
+
+    def running(vo):
+        return [row["job"] for row in json.loads(out(vo, "xos ps --json")) if row["state"] == "running"]
+
+    def used_us():
+        files = " ".join(f"/sys/fs/cgroup/xtreemos-n2/vo={vo}/cpu.stat" for vo in ("chem", "demo"))
+        return [int(word) for word in both.out(f"sed -n 's/^usage_usec //p' {files}", user=None, node="n2").split()]
+
+    for wrong in ("chem", "chem=0", "chem=nan", "chem=101", "=2"):
+        assert both.sh(f"xos up --share {wrong}", user=None, node="n2").returncode == 2, wrong
+    assert "shares: chem 2, demo 1\n" in both.out("xos up --share chem=2", user=None, node="n2")
+    memory = json.loads(both.out("xos nodes --json --where node==n2"))[0]["ledger"]["capacity"]["memory_bytes"] * 3 // 10
+    submit = f"for _ in 1 2 3 4 5 6; do xos sub --node n2 --memory {memory >> 20}M -- {SPIN}; done"
+    jobs = {"demo": out("demo", submit)}
+    try:
+        until(lambda: len(running("demo")) == 3, "a VO that is alone gets everything")
+        jobs["chem"] = out("chem", submit)
+        known = ("chem", 2, True)
+        until(lambda: known in [(row["vo"], row["share"], row["waiting"]) for row in status(both)["vos"]], "n2 knows that chem waits")
+        for count in (1, 2):
+            out("demo", f"xos kill -9 {running('demo')[0]}")
+            until(lambda count=count: len(running("chem")) == count, "chem gets the room")
+        out("demo", f"xos kill -9 {(last := running('demo')[0])}")
+        until(lambda: running("demo") not in ([], [last]), "demo keeps its third")
+        until(lambda: 0.6 < share_of_first(used_us) < 0.73, "two thirds of the core, and not a half")
+    finally:
+        for vo, names in jobs.items():
+            out(vo, f"xos kill -9 {' '.join(reversed(names.split()))} || true")  # some have ended
+            until(lambda vo=vo: not running(vo), "the jobs end")
+        both.out("xos up --share chem=default", user=None, node="n2")
 
 
 def test_members_of_two_vos_with_one_name_are_told_apart_where_both_are_known(both):
@@ -216,3 +282,44 @@ def test_a_vo_whose_keys_are_damaged_keeps_no_other_from_being_served_until_the_
     damage(both)
     assert "the VO could not be told" in both.sh("xos leave chem --yes", user=None, node="n2").stderr.decode()
     until(lambda: (now := both.sh("xos status --json", user=None, node="n2")).returncode == 0 and not json.loads(now.stdout)["unserved"])
+
+
+@pytest.mark.timeout(300)
+def test_a_purge_refuses_while_files_are_only_here_and_then_leaves_nothing_of_the_vo_but_its_audit(both):
+    join(both)
+    write = "sh -c 'echo precious >~/only-here; sync ~/only-here; id -u'"
+    uid = until(lambda: both.sh(f"{CAROL} xos run --node n2 -- {write}", user=None).stdout.decode().strip(), "n2 runs programs")
+    other = both.out("xos sub --node n2 -- sleep 300").strip()
+    both.out(f"setsid setpriv --reuid {uid} sleep 300 >/dev/null 2>&1 </dev/null &", user=None, node="n2")
+    refused = both.sh("xos leave chem --purge --yes", user=None, node="n2")
+    assert (refused.returncode, b"may have their only replica" in refused.stderr) == (2, True)
+    assert "everything of VO chem is removed" in both.out("xos leave chem --purge --drain --yes", user=None, node="n2", timeout_s=200)
+    places = "/var/lib/xtreemos /var/log/xtreemos /run/xtreemos /home /xos"
+    search = f"""find {places} -xdev \\( -name '*chem*' -o -name '{uid}*' -o -uid {uid} \\) -not -path '*/__pycache__/*' -prune -print
+        grep -lsw -e chem -e carol /var/lib/xtreemos/*.json /var/lib/xtreemos/node/*.* /run/xtreemos/*.json /proc/mounts
+        find /proc/{both.pid("n2", "jobd")}/root/sys/fs/cgroup/xtreemos-n2 -name 'vo=chem' 2>&1
+        pgrep -a -r R,S,D -U {uid}; pgrep -af -- '--vo [c]hem'; getent passwd {uid} carol.chem; true"""
+    [left] = both.out(search, user=None, node="n2").splitlines()
+    assert left.startswith("/var/lib/xtreemos/node/audits/chem.")
+    assert both.out(f"{CAROL} xos run -- sh -c 'cat ~/only-here'", user=None) == "precious\n"
+    assert both.row(other)["state"] == "running"
+    both.out(f"xos kill {other}")
+
+
+def test_a_stranger_applies_is_approved_and_reminded_and_is_suspended_at_the_end_date(both):
+    grid = both
+    stranger = "export XOS_AGENT_DIR=/tmp/t5-applicant; mkdir -p -m 700 $XOS_AGENT_DIR;"
+    made = json.loads(grid.out("echo 'Be kind.' | xos vo form add --terms - --for 20d --json"))
+    applying = f"xos vo apply {made['link']} --user applicant --contact a@example.org --reason thesis"
+    unasked = grid.sh(f"{applying} </dev/null", user=None, node="n2")
+    assert (unasked.returncode, b"Be kind." in unasked.stderr) == (2, True)
+    applied = json.loads(grid.out(f"{applying} --accept-terms --json", user=None, node="n2"))
+    try:
+        assert "reason: thesis" in grid.out(f"xos vo applications; xos vo approve {applied['id']}; xos vo form remove {made['id']}")
+        accept = f"echo correct-horse-7 | xos vo accept --password-stdin {applied['token']}"
+        login = "echo correct-horse-7 | xos login --password-stdin applicant@demo 2>&1; xos logout"
+        assert "your membership in VO demo ends on" in grid.out(f"{stranger} {accept}; {login}", user=None, node="n2")
+        until(lambda: grid.sh("xos vo until applicant 2s").returncode == 0, "the date arrives before it has passed", 60)
+        until(lambda: "suspended" in grid.out("xos vo members --match applicant"), "the end date is carried out", 60)
+    finally:
+        grid.sh("xos vo remove applicant")

@@ -114,3 +114,12 @@ def test_a_dead_file_server_below_the_software_keeps_no_job_from_starting(grid):
 
 def test_the_node_s_state_lies_on_a_small_disk(grid):
     assert grid.out("df --output=size -BM /var/lib/xtreemos | tail -1", user=None).strip() == "512M"
+
+
+def test_file_data_stops_before_the_metadata_server_s_reserve_so_that_a_full_home_can_be_tidied(grid):
+    try:
+        assert "No space left" in grid.out("! head -c 400M /dev/zero 2>&1 >~/large")
+        assert int(grid.out("df --output=avail -m /var/lib/xtreemos | tail -1", user=None)) > 256
+        grid.out("mkdir ~/trash && mv ~/large ~/trash")
+    finally:
+        grid.out("rm -rf ~/large ~/trash")

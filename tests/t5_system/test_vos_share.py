@@ -33,6 +33,7 @@ def test_members_of_another_vo_use_what_is_shared_with_it_until_it_is_shared_no_
         assert "t5-lib" not in alone
         grid.out(f"xos fs share t5-lib --with phys; {carol} xos fs accept t5-lib@demo --vo phys")
         until(lambda: "text" in grid.sh(f"{carol} xos run --vo phys -- cat /xos/demo/t5-lib/a").stdout.decode(), "it is shown")
+        _isolation_suspends_the_agreement(grid, carol)
         words = grid.inside("n1", "bash", "-c", f'{carol} exec xos run --vo phys -- sh -c "$1" 2>&1', "-", GUEST, user="alice")
         with subprocess.Popen(words, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
             said = ""
@@ -54,6 +55,26 @@ def test_members_of_another_vo_use_what_is_shared_with_it_until_it_is_shared_no_
         grid.out(f"xos fs rmvol t5-lib --force --yes; {carol} xos logout --vo phys")
 
 
+def _isolation_suspends_the_agreement(grid, carol):
+    script = f"{carol} exec xos run --vo phys -- sh -c 'while read x; do cat /xos/demo/t5-lib/a 2>&1; done'"
+    words = grid.inside("n1", "bash", "-c", script, user="alice")
+    with subprocess.Popen(words, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as job:
+
+        def read():
+            job.stdin.write("\n")
+            return job.stdout.readline()
+
+        assert read() == "text\n"
+        for admin, again in (("", "share t5-lib --with phys"), (carol, "accept t5-lib@demo")):
+            try:
+                grid.out(f"{admin} xos vo isolate on")
+                until(lambda: "Permission denied" in read(), "it is shared no more")
+                assert b"is isolated" in grid.sh(f"{admin} xos fs {again}").stderr
+            finally:
+                grid.out(f"{admin} xos vo isolate off")
+            until(lambda: read() == "text\n", "it is shared again")
+
+
 def _topics_pass_while_both_agree(grid, carol):
     accept = f"{carol} xos topics accept sim@demo"
     assert b"VO demo does not share sim with phys; an administrator there says" in grid.sh(accept).stderr
@@ -62,6 +83,7 @@ def _topics_pass_while_both_agree(grid, carol):
     words = grid.inside("n1", "bash", "-c", f"{carol} exec xos topic 'xos://demo/topics/sim.>' -n 1", user="alice")
     with subprocess.Popen(words, env=grid.env, stdout=subprocess.PIPE, text=True) as guest:
         try:
+            grid.out("set -e; trap 'xos vo isolate off' EXIT; xos vo isolate on; for _ in 1 2 3; do xos pub sim.heat secret; done")
             until(lambda: grid.out("xos pub sim.heat 21.5") or guest.poll() is not None, "the guest hears it")
         finally:
             guest.kill()

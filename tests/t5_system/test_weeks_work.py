@@ -10,6 +10,7 @@ import tarfile
 
 import pytest
 
+from kits.capturing import keep_small
 from kits.grid import own_lab, until
 from xtreemos.names import array_of
 
@@ -75,8 +76,10 @@ def test_a_weeks_work_gives_the_same_bytes_as_on_one_machine(tmp_path):
         def do(script: str) -> str:
             return grid.out(f"set -e; cd ~/week; {script}", timeout_s=600).strip()
 
+        for node in ("n2", "n3"):  # they differ, so `--keep` captures their software
+            keep_small(grid, node)
         grid.out("tar x --no-same-owner", stdin=archive.getvalue())
-        do("xos run --node n2 -- make -s; xos run --node n3 -- python3 -m venv venv; mkdir runs")
+        do("xos run --node n3 -- make -s; xos run --node n3 -- python3 -m venv venv; mkdir runs")
         long = do("xos sub --on 'node!=n1' --keep 3s -- sh -c 'exec ./sim 7 200 gate >long'")
         sweep = array_of(do("xos sub --count 200 --at-once 20 --label sweep -- sh task").split()[0])
         assert do(f"xos wait {sweep} 2>/dev/null || wc -l <all") == "188"

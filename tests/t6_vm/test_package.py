@@ -52,11 +52,23 @@ def row(node, job):
     return next(one for one in json.loads(node.out("xos ps -a --json")) if one["job"] == job)
 
 
-def begin(node, script):
+def begin(node, script, *, options="", session=""):
     """Submit a shell script, and return its job id when the script has printed `ready`."""
-    job = node.out(f"{SUB} -- bash -c '{script}'")
-    node.wait(f"xos logs {job} | grep -q ready")
+    job = node.out(f"{session} {SUB} {options} -- bash -c '{script}'")
+    node.wait(f"{session} xos logs {job} | grep -q ready")
     return job
+
+
+@pytest.fixture
+def dave(node):
+    """The prefix of the commands of a second member, who is logged in."""
+    session = "XOS_AGENT_DIR=/run/dave"
+    if node.sh("test -d /run/dave").returncode:
+        token = json.loads(node.out("xos vo invite dave --json"))["invite"]
+        node.out(f"echo {PASSWORD} | {session} xos vo accept {token} --password-stdin")
+    node.out(f"echo {PASSWORD} | {session} xos login dave@physics --password-stdin")
+    yield session
+    node.out(f"{session} xos logout")
 
 
 @pytest.fixture
@@ -125,6 +137,42 @@ def test_jobs_are_grouped_by_vo_and_user_and_yield_to_the_owner(node):
     assert after - before < 50_000  # beside one second of the owner's, on the guest's only core
     node.wait(f"! test -e {user}/{job}.1")
     assert int(node.out(used_us)) >= after
+
+
+def test_one_process_beside_six_jobs_of_another_user_gets_half_a_core(node, dave):
+    spin = "trap : USR1; sleep 1000 & echo ready; wait; while :; do :; done"  # the emulator is slow while jobs spin
+    six, one = " ".join(begin(node, spin) for _ in range(6)), begin(node, spin, session=dave)
+    used_us = f"sed -n 's/^usage_usec //p' {JOBS}/vo=physics/user={{dave,carol}}/cpu.stat"
+    try:
+        node.out(f"for job in {six}; do xos kill -USR1 $job; done; {dave} xos kill -USR1 {one}")
+        node.wait(f"test $(ps -o stat= $(cat {JOBS}/vo=physics/user=*/*/cgroup.procs) | grep -c ^R) -ge 7")
+        daves, carols, daves_later, carols_later = map(int, node.out(f"{used_us}; sleep 0.5; {used_us}").split())
+    finally:
+        node.out(f"for job in {six}; do xos kill -9 $job; done; {dave} xos kill -9 {one}")
+    assert 0.4 < (daves_later - daves) / (daves_later - daves + carols_later - carols) < 0.6
+
+
+def test_when_memory_runs_out_the_user_above_his_booking_is_killed(node, dave):
+    """The modest user has the largest process, and it is her allocation that reaches the limit."""
+    grow = 'import signal as s; s.pthread_sigmask(s.SIG_BLOCK, [10]); a = b"x" * (40 << 20); print("ready", flush=True); s.sigwait([10]); b = b"x" * (60 << 20)'
+    hold = "for _ in 1 2 3 4; do dd if=/dev/zero bs=20M count=1 status=none | { head -c 1 >/dev/null; echo ready; sleep 1000; } & done; wait"
+    limit = node.out(f"cat {JOBS}/memory.max; echo 160M >{JOBS}/memory.max")
+    try:
+        modest = begin(node, f"exec python3 <(cat <<\\E\n{grow}\nE\n)", options="--memory 128M")
+        greedy = begin(node, hold, session=dave)
+        node.wait(f"test $({dave} xos logs {greedy} | grep -c ready) = 4")
+        pids = f"$(cat {JOBS}/vo=physics/user=dave/{greedy}.1/cgroup.procs)"
+        node.wait(f"! for pid in {pids}; do cat /proc/$pid/oom_score_adj; done | grep -vx 1000")
+        node.out(f"xos kill -USR1 {modest}; xos wait {modest}")
+        said = node.sh(f"{dave} xos kill -9 {greedy}; {dave} xos wait {greedy}").stdout
+    finally:
+        node.out(f"echo {limit} >{JOBS}/memory.max")
+    assert "node out of memory" in said
+
+
+def test_booked_cores_are_a_cpuset(node):
+    assert node.out(f"{RUN} --cpus 1 -- cat /sys/fs/cgroup/cpuset.cpus") == "0"
+    assert node.out(f"{RUN} -- nproc") == "1"
 
 
 def test_jobs_cannot_take_the_nodes_memory_and_the_victim_is_told_why(node):
@@ -207,6 +255,15 @@ def test_a_job_reaches_a_port_of_another_job_of_its_user(node):
     job = begin(node, f"hostname -I >address; echo ready; {serve}")
     node.wait(f"{RUN} -- bash -c 'read host _ <address; cat </dev/tcp/$host/8786' | grep -qx 42")
     node.out(f"xos wait {job}")
+
+
+def test_a_job_cannot_open_a_foreign_device_even_if_it_has_the_file(node):
+    """The number is that of a GPU. It has no driver here, so only the device filter answers EPERM."""
+    look = "until test -e /dev/foreign; do sleep 0.2; done; head -c 1 /dev/foreign 2>&1; head -c 1 /dev/zero | wc -c"
+    job = begin(node, f"echo ready; {look}")
+    node.out("""mknod -m 666 /proc/$(pgrep -nf '^bash -c echo ready; until test -e /dev/foreig[n]')/root/dev/foreign c 195 0""")
+    node.out(f"xos wait {job}")
+    assert node.out(f"xos logs {job}").endswith("Operation not permitted\n1")
 
 
 def test_the_kernel_has_logged_no_io_error(node):

@@ -7,6 +7,8 @@ from typing import Annotated, Literal
 import msgspec
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation import query
+from xtreemos.foundation.gpus import GPUS_MAX, QUERY_CHARS_MAX
 from xtreemos.names import ARRAY_TASKS_MAX, check_job, check_node
 
 AFTER_MAX = 20_000
@@ -45,6 +47,11 @@ class Parts(msgspec.Struct, frozen=True):
     count: Annotated[int, msgspec.Meta(ge=1)]
     cpus: Annotated[float, msgspec.Meta(gt=0)] | None = None
     memory_bytes: Annotated[int, msgspec.Meta(gt=0)] | None = None
+    gpus: Annotated[int, msgspec.Meta(ge=0, le=GPUS_MAX)] = 0
+    gpu_query: Annotated[str, msgspec.Meta(max_length=QUERY_CHARS_MAX)] = ""
+
+    def __post_init__(self) -> None:
+        query.parse(self.gpu_query)
 
 
 class Course(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -175,6 +175,7 @@ class Ghost:
         self.wake_read, wake_write = os.pipe()
         for fd in (self.wake_read, wake_write):
             os.set_blocking(fd, False)
+        signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)  # before the handlers, which would drop a signal
         for number in range(1, 65):
             try:
                 if signal.getsignal(number) == signal.SIG_IGN and number not in {
@@ -187,7 +188,6 @@ class Ghost:
             except (OSError, ValueError):
                 continue  # KILL, STOP, and the C library's own
         signal.pthread_sigmask(signal.SIG_BLOCK, JOB_CONTROL)
-        signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)
 
     def make_hello(self) -> None:
         mask = os.umask(0)

@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import resource
 from collections.abc import Sequence
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 
 from xtreemos.aem.course import LABEL_CHARS_MAX, Course
 from xtreemos.errors import UsageError
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
+from xtreemos.images.model import ImageRef
 from xtreemos.names import (
     ARRAY_TASKS_MAX,
     DEPTH_MAX,
@@ -29,6 +30,7 @@ from xtreemos.names import (
     check_service,
     check_user,
     check_vo,
+    check_within,
     task_id,
     task_index,
     unix_name,
@@ -42,6 +44,11 @@ DRIVER_VARIABLE = "XOS_DRIVER"
 RESTARTS_VARIABLE = "XOS_RESTARTS"
 """Tells a job with a `requeue_signal` how often it has been started anew. It is not set at the first start."""
 CPUS_MAX = 4096.0
+EXPECTED_BYTES_MAX = 1 << 46
+SMALL_BYTES = 256 << 20
+"""Less memory than this is not booked as `Expected`."""
+SOURCE_CHARS_MAX = 300
+PLACES_MAX = 16
 RETRY_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
@@ -53,7 +60,8 @@ ENV_DROPPED = frozenset({
     "LD_PRELOAD", "LD_LIBRARY_PATH", "LD_AUDIT", "LD_DEBUG", "SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CONNECTION", "SSH_CLIENT", "SSH_TTY",
     "DBUS_SESSION_BUS_ADDRESS", "XDG_RUNTIME_DIR", "XDG_SESSION_ID", "XOS_AGENT_DIR", "XOS_GRID", "KRB5CCNAME", "GPG_AGENT_INFO",
     "NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_PID", "INVOCATION_ID", "MAIL", "TMUX", "TMUX_PANE", "STY", "WINDOWID", "XAUTHORITY",
-    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_JSON_ERRORS",
+    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS",
+    "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK",
 })  # fmt: skip
 # The far side's own, unless the user names one with --env: the identity belongs to the VO, not to the local account.
 ENV_OURS = frozenset({"HOME", "USER", "LOGNAME", "SHELL", "PATH"})
@@ -87,6 +95,7 @@ class Part(msgspec.Struct, frozen=True):
 
     `is_late`: it was added to the running job, and ends with part 0. `is_pinned`: its user has named its node, and not the agent.
     `lose_part`: the job goes on when another part than 0 fails. `keep_s`: as `JobSpec.keep_s`, but the agent saves all parts together.
+    `is_charged`: a job has started it, and the manager does not count it among the parts of a detached job; so its node reports it.
     """
 
     of: str
@@ -97,6 +106,7 @@ class Part(msgspec.Struct, frozen=True):
     is_pinned: bool = False
     lose_part: bool = False
     keep_s: float | None = None
+    is_charged: bool = False
 
     def __post_init__(self) -> None:
         check_job(self.of)
@@ -120,6 +130,40 @@ class Ancestor(msgspec.Struct, frozen=True, array_like=True):
     job: str
     attempt: int
     adopts: bool = False
+
+
+_Words = Annotated[str, msgspec.Meta(max_length=SOURCE_CHARS_MAX)]
+Source = tuple[_Words, _Words]
+"""Who has stated a need: `Need.source` and `Need.said_by` of `scheduling.explanation`."""
+
+
+class Expected(msgspec.Struct, frozen=True):
+    """The cores and memory that a job will probably use, by earlier runs or a catalogue; 0: none worth a booking. They are never a limit."""
+
+    cpus: Annotated[float, msgspec.Meta(ge=0, le=CPUS_MAX)] = 0.0
+    memory_bytes: Annotated[int, msgspec.Meta(ge=0, le=EXPECTED_BYTES_MAX)] = 0
+    cpus_source: Source = ("", "")
+    memory_source: Source = ("", "")
+
+
+class Data(msgspec.Struct, frozen=True):
+    """The sites and the nodes that store most of the large files which a job names."""
+
+    sites: Annotated[tuple[_Words, ...], msgspec.Meta(max_length=PLACES_MAX)] = ()
+    nodes: Annotated[tuple[_Words, ...], msgspec.Meta(max_length=PLACES_MAX)] = ()
+
+
+class Pipes(msgspec.Struct, frozen=True, array_like=True):
+    """The inode numbers of the pipes on a foreground job's standard input and output; 0: no pipe."""
+
+    input: int = 0
+    output: int = 0
+    may_share: bool = False
+    """No node had room for the job, so it may share the cores of its pipeline's other jobs, which may be waiting for it."""
+
+    def joins(self, other: Pipes) -> bool:
+        """Tell whether one of two jobs reads what the other writes."""
+        return 0 != self.input == other.output or 0 != self.output == other.input
 
 
 class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -197,6 +241,22 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """What a program wants to find again in listings of a detached job. A manager of an earlier release drops them."""
     requeue_signal: int = 0
     """The manager queues a detached job again when this signal has ended it; 0: none. A manager of an earlier release never does."""
+    within: str = ""
+    """The temporary VO in which it runs, as NAME.ID. `where` then asks for `TEMPORARY_FACT`: earlier releases ignore this field."""
+    expected: Expected | None = None
+    """Booked where the job has no `cpus` or no `memory_bytes`. Nodes and managers of earlier releases ignore it."""
+    data: Data | None = None
+    """Only ranks the nodes that fit. Managers of earlier releases ignore it."""
+    stated_in: Source | None = None
+    """Where the limits and the query of a detached job come from, for `xos ps --why`."""
+    pipes: Pipes | None = None
+    """Nodes of earlier releases ignore it."""
+    image: ImageRef | None = None
+    """The software that it sees in place of the node's. `where` then has `ImageRef.query`: earlier releases ignore this field."""
+    gpus: int | None = None
+    """How many cards it books; read `gpu_count`. `where` asks for them, too, but a child inherits `where` and no card."""
+    gpu_query: str = ""
+    """What each card must match (`foundation.gpus`)."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -204,15 +264,16 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
         check_user(self.user)
         self._check_family()
         self._check_names()
+        self._check_gpus()
         if self.node is not None:
             check_node(self.node)
         if not self.argv or not self.argv[0]:
             raise BadSpec("no program given", "write: xos run -- PROGRAM ARGUMENTS")
-        if any(b"\0" in bytes_of(word) for word in (*self.argv, *self.env, *self.env.values())) or any("=" in name for name in self.env):
+        if b"\0" in bytes_of(" ".join((*self.argv, *self.env, *self.env.values()))) or "=" in "".join(self.env):
             raise BadSpec("an argument or environment variable holds a NUL byte or a broken name")
-        if sum(len(word) for word in self.argv) > ARGV_BYTES_MAX:
+        if sum(map(len, self.argv)) > ARGV_BYTES_MAX:
             raise BadSpec(f"the arguments are longer than {ARGV_BYTES_MAX} bytes", "pass them in a file or by standard input")
-        if sum(len(k) + len(v) for k, v in self.env.items()) > ENV_BYTES_MAX:
+        if sum(map(len, self.env)) + sum(map(len, self.env.values())) > ENV_BYTES_MAX:
             raise BadSpec(f"the environment is larger than {ENV_BYTES_MAX} bytes", "unset what the program does not need")
         if self.cpus is not None and not 0.01 <= self.cpus <= CPUS_MAX:
             raise BadSpec(f"--cpus {self.cpus} is not between 0.01 and {CPUS_MAX:g}")
@@ -246,10 +307,32 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     def _check_names(self) -> None:
         if self.notes and len(repr(self.notes).encode()) > NOTES_BYTES_MAX:
             raise BadSpec(f"the notes of a job have at most {NOTES_BYTES_MAX} bytes")
+        if self.within:
+            check_within(self.within)
         if self.label:
             check_label(self.label)
         if len(self.command) > 2 * ARGV_BYTES_MAX:
             raise BadSpec(f"the displayed command is longer than {2 * ARGV_BYTES_MAX} characters")
+
+    def _check_gpus(self) -> None:
+        if not 0 <= (self.gpus or 0) <= gpus.GPUS_MAX or len(self.gpu_query) > gpus.QUERY_CHARS_MAX:
+            raise BadSpec(f"a job has 0 to {gpus.GPUS_MAX} GPUs, and a condition on them at most {gpus.QUERY_CHARS_MAX} characters")
+        try:
+            query.parse(self.gpu_query)
+        except query.BadQuery as error:
+            raise BadSpec(f"--gpus: {error.message}") from error
+
+    @property
+    def gpu_count(self) -> int:
+        """How many cards it books. An agent of an earlier release says that in `where`, also for the driver of a parallel job."""
+        if self.into:
+            return 0
+        if self.gpus is not None:
+            return self.gpus
+        try:
+            return 0 if self.detached and DRIVER_VARIABLE in self.env else gpus.count_in(self.where)
+        except query.BadQuery:
+            return 0  # no node matches such a query
 
     def _check_family(self) -> None:
         for job in (*(one.job for one in self.ancestors), *([self.into] if self.into else ())):
@@ -328,12 +411,27 @@ def volume_at(path: str, user: str, vo: str) -> str:
     return filescope.home_of(user) if path.startswith("/home/") else path.removeprefix(f"{GRID_FILES}/{vo}").lstrip("/").partition("/")[0]
 
 
+def core_variables(count: str) -> dict[str, str]:
+    """Return the variables that tell a program its number of cores.
+
+    Open MPI ignores its affinity: it would count the node's cores as slots, and bind the ranks of every job to the node's first
+    cores. An explicit `mpirun -n` may exceed the slots.
+    """
+    counts = ("XOS_CPUS", "OMP_NUM_THREADS", "OMPI_MCA_orte_set_default_slots", "PRTE_MCA_prte_set_default_slots")
+    return dict.fromkeys(counts, count) | {
+        "OMPI_MCA_hwloc_base_binding_policy": "none",
+        "PRTE_MCA_hwloc_default_binding_policy": "none",
+        "OMPI_MCA_rmaps_base_oversubscribe": "1",
+        "PRTE_MCA_rmaps_default_mapping_policy": ":oversubscribe",
+    }
+
+
 def carried_env(env: dict[str, str]) -> dict[str, str]:
     """Return the part of a caller's environment that goes with the job by itself, exported shell functions included.
 
     What a node has told a calling job about its cores does not apply to the new job.
     """
-    told = {"XOS_CPUS", *(["OMP_NUM_THREADS"] if env.get("OMP_NUM_THREADS") == env.get("XOS_CPUS") else [])}
+    told = {name for name, value in core_variables(env["XOS_CPUS"]).items() if env.get(name) == value} if "XOS_CPUS" in env else ()
     return {
         k: v
         for k, v in env.items()

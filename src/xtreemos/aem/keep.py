@@ -13,6 +13,8 @@ from xtreemos.names import checkpoint_id
 
 NO_CHECKPOINT: Final = "no-checkpoint"
 """The code of a node's error about a checkpoint that does not exist."""
+GONE_MEANWHILE: Final = "has moved or ended meanwhile"
+"""The end of a node's refusal to save or move a job. Agents know it by these words, because it has no code of its own."""
 AGAIN_S: Final = 10.0
 """After a save has failed."""
 SAY_AFTER: Final = 2

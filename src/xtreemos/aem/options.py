@@ -16,10 +16,11 @@ from typing import Any, NoReturn
 
 from xtreemos.aem import redirect
 from xtreemos.aem.course import BEGIN_S_MAX, CHECK_S
-from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, both, check_label
+from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, RETRY_MAX, both, check_label
 from xtreemos.errors import UsageError
-from xtreemos.foundation import filescope, query
-from xtreemos.names import ARRAY_TASKS_MAX, check_reservation, check_service
+from xtreemos.foundation import filescope, gpus, query
+from xtreemos.images.model import MINE, NODE, ImageRef
+from xtreemos.names import ARRAY_TASKS_MAX, check_reservation, check_service, check_within
 
 OPTIONS_KEPT = 32
 COPIES_MAX = 100
@@ -83,6 +84,19 @@ def _variable(text: str) -> str:
     return text
 
 
+def _image(text: str) -> str:
+    if not text:
+        raise argparse.ArgumentTypeError(f"name an image, or write {NODE}")
+    return text
+
+
+def _gpus(text: str) -> tuple[int, str]:
+    try:
+        return gpus.parse_request(text)
+    except query.BadQuery as error:
+        raise argparse.ArgumentTypeError(error.line()) from error
+
+
 def _query_text(text: str) -> str:
     try:
         query.parse(text)
@@ -106,6 +120,11 @@ class RunOptions:
     cwd: str | None = None
     retry: int = 0
     no_stdin: bool = False
+    gpus: int | None = None
+    """None: as many as `where` demands."""
+    gpu_query: str = ""
+    remark: str = ""
+    """Tells the user of an option that acts otherwise than usual."""
     force_tty: bool | None = None
     times: bool = False
     count: int = 1
@@ -145,6 +164,8 @@ class RunOptions:
     part: bool = False
     """It is one more part of the parallel job `into`."""
     reservation: str = ""
+    within: str = ""
+    """The temporary VO, as NAME or NAME.ID."""
     files: str | None = None
     """The only volumes that it may use, see `filescope.parse`."""
     label: str = ""
@@ -157,6 +178,10 @@ class RunOptions:
     requeue_signal: int = 0
     output: str | None = None
     """The file for both outputs of a detached job, see `redirect`."""
+    image: str = ""
+    """The name or reference of an image, or `node`. With an image, `argv` may be empty."""
+    image_ref: ImageRef | None = None
+    """What the agent has resolved that to."""
 
 
 def _add_sweep(parser: argparse.ArgumentParser) -> None:
@@ -310,13 +335,24 @@ def _why(found: Any) -> dict[str, Any]:
     return {"why": True, "json": found.json} if getattr(found, "why", False) else {}
 
 
+def _add_image(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--image",
+        type=_image,
+        metavar="NAME|REF",
+        help="run in this image (see `xos image`); `mine`: with this machine's software, `node`: with the node's; the default is XOS_IMAGE, then `xos vo image`",
+    )
+
+
+def _add_within(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--within", metavar="NAME", help="run in this temporary VO (see `xos vo temporary`); the job ends with it")
+
+
 def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--no-stdin", action="store_true", help="give the program no standard input (like ssh -n)")
-    parser.add_argument("--cpus", type=float, metavar="N", help="limit the job to N cores; fractions are allowed")
+    parser.add_argument("--cpus", type=float, metavar="N", help="book N cores and limit the job to them; fractions are allowed")
     parser.add_argument("--memory", type=size_bytes, metavar="SIZE", help="the memory limit, for example 2G")
-    parser.add_argument(
-        "--gpus", type=int, default=0, metavar="N", help="use only nodes with at least N GPUs; the job sees all GPUs of its node"
-    )
+    parser.add_argument("--gpus", type=_gpus, default=(0, ""), metavar="N[:EXPR]", help="book N GPUs, such as 1 or '2:memory>=40G'")
     parser.add_argument("--time", type=duration_s, metavar="TIME", help="the wall-clock limit, for example 90s, 10m, 2h")
     parser.add_argument(
         "--on",
@@ -447,6 +483,8 @@ def parser(name: str) -> Parser:
             metavar="TIME",
             help="end the job as lost when its node has been unreachable this long (default: 1h); with --retry it restarts elsewhere after 23s",
         )
+    _add_image(made)
+    _add_within(made)
     _add_common(made)
     return made
 
@@ -531,7 +569,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
     found: Any = _understand(name, tuple(ours))
     if not argv and getattr(found, "again", False):
         raise UsageError("xos sub --again: no job given", "write: xos sub --again JOB...")
-    if not argv:
+    if not argv and found.image in (None, NODE, MINE):
         raise UsageError(f"xos {name}: no program given", f"write: xos {name} [OPTIONS] -- PROGRAM ARGUMENTS")
     asked = getattr(found, "count", None)
     count = 1 if asked is None else int(asked)
@@ -547,8 +585,11 @@ def parse(name: str, words: list[str]) -> RunOptions:
         cpus=found.cpus,
         memory_bytes=found.memory,
         wall_s=found.time,
-        where=both(where, f"gpus>={found.gpus}") if found.gpus > 0 else where,
+        where=both(where, gpus.nodes_with(*found.gpus)) if found.gpus[0] else where,
+        gpus=min(found.gpus[0], gpus.GPUS_MAX) or None,
+        gpu_query=found.gpus[1],
         node=found.node,
+        image=found.image or "",
         env=list(found.env),
         cwd=found.cwd or None,
         retry=found.retry,
@@ -568,12 +609,23 @@ def parse(name: str, words: list[str]) -> RunOptions:
         keep_s=found.keep,
         drop_connections=found.drop_connections,
         nodes=found.nodes or 0,
-        each=found.each or (bool(found.nodes) and argv[0].rpartition("/")[2] == "torchrun"),
+        each=found.each or (bool(found.nodes) and "".join(argv[:1]).rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
         adopt=found.adopt,
         files=None if found.files is None else filescope.joined(found.files),
         into=getattr(found, "into", None),
         part=getattr(found, "part", False),
+        within="" if found.within is None else check_within(found.within),
         reservation="" if found.reservation is None else check_reservation(found.reservation),
     )
-    return replace(chosen, **_service(found), **_sweep(found), **_why(found))
+    return _with_keep_as_retry(name, replace(chosen, **_service(found), **_sweep(found), **_why(found)))
+
+
+def _with_keep_as_retry(name: str, chosen: RunOptions) -> RunOptions:
+    """A job with a GPU cannot be saved. A parallel job in the foreground has no `--retry`, and starts anew only by `--keep`."""
+    if chosen.keep_s is None or not gpus.count_in(chosen.where):
+        return chosen
+    remark = "a job with a GPU cannot be saved, so --keep acts as --retry: it starts anew if its node fails"
+    if chosen.nodes and name == "run":
+        return replace(chosen, remark=remark)
+    return replace(chosen, keep_s=None, retry=chosen.retry or RETRY_MAX, remark=remark)

@@ -18,8 +18,10 @@ _PIECE: Final = re.compile(r"%.?|[^%]+", re.DOTALL)
 _SHELL: Final = ("bash", "-p", "-c")
 """Unlike dash, bash passes exported functions on. With -p it runs neither them nor BASH_ENV."""
 _DRIVER: Final = ": driver; "
+_IMAGE_SHELL: Final = ("sh", "-c")
 OF_DRIVER: Final = " ".join((*_SHELL, _DRIVER))
 """How the command line of a parallel job's driver begins if it is wrapped. Nodes list only the beginning."""
+OF_DRIVER_IN_IMAGE: Final = " ".join((*_IMAGE_SHELL, _DRIVER))
 
 
 def check(pattern: str, *, is_array: bool) -> str:
@@ -34,11 +36,21 @@ def check(pattern: str, *, is_array: bool) -> str:
     return pattern
 
 
-def wrapped(argv: Sequence[str], pattern: str, *, append: bool, is_driver: bool = False) -> list[str]:
-    """Return the command line that runs `argv` with both outputs in the file `pattern`, whose folder it makes if necessary."""
+def wrapped(argv: Sequence[str], pattern: str, *, append: bool, is_driver: bool = False, in_image: bool = False) -> list[str]:
+    """Return the command line that runs `argv` with both outputs in the file `pattern`, whose folder it makes if necessary.
+
+    It uses bash, which passes exported functions on; `in_image` it uses sh, since many images have no bash.
+    """
     word = "".join(_PLACEHOLDERS.get(piece) or shlex.quote(piece) for piece in _PIECE.findall(pattern))
     script = _DRIVER * is_driver + (
         f'_f={word}; case $_f in /*) ;; *) _f=$PWD/$_f;; esac; [ -d "${{_f%/*}}/" ] || command -p mkdir -p "${{_f%/*}}" || exit; '
-        f'exec {">>" if append else ">"}"$_f" || exit; echo "xos: the output is in $_f" >&2; exec -- "$@" 2>&1'
+        f'exec {">>" if append else ">"}"$_f" || exit; echo "xos: the output is in $_f" >&2; exec {"" if in_image else "-- "}"$@" 2>&1'
     )
-    return [*_SHELL, script, "xos", *argv]
+    return [*(_IMAGE_SHELL if in_image else _SHELL), script, "xos", *argv]
+
+
+def unwrapped(argv: Sequence[str]) -> Sequence[str]:
+    """Return the command line that `wrapped` was given; any other one unchanged."""
+    at = len(_SHELL)
+    is_wrapped = len(argv) > at + 2 and tuple(argv[:at]) == _SHELL and argv[at].startswith("_f=") and argv[at + 1] == "xos"
+    return argv[at + 2 :] if is_wrapped else argv

@@ -76,6 +76,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     notes: dict[str, str] = {}
     reason: str = ""
     """Why the job waits, or another remark on a live job. See also `exit_reason`."""
+    frozen: bool = False
+    """Whether the job is stopped because its node is not lent now."""
     attempt: int = 0
     detached: bool = False
     tty: bool = False
@@ -99,6 +101,8 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     before: tuple[EarlierAttempt, ...] = ()
     among: int | None = None
     """How many nodes fitted when the manager placed the job; 0 if the user named the node."""
+    won_by: tuple[str, str] | None = None
+    """The scorer that decided among them, "" for a tie, and the second node. Listings leave it out."""
     ancestors: tuple[Ancestor, ...] = ()
     """The eldest first. Nodes of the first release report none."""
     volumes: Scope | None = None
@@ -159,6 +163,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
             losses=view.get("losses", 0),
             before=tuple(EarlierAttempt(node, what) for node, what in view.get("before", ())),
             among=view.get("among"),
+            won_by=msgspec.convert(view.get("won_by"), tuple[str, str] | None),
             ancestors=msgspec.convert(view.get("ancestors", ()), tuple[Ancestor, ...]),
             detached=True,
             exit=record,
@@ -186,6 +191,7 @@ class JobStatus(msgspec.Struct, frozen=True, kw_only=True):
     def updated_by(self, other: JobStatus) -> JobStatus:
         """Return a copy with all the fields that another report of the same job has."""
         fields = {name: getattr(other, name) for name in other.reported if name in _FIELDS}
+        fields["won_by"] = other.won_by or self.won_by
         if self.wrapper and not other.wrapper:  # a node knows only the wrapper
             fields.pop("command", None)
         reported = _union(self.reported, other.reported)

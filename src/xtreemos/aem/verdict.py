@@ -15,7 +15,7 @@ _REASONS = {
     reasons.REASON_TIME: ("it reached its time limit", "your limit: --time"),
     reasons.REASON_MEMORY: ("it ran out of memory", "your limit: --memory"),
     reasons.REASON_NODE_MEMORY: ("the node ran out of memory and killed one of its processes", "book memory with --memory"),
-    reasons.REASON_NOT_FOUND: ("its program was not found", "your command, or the node lacks it"),
+    reasons.REASON_NOT_FOUND: ("its program was not found", "your command, or the node or the job's image lacks it"),
     reasons.REASON_NOT_EXECUTABLE: ("its program is not executable", "your command"),
     reasons.REASON_NO_FOLDER: ("its working folder was out of reach", "your path, or the grid's files"),
     reasons.REASON_NO_INPUT: ("the file for its input was out of reach", "your path, or the grid's files"),
@@ -50,7 +50,8 @@ def line(job: JobStatus, called: str = "", stderr: str = "") -> str:
     what, fault = judge(job)
     who, where = called or f"job {job.job}", f" on {job.node}" if job.node and not job.parts else ""
     if is_success(job.exit or {}):
-        return f"{who} ended well{where}" + (f", though {what}" if fault else "")
+        though = what if fault else plain(job.exit_reason)  # a program may exit with 0 when an administrator ends it
+        return f"{who} ended well{where}" + (f", though {though}" if though else "")
     last = next((one for one in map(str.strip, reversed(stderr.splitlines())) if one), "")
     return plain(f"{who} failed{where}: {what} ({fault})" + (f": {last[-TAIL_CHARS_MAX:]}" if last else ""))
 

@@ -39,7 +39,7 @@ from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
-from xtreemos.cli import agent_commands, context, event, fs, node, owner, session, shell
+from xtreemos.cli import agent_commands, context, event, fs, image, node, owner, session, shell, usage
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -99,6 +99,7 @@ for function in (node.up, node.down, node.status, node.join, node.leave, owner.t
     app.command(rich_help_panel=table.MACHINE)(function)
 app.command(rich_help_panel=table.ACCOUNT)(session.login)
 app.command(rich_help_panel=table.ACCOUNT)(session.logout)
+app.command(rich_help_panel=table.ACCOUNT)(usage.usage)
 agent_commands.register(app)
 _ANY_OPTIONS = {"ignore_unknown_options": True}  # for `pub` and `event`, -5 is a value
 app.command(rich_help_panel=table.JOBS, context_settings=_ANY_OPTIONS | {"allow_interspersed_args": False})(shell.shell)
@@ -109,6 +110,7 @@ app.command(rich_help_panel=table.JOBS, context_settings=_ANY_OPTIONS)(event.eve
 app.command(rich_help_panel=table.SERVICES, context_settings=_ANY_OPTIONS)(topic_commands.pub)
 app.command(rich_help_panel=table.SERVICES)(topic_commands.topic)
 app.add_typer(topic_commands.app, name="topics", rich_help_panel=table.SERVICES)
+app.add_typer(image.app, name="image", rich_help_panel=table.JOBS)
 app.add_typer(fs.app, name="fs", rich_help_panel=table.FILES)
 app.add_typer(vo_commands.app, name="vo", rich_help_panel=table.ADMINISTRATION)
 app.add_typer(lab_commands.app, name="lab", rich_help_panel=table.ADMINISTRATION)

@@ -20,6 +20,8 @@ from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxl
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.node import ownerfiles
 from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
+from xtreemos.node.gpus import doctor as gpu_doctor
+from xtreemos.node.gpus.lending import AUTO
 from xtreemos.node.jobs import addressing
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job
@@ -98,7 +100,7 @@ def doctor(json: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
-    checks = [*of_node, *mistakes, *_of_machine(config), run_trial_job()]
+    checks = [*of_node, *mistakes, *_of_machine(config), *gpu_doctor.examine(config.gpus if config else AUTO), run_trial_job()]
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

@@ -155,29 +155,33 @@ def rmvol(
     context.guarded(work)
 
 
+async def volumes_with_use(vo: str | None) -> list[dict[str, Any]]:
+    """Return the volumes of a VO with `used_bytes` and `used_files`. These are None, and `trouble` says why, if a server does not answer."""
+    from xtreemos.cli import fs_desk
+
+    place = fs_desk.choose(vo)
+    gate = asyncio.Semaphore(ASKING_MAX)
+    async with place.peer("users") as peer:
+
+        async def use(row: dict[str, Any]) -> dict[str, Any]:
+            async with gate:
+                try:
+                    held = (await peer.call("volstat", {"name": row["name"]}, timeout_s=USE_S))[0]
+                except XosError as error:
+                    silent = f"the metadata server on {row['mrc']} does not answer: what its volumes hold is not known"
+                    trouble = silent if error.exit_code == EXIT_UNREACHABLE else error.line()
+                    return {**row, "used_bytes": None, "used_files": None, "trouble": trouble}
+            return {**row, "used_bytes": held["bytes_used"], "used_files": held["files_used"], "quota_bytes": held["bytes_max"]}
+
+        return await asyncio.gather(*map(use, await peer.call("volumes", timeout_s=fs_desk.CALL_S)))
+
+
 @app.command()
 def volumes(as_json: Json = False, vo: Vo = None) -> None:
     """List the volumes of the VO: owner, use, quota, where."""
 
     async def work() -> None:
-        from xtreemos.cli import fs_desk
-
-        place = fs_desk.choose(vo)
-        gate = asyncio.Semaphore(ASKING_MAX)
-        async with place.peer("users") as peer:
-
-            async def use(row: dict[str, Any]) -> dict[str, Any]:
-                async with gate:
-                    try:
-                        held = (await peer.call("volstat", {"name": row["name"]}, timeout_s=USE_S))[0]
-                    except XosError as error:
-                        silent = f"the metadata server on {row['mrc']} does not answer: what its volumes hold is not known"
-                        trouble = silent if error.exit_code == EXIT_UNREACHABLE else error.line()
-                        return {**row, "used_bytes": None, "used_files": None, "trouble": trouble}
-                return {**row, "used_bytes": held["bytes_used"], "used_files": held["files_used"], "quota_bytes": held["bytes_max"]}
-
-            rows = await asyncio.gather(*map(use, await peer.call("volumes", timeout_s=fs_desk.CALL_S)))
-        text.list_volumes(rows, as_json)
+        text.list_volumes(await volumes_with_use(vo), as_json)
 
     _run(work())
 

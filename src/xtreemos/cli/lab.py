@@ -26,12 +26,12 @@ def up(
     bare: Annotated[bool, typer.Option(help="Machines only: start none of our software on them.")] = False,
     files: Annotated[str, typer.Option(metavar="grid|local", help="Homes: the same on all nodes, or folders of each node.")] = "grid",
     unkind: Annotated[bool, typer.Option("--unkind", help=f"The same as --with for each of {', '.join(UNKIND)}.")] = False,
-    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out.")] = None,
+    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out; or gpus: each has two stand-ins for GPUs.")] = None,
 ) -> None:
     """Make a lab; ready when every node is a resource of VO demo."""
     from xtreemos.lab import lab
 
-    unkindness = UNKIND if unkind else with_ or ()
+    unkindness = list(dict.fromkeys([*(UNKIND if unkind else ()), *(with_ or ())]))
     for line in lab.up(name, nodes=nodes, sites=sites, core=core, bare=bare, files=files, unkind=unkindness, say=_say):
         _say(line)
 

@@ -21,7 +21,16 @@ STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; no
 DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that are known; may be given again."
 DROP_DISK_HELP = "Give up an additional disk that has failed. Files with no other replica are lost. The other disks take new files again."
 TMP_HELP = "Size of the disk that each user's programs have as /tmp here, for example 20G; memory, or auto: 10G, less if the disk is small."
+IMAGES_HELP = "Disk space for each VO's cache of software images, for example 20G; none: run no jobs with images; auto: 10G, less if the disk is small."
+GPUS_HELP = "The GPUs that jobs can book; `xos doctor` lists the UUIDs. The default, auto, keeps those that drive a display."
+OVERBOOK_HELP = "How many times jobs may book each core with --cpus. The default is 1: further jobs wait."
+MEMORY_HELP = "How much memory all jobs together may book and use, for example 8G; auto, the default: all but about a tenth."
+SHARE_HELP = "A VO's weight, from 0.01 to 100, when several VOs want this machine; VO=default sets it back to 1. May be given again."
 FILES_HELP = "grid: homes are the same on every node (XtreemFS); local: homes are folders of this node alone."
+HOURS_HELP = "Lend this machine only at these local times, for example 'Mon-Fri 18-8, Sat-Sun'; always removes the limit."
+WHEN_IDLE_HELP = "Lend this machine only while nobody uses its keyboard, mouse or terminals."
+IDLE_AFTER_HELP = "How long you must be away before the machine counts as idle; 15m by default. Implies --when-idle."
+GUESTS_HELP = "What running jobs do while the machine is not lent. yield, the default: use only spare processor time; freeze; leave: migrate, or else freeze."
 
 MOVED_S = 60.0  # a core node that moves tells the others sooner
 TMP_BYTES_MIN = 16 << 20
@@ -51,6 +60,30 @@ def storage_vo(text: str | None) -> str:
     return check_vo(vo) if equals else ""
 
 
+def image_cache_bytes(text: str | None) -> int | None:
+    """Read --images: bytes, 0 for none, -1 for auto; None if it was not given."""
+    if text is None or text in ("none", "auto"):
+        return {None: None, "none": 0, "auto": -1}[text]
+    from xtreemos.foundation import query
+
+    value = query.number(text)
+    if value is None or not 1 << 20 <= value < 1 << 60:
+        raise UsageError(f"--images {text[:40]!r} is no size of at least 1M", "write for example 20G, none or auto")
+    return int(value)
+
+
+def lent_memory_bytes(text: str | None) -> int | None:
+    """Read --memory: bytes, 0 for auto; None if it was not given."""
+    if text is None or text == "auto":
+        return None if text is None else 0
+    from xtreemos.foundation import query
+
+    value = query.number(text)
+    if value is None or not 128 << 20 <= value < 1 << 60:
+        raise UsageError(f"--memory {text[:40]!r} is no size of at least 128M", "write for example 8G, or auto")
+    return int(value)
+
+
 def tmp_bytes(text: str | None) -> int | None:
     """Read --tmp: bytes, 0 for memory, -1 for auto; None if it was not given."""
     if text is None:
@@ -63,6 +96,53 @@ def tmp_bytes(text: str | None) -> int | None:
     if value is None or (value and not TMP_BYTES_MIN <= value <= TMP_BYTES_MAX):
         raise UsageError(f"--tmp {text[:40]!r} is no size from 16M to 8T", "write for example 20G, memory or auto")
     return int(value)
+
+
+def gpu_choice(text: str | None) -> str | None:
+    """Check --gpus; None if it was not given."""
+    if text is None:
+        return None
+    from xtreemos.node.gpus import lending, probe
+
+    return lending.check_choice(text, probe.find_cards().cards if lending.named(text) else ())
+
+
+def overbook_factor(factor: float | None) -> float | None:
+    """Check --overbook; None if it was not given."""
+    from xtreemos.node.config import OVERBOOK_MAX
+
+    if factor is not None and not 1 <= factor <= OVERBOOK_MAX:
+        raise UsageError(f"--overbook {factor:g} is not between 1 and {OVERBOOK_MAX}", "write 1 for no overbooking")
+    return factor
+
+
+def vo_shares(texts: list[str] | None) -> dict[str, float | None]:
+    """Read --share: the share by VO, None for the default."""
+    from xtreemos.aem.scheduling.tenants import SHARE_MAX, SHARE_MIN
+    from xtreemos.names import check_vo
+
+    shares: dict[str, float | None] = {}
+    for text in texts or ():
+        vo, _equals, number = text.partition("=")
+        if number == "default":
+            shares[check_vo(vo)] = None
+        elif number.replace(".", "", 1).isdecimal() and SHARE_MIN <= float(number) <= SHARE_MAX:
+            shares[check_vo(vo)] = float(number)
+        else:
+            hint = f"write VO=N with a number from {SHARE_MIN:g} to {SHARE_MAX:g}, or VO=default"
+            raise UsageError(f"--share {text[:60]!r} is no share", hint)
+    return shares
+
+
+def _set_shares(paths: NodePaths, shares: Mapping[str, float | None]) -> None:
+    from xtreemos.node.config import load_node, save_node, with_shares
+
+    config = with_shares(load_node(paths), shares)
+    save_node(paths, config)
+    for vo in sorted(shares.keys() & config.shares.keys() - set(config.vos)):
+        print(f"xos: this machine is not in VO {vo}: the share applies when it joins", file=sys.stderr)
+    names = sorted({*config.vos, *config.shares})
+    print("shares: " + (", ".join(f"{vo} {config.shares.get(vo, 1):g}" for vo in names) or "none"))
 
 
 def disk_folders(folders: list[Path] | None) -> tuple[Path, ...]:
@@ -96,6 +176,15 @@ def up(
     drop_disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DROP_DISK_HELP)] = None,
     files: Annotated[str | None, typer.Option(metavar="grid|local", help=FILES_HELP)] = None,
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
+    images: Annotated[str | None, typer.Option(metavar="SIZE", help=IMAGES_HELP)] = None,
+    gpus: Annotated[str | None, typer.Option(metavar="all|none|auto|UUID,...", help=GPUS_HELP)] = None,
+    overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
+    memory: Annotated[str | None, typer.Option(metavar="SIZE", help=MEMORY_HELP)] = None,
+    share: Annotated[list[str] | None, typer.Option(metavar="VO=N", help=SHARE_HELP)] = None,
+    hours: Annotated[str | None, typer.Option(metavar="TIMES", help=HOURS_HELP)] = None,
+    when_idle: Annotated[bool | None, typer.Option("--when-idle/--no-when-idle", help=WHEN_IDLE_HELP, show_default=False)] = None,
+    idle_after: Annotated[str | None, typer.Option(metavar="TIME", help=IDLE_AFTER_HELP)] = None,
+    guests: Annotated[str | None, typer.Option(metavar="yield|freeze|leave", help=GUESTS_HELP)] = None,
 ) -> None:
     """Start this machine's node; the first one founds a grid."""
 
@@ -103,10 +192,13 @@ def up(
         from xtreemos.node import start
         from xtreemos.node.config import load_node
         from xtreemos.node.files.space import Gives, takes_back
+        from xtreemos.node.lending import terms
         from xtreemos.vo.founding import has_grid_keys
 
         context.need_root()
-        paths, given = context.node_paths(), given_address(address)
+        paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
+        shares, cards, lent_bytes = vo_shares(share), gpu_choice(gpus), lent_memory_bytes(memory)
+        new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
         if start.is_node(paths):
             _settle_address(paths, given)
         else:
@@ -115,16 +207,26 @@ def up(
         if core and not has_grid_keys(paths.private):
             raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
-        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage))
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage), factor, image_cache_bytes(images), lent_bytes)
         if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
             print(f"xos: this machine is not in VO {gives.storage_vo}: that holds when it joins", file=sys.stderr)
         if ended := takes_back(load_node(paths), gives):
             asyncio.run(_tell_files_here(ended, "it gives space again"))
         start.set_files(paths, gives)
+        if cards is not None:
+            start.set_gpus(paths, cards)
+        if shares:
+            _set_shares(paths, shares)
+        if new_terms:
+            print(terms.change(paths, new_terms).text())
         for full in full_disks(paths):
             print(f"xos: {line(full)}", file=sys.stderr)
         status = start.up(paths, restart=restart)
         print(f"node {status['node']} is up ({status['address']})")
+        if new_terms and "lending" not in status:
+            raise UsageError("the running node is of an earlier version, and ignores when it is lent", "type: xos up --restart")
+        if new_terms:
+            _print_lending(status["lending"] | {"terms": ""})
 
     context.guarded(work)
 
@@ -148,7 +250,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     if as_json:
         print(json.dumps(found, indent=1))
         return
-    is_closed = found.get("paused") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
+    lending = found.get("lending", {})  # an older xosd does not tell
+    is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
     free = 0 if is_closed else found["free"]
     print(
         f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
@@ -158,7 +261,8 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     for row in found["vos"]:
         if row.get("out"):  # which is told above; an older xosd does not
             continue
-        print(f"VO {row['vo']}: {_fabric(row)}{'; manages its jobs' if row.get('manager') else ''}")
+        share = f"; share {row['share']:g}" if row.get("share", 1) != 1 else ""
+        print(f"VO {row['vo']}: {_fabric(row)}{'; manages its jobs' if row.get('manager') else ''}{share}")
         for said in _ways(row):
             print(f"VO {row['vo']}: {said}")
     for row in found["unserved"]:
@@ -171,12 +275,19 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print("the grid grows to three core nodes: log-ins and submissions wait meanwhile, programs run on")
     if found.get("paused"):
         print("this machine is paused: it takes no jobs until you say `xos pause --end`")
+    _print_lending(lending)
     if found.get("tmp"):
         print(f"programs have memory as /tmp here, 2 GB each, counted as their own: {found['tmp']}")
     if stopped := [name for name in found.get("stopped", ()) if name not in found.get("failed", ())]:
         print(f"not running: {', '.join(stopped)} (`xos up` starts it)")
     if not any(found.get(which) for which in ("vos", "unserved", "opening")):
         print("in no VO yet: xos vo create NAME --admin USER, or xos join TOKEN")
+
+
+def _print_lending(lending: Mapping[str, str]) -> None:
+    now = f"it takes no jobs now: it {lending['withheld']}" if lending.get("withheld") else ""
+    for said in filter(None, (lending.get("terms"), now, lending.get("trouble"))):
+        print(said)
 
 
 def _ways(row: Mapping[str, Any]) -> list[str]:
@@ -211,6 +322,7 @@ def join(
     disk: Annotated[list[Path] | None, typer.Option(metavar="DIR", help=DISK_HELP)] = None,
     files: Annotated[str | None, typer.Option(metavar="grid|local", help=FILES_HELP)] = None,
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
+    overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
 ) -> None:
     """Make this machine a resource of a VO. You, its owner, keep the last word on what guests may do."""
 
@@ -224,7 +336,7 @@ def join(
         chosen = name or host_name()
         if not yes:
             _ask_owner(chosen)
-        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage))
+        gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage), overbook=overbook_factor(overbook))
         given = given_address(address)
         if start.is_node(context.node_paths()):
             _settle_address(context.node_paths(), given)
@@ -240,13 +352,33 @@ def leave(
     vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="Not needed if the machine is in one VO only.")] = None,
     drain: Annotated[bool, typer.Option("--drain", help="Move the files and jobs here to other machines, take no new jobs, and wait for those that cannot move.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Leave without being asked, though files have data here.")] = False,
+    purge: Annotated[bool, typer.Option("--purge", help="Also remove the VO's processes, files, keys and accounts from this machine, or those of a VO that it has left before. Refused while files have data here.")] = False,
+    discard_data: Annotated[bool, typer.Option("--discard-data", help="With --purge: delete the data here, even if it is a file's only replica.")] = False,
 ) -> None:
     """Take this machine out of a VO; its running jobs end. If files have data here, it says of how many, and asks."""
     context.guarded(context.need_root)
+    if purge or discard_data:
+        context.guarded(lambda: _purge(vo or context.vo_option() or _only_vo(), purge=purge, drain=drain, yes=yes, discard=discard_data))
+        return
     chosen, at_stake = context.run(_look_at_leaving(vo or context.vo_option(), drain=drain))
     if at_stake and not yes:
         context.guarded(lambda: _ask("Leave all the same?", "leave"))
     context.run(_leave(chosen, drain))
+
+
+def _purge(vo: str, *, purge: bool, drain: bool, yes: bool, discard: bool) -> None:
+    from xtreemos.cli.purge import leave_and_purge
+    from xtreemos.node.config import load_node
+
+    def prepare() -> None:
+        if not yes:
+            _ask(f"Remove everything of VO {vo} from this machine{', also the only replicas of files' if discard else ''}?", "purge")
+        if vo in load_node(context.node_paths()).vos:
+            context.run(_look_at_leaving(vo, drain=drain, counts=False))
+
+    if not purge:
+        raise UsageError("--discard-data goes with --purge", "without --purge, the data stays on this machine")
+    leave_and_purge(vo, discard=discard, prepare=prepare, leave=lambda: context.run(_leave(vo, drain)))
 
 
 def _only_vo() -> str:
@@ -280,7 +412,7 @@ async def _tell_files_here(vos: Iterable[str], until: str) -> bool:
     return told
 
 
-async def _look_at_leaving(vo: str | None, *, drain: bool = False) -> tuple[str, bool]:
+async def _look_at_leaving(vo: str | None, *, drain: bool = False, counts: bool = True) -> tuple[str, bool]:
     """Return the VO that is to be left, and whether the owner must be asked once more. With `drain` jobs and files move away first."""
     from xtreemos.cli import fs_drain, owner
     from xtreemos.node.config import carries, load_node
@@ -296,7 +428,7 @@ async def _look_at_leaving(vo: str | None, *, drain: bool = False) -> tuple[str,
         await owner.move_away(vo)
     if drain and (context.node_paths().run / "fs" / vo).is_dir():
         await fs_drain.before_leaving(vo)
-    return vo, await _tell_files_here([vo], "it is back")
+    return vo, counts and await _tell_files_here([vo], "it is back")
 
 
 async def _leave(vo: str, drain: bool) -> None:

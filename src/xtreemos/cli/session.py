@@ -3,40 +3,70 @@
 from __future__ import annotations
 
 import sys
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
 from xtreemos.aem.agent.login.default import default_vo
 from xtreemos.cli import context
-from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, XosError
+from xtreemos.cli.vo_end_dates import remind
+from xtreemos.cli.vo_login import with_code
+from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, UsageError, XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.names import split_user_at_vo
 
 
 def login(
-    who: Annotated[str, typer.Argument(metavar="USER@VO", help="Your user name and the VO, such as alice@demo.")],
+    who: Annotated[
+        str,
+        typer.Argument(
+            metavar="USER@VO", help="Such as alice@demo. The VO's name or link alone logs in with your institute's account."
+        ),
+    ],
     password_stdin: Annotated[
-        bool, typer.Option("--password-stdin", help="Read the password from standard input, for scripts.")
+        bool, typer.Option("--password-stdin", help="Read the password or a robot's token from standard input, for scripts.")
     ] = False,
+    provider: Annotated[str, typer.Option(metavar="NAME", help="The identity provider, if the VO has several.")] = "",
+    browser: Annotated[bool, typer.Option("--browser", help="Open this machine's browser instead of showing a code.")] = False,
+    home: Annotated[str, typer.Option("--from", metavar="VO", help="Log in by your session in this other VO.")] = "",
+    link: Annotated[bool, typer.Option("--link", help="Replace your password by your institute's account, or by your membership in the --from VO.")] = False,
 ) -> None:
     """Log in to a VO, once: from then on programs run in it without asking again. Logging in again prolongs the session."""
 
     def work() -> None:
         from xtreemos.aem.agent.login import launcher
+        from xtreemos.cli import login_provider
         from xtreemos.vo.grid import load_grid
 
-        user, vo = split_user_at_vo(who)
-        load_grid(context.grid_dir()).entry(vo)
-        password = context.read_password(password_stdin, f"Password of {user}@{vo}")
-        answer = launcher.login(context.grid_dir(), vo, user, password)
+        if home and (provider or browser):
+            raise UsageError("--from does not go with --provider or --browser", "choose one way of logging in")
+        if "@" in who or link or password_stdin:
+            user, vo = split_user_at_vo(who)
+            if (provider or browser or home) and not link:
+                raise UsageError("--provider, --browser and --from go with no user name", f"type: xos login {vo} ...")
+        else:
+            user, vo = "", login_provider.known_vo(who)
+        grid = load_grid(context.grid_dir())
+        entry = grid.entry(vo)
+
+        def attempt(secret: str) -> dict[str, Any]:
+            name = user
+            if home:
+                name, secret = login_provider.get_ticket_from(entry, grid.entry(home), user=user, password=secret)
+            elif link or not user:
+                name, secret = login_provider.get_ticket(entry, provider, browser=browser, user=user, password=secret)
+            return {**launcher.login(context.grid_dir(), vo, name, secret), "user": name}
+
+        password = context.read_password(password_stdin, f"Password of {user}@{vo}") if user else ""
+        answer = with_code(attempt, password, stdin=password_stdin)
         still = "still " if answer.get("prolonged") else ""
-        print(f"{still}logged in as {user}@{vo}; the session renews itself until {moment(answer['ends_at'])}")
+        print(f"{still}logged in as {answer['user']}@{vo}; the session renews itself until {moment(answer['ends_at'])}")
         if others := answer.get("others"):
             print(f"commands go to VO {vo} from now on; to {others[0]} with --vo {others[0]}, or for good: xos vo default {others[0]}")
         if problem := answer.get("home_problem"):
             print(f"xos: your home is not mounted on this machine: {problem}", file=sys.stderr)
+        remind(vo)
 
     context.guarded(work)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import json
 import sys
 from argparse import ArgumentTypeError
@@ -10,10 +9,24 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.aem.agent.login.default import default_vo, logged_in, set_default
+from xtreemos.aem.agent.login.default import default_vo, set_default
 from xtreemos.aem.manager.model import GONE_S
 from xtreemos.aem.options import duration_s
-from xtreemos.cli import context, vo_quota, vo_share
+from xtreemos.cli import (
+    context,
+    vo_applications,
+    vo_audit,
+    vo_budget,
+    vo_end_dates,
+    vo_ending,
+    vo_image,
+    vo_login,
+    vo_members,
+    vo_policy,
+    vo_quota,
+    vo_share,
+    vo_temporary,
+)
 from xtreemos.errors import NotFound, NotLoggedIn, UsageError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.paths import agent_dir
@@ -22,8 +35,18 @@ from xtreemos.names import check_user, check_vo
 app = typer.Typer(help="Found a VO, invite its people and machines, look after it.", no_args_is_help=True)
 resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
 app.add_typer(resource, name="resource")
+app.add_typer(vo_members.app)
+app.add_typer(vo_end_dates.app)
+app.add_typer(vo_ending.app)
+app.add_typer(vo_applications.app)
+app.add_typer(vo_audit.app)
+app.add_typer(vo_image.app)
+app.add_typer(vo_login.app)
+app.add_typer(vo_policy.app, name="policy")
+app.add_typer(vo_budget.app)
 app.add_typer(vo_quota.app)
 app.add_typer(vo_share.app)
+app.add_typer(vo_temporary.app)
 
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Vo = Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")]
@@ -43,13 +66,6 @@ def _node_line(row: dict[str, Any]) -> str:
     return f"{row['node']:<20} {'core' if row['core'] else 'resource':<10} {' '.join(row['addresses'])}{attested}"
 
 
-def _need_log_in(vo: str) -> None:
-    """Refuse a VO without a session here: its name may be mistyped."""
-    there = logged_in(agent_dir())
-    if there and vo not in there:
-        raise NotLoggedIn(f"you are not logged in to VO {vo[:64]}, but to {', '.join(there)}", f"log in first: xos login USER@{vo[:64]}")
-
-
 def _print(answer: Any, as_json: bool, text: str) -> None:
     print(json.dumps(answer, indent=1, default=str) if as_json else text)
 
@@ -57,20 +73,35 @@ def _print(answer: Any, as_json: bool, text: str) -> None:
 @app.command()
 def create(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The name of the new VO.")],
-    admin: Annotated[str, typer.Option(metavar="USER", help="Name of its first administrator.")],
+    admin: Annotated[str | None, typer.Option(metavar="USER", help="Name of its first administrator.")] = None,
     as_json: Json = False,
     site: Site = None,
     owner: Owner = None,
     label: Labels = None,
+    job: vo_temporary.For = None,
+    member: vo_temporary.Members = None,
+    on: vo_temporary.On = None,
+    isolated: vo_temporary.Isolated = False,
+    rules: vo_temporary.RulesFile = None,
+    vo: Vo = None,
 ) -> None:
-    """Found a VO on this grid (root of the founding node); prints the administrator's invitation. Site, owner and labels are this machine's."""
+    """Found a VO on this grid (root of the founding node); prints the administrator's invitation. Site, owner and labels are this machine's. With --for, create a temporary VO."""
 
     def check() -> None:
+        if job is not None:
+            if admin is not None or _given(site, owner, label):
+                raise UsageError("a temporary VO has no --admin, --site, --owner or --label", "choose its nodes with --on")
+            return
+        if admin is None or member or on or isolated or rules or vo:
+            raise UsageError("a VO needs --admin USER; --member, --on, --isolated, --rules and --vo need --for JOB")
         context.need_root()
         check_vo(name)
         check_user(admin)
 
     context.guarded(check)
+    if job is not None:
+        vo_temporary.create(name, job, members=member or [], on=on or [], isolated=isolated, rules=rules, vo=vo, as_json=as_json)
+        return
     answer = context.run(context.admin_call("vo.create", {"vo": name, "admin": admin, "attested": _given(site, owner, label)}))
     _print(
         answer,
@@ -124,7 +155,7 @@ def default_(vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="One 
     def work() -> None:
         directory = agent_dir()
         if vo is not None:
-            _need_log_in(vo)
+            vo_members.need_log_in(vo)
             set_default(directory, vo)
         if (found := default_vo(directory)) is None:
             raise NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO")
@@ -136,7 +167,7 @@ def default_(vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="One 
 @app.command()
 def show(as_json: Json = False, vo: Vo = None) -> None:
     """Show your VO: its members and machines."""
-    answer = {**_cda("members", {}, vo), **_cda("node_list", {}, vo)}
+    answer = {"members": context.run(vo_members.fetch(vo)), **_cda("node_list", {}, vo)}
     rows = [f"{row['user']:<20} {row['state']:<10} {','.join(row['roles'])}" for row in answer["members"]]
     rows += map(_node_line, answer["nodes"])
     _print(answer, as_json, "\n".join(rows))
@@ -144,9 +175,7 @@ def show(as_json: Json = False, vo: Vo = None) -> None:
 
 def _cda(method: str, params: dict[str, Any], vo: str | None) -> Any:
     """Ask a core node of a VO as its member; `vo` None: of the default one."""
-    if vo is not None:
-        context.guarded(functools.partial(_need_log_in, vo))
-    return context.run(context.agent_call("cda", {"method": method, "params": params}, vo=vo))
+    return context.run(vo_members.ask(method, params, vo))
 
 
 @app.command()
@@ -157,10 +186,15 @@ def invite(
         bool, typer.Option("--again", help="A new token for somebody invited already, or who forgot the password.")
     ] = False,
     as_json: Json = False,
+    until: Annotated[str | None, typer.Option(metavar="WHEN", help="When the membership ends: YYYY-MM-DD, or 180d from now.")] = None,
 ) -> None:
     """Invite a person (administrators); prints a one-time token to hand over."""
     user, _at, vo = who.partition("@")
+    if until is not None:
+        context.guarded(lambda: vo_end_dates.parse_end(until))
     made = _cda("invite", {"user": user, "roles": sorted({"member", *(role or [])}), "again": again}, vo or None)
+    if until is not None:  # the token is shown only if this succeeds
+        _cda("set_end_date", {"user": user, "until": vo_end_dates.parse_end(until)}, vo or None)
     answer = {"invite": made["token"], "user": made["user"], "expires_at": made["expires_at"]}
     head = f"{user} joins by:"
     if made.get("active"):  # a core node of an earlier version does not tell
@@ -206,15 +240,9 @@ def password(
 
 
 @app.command()
-def members(as_json: Json = False, vo: Vo = None) -> None:
-    """List the members of your VO."""
-    rows = _cda("members", {}, vo)["members"]
-    _print(rows, as_json, "\n".join(f"{row['user']:<20} {row['state']:<10} {','.join(row['roles'])}" for row in rows))
-
-
-@app.command()
 def suspend(user: Annotated[str, typer.Argument(metavar="USER", help="The member to suspend.")], vo: Vo = None) -> None:
     """Stop a member at once: sessions end, running programs too (administrators)."""
+    user, vo = vo_members.member_of(user, vo)
     _cda("suspend", {"user": user}, vo)
     print(f"{user} is suspended; back again: xos vo restore {user}")
 
@@ -222,6 +250,7 @@ def suspend(user: Annotated[str, typer.Argument(metavar="USER", help="The member
 @app.command()
 def restore(user: Annotated[str, typer.Argument(metavar="USER", help="The suspended member.")], vo: Vo = None) -> None:
     """Let a suspended member log in again (administrators)."""
+    user, vo = vo_members.member_of(user, vo)
     _cda("restore", {"user": user}, vo)
     print(f"{user} may log in again")
 
@@ -229,6 +258,7 @@ def restore(user: Annotated[str, typer.Argument(metavar="USER", help="The suspen
 @app.command()
 def remove(user: Annotated[str, typer.Argument(metavar="USER", help="The member to remove.")], vo: Vo = None) -> None:
     """End a membership for good (administrators)."""
+    user, vo = vo_members.member_of(user, vo)
     _cda("remove", {"user": user}, vo)
     print(f"{user} is no longer a member")
 
@@ -239,9 +269,12 @@ def role(
     roles: Annotated[list[str], typer.Argument(metavar="ROLE...", help="All roles the member has from now on: member, admin.")],
     vo: Vo = None,
 ) -> None:
-    """Set the roles of a member (administrators)."""
+    """Set the roles of a member (administrators). Taking a role away ends the member's sessions and jobs."""
+    user, vo = vo_members.member_of(user, vo)
     answer = _cda("set_roles", {"user": user, "roles": roles}, vo)
     print(f"{user} has the roles {', '.join(answer['roles'])}")
+    if answer.get("ended"):
+        print(f"xos: the sessions and jobs of {user} have ended, because they carried the earlier roles", file=sys.stderr)
 
 
 @app.command()
@@ -252,12 +285,13 @@ def group(
     vo: Vo = None,
 ) -> None:
     """Show or set (administrators) the groups of a member: owners of machines may ask for them in their policies."""
+    user, vo = vo_members.member_of(user, vo)
     if groups and none:
         context.fail(UsageError("--none goes with no group", "say the groups, or --none"))
     if groups or none:
         found = _cda("set_groups", {"user": user, "groups": groups or []}, vo)["groups"]
     else:
-        rows = {row["user"]: row["groups"] for row in _cda("members", {}, vo)["members"]}
+        rows = {row["user"]: row["groups"] for row in context.run(vo_members.fetch(vo, match=user))}
         if user not in rows:
             context.fail(NotFound(f"the VO has no user {user[:64]}", "see `xos vo members`"))
         found = rows[user]
@@ -271,42 +305,6 @@ def revoke(
     """End one session and the detached jobs it has submitted: your own, or as administrator anybody's."""
     answer = _cda("revoke_session", {"sid": sid}, vo)
     print(f"session {answer['sid']} of {answer['user']} is void, and with it the detached jobs that it has submitted")
-
-
-@app.command()
-def sessions(as_json: Json = False, vo: Vo = None) -> None:
-    """List your sessions in the VO."""
-    rows = _cda("sessions", {}, vo)["sessions"]
-    _print(rows, as_json, "\n".join(f"{row['sid']}  {','.join(row['roles'])}" for row in rows))
-
-
-@app.command()
-def audit(
-    name: Annotated[str, typer.Argument(metavar="VO", help="The VO whose audit log is shown.")],
-    lines: Annotated[int, typer.Option("-n", min=1, help="How many of the last decisions.")] = 20,
-    who: Annotated[str, typer.Option(metavar="TEXT", help="Only what these asked for, for example alice.")] = "",
-    what: Annotated[str, typer.Option(metavar="TEXT", help="Only decisions of this kind, for example program, cda or cda.suspend.")] = "",
-    verify: Annotated[
-        bool, typer.Option("--verify", help="Compare with what the VO noted of it: was the end cut off, or the file exchanged?")
-    ] = False,
-    as_json: Json = False,
-) -> None:
-    """Show and check this node's audit of a VO: who asked for what, which programs it took or refused (root of the node)."""
-    context.guarded(context.need_root)
-    noted = context.run(context.admin_call("audit.noted", {"vo": name})) if verify else None
-
-    def work() -> None:
-        from xtreemos.node.vo import audit as vo_audit
-
-        if verify:
-            said = vo_audit.check_noted(vo_audit.audit_path(context.node_paths(), check_vo(name)), noted)
-            _print({"said": said, "noted": noted}, as_json, said)
-            return
-        count, rows = vo_audit.audit_lines(context.node_paths(), check_vo(name), lines, who=who, what=what)
-        text = "".join(f"{vo_audit.audit_text(row)}\n" for row in rows)
-        _print(rows, as_json, f"{text}{count} decisions, the chain is whole as far as it goes (see --verify)")
-
-    context.guarded(work)
 
 
 @app.command()
@@ -397,7 +395,7 @@ def standing_on(
     if where is not None and (clear or not where.strip()):
         context.fail(UsageError("give either a query or --clear", "for example: xos vo standing-on 'site==s1'"))
     answer = _cda("set_standing_on", {"where": where or ""}, vo) if clear or where else _cda("standing_on", {}, vo)
-    _print(answer, as_json, f"your jobs run only on nodes with: {answer['where']}" if answer["where"] else "you have no standing --on")
+    _print({"where": answer["where"]}, as_json, f"your jobs run only on nodes with: {answer['where']}" if answer["where"] else "you have no standing --on")
     if answer["where"] and not _allows_any(answer["where"], _cda("node_list", {}, vo)["nodes"]):
         print("xos: no machine of the VO matches it, so none of your jobs can start; see `xos vo resource list`", file=sys.stderr)
 
@@ -424,55 +422,18 @@ def catalogue(
     """Show or set which programs of the VO's grid shells run in the grid."""
 
     def work() -> None:
-        from xtreemos.aem.shell.catalogue import parse
+        from xtreemos.aem.shell.catalogue import parse_of_vo
         from xtreemos.foundation import documents
 
         if file is None:
             text = _cda("settings", {}, vo).get("catalogue", "")
         else:
             data, name = documents.read_argument(file)
-            parse(text := documents.plain_spaces(documents.text_of(data, name, comment="#")), name)
+            parse_of_vo(text := documents.plain_spaces(documents.text_of(data, name, comment="#")), name)
             _cda("set_settings", {"catalogue": text}, vo)
         _print({"catalogue": text}, as_json, text.rstrip() or "the VO has no catalogue of its own")
 
     context.guarded(work)
-
-
-@app.command()
-def policy(
-    file: Annotated[
-        str | None,
-        typer.Option("--set", metavar="FILE", help="Cedar policies that replace all rules (administrators); an empty file ends them."),
-    ] = None,
-    as_json: Json = False,
-    vo: Vo = None,
-) -> None:
-    """Show or set the rules of your VO: who may run what, and make volumes, on all its machines."""
-
-    def work() -> None:
-        answer = _cda("rules", {}, vo) if file is None else _cda("set_rules", {"text": _new_rules(file)}, vo)
-        _print(answer, as_json, answer["text"].rstrip() or "the VO has no rules: everything is permitted that owners of machines permit")
-        if answer["text"] and file is None:
-            from xtreemos.vo.policy import load_vo
-
-            for line in load_vo(answer["text"]).unmatched:
-                print(f"xos: {line}", file=sys.stderr)
-
-    context.guarded(work)
-
-
-def _new_rules(file: str) -> str:
-    """Return the rules in a file. They are checked here too, so that an error names the file, and because earlier core nodes check less."""
-    from xtreemos.foundation import documents
-    from xtreemos.vo import policy as rules
-    from xtreemos.vo.errors import BadPolicy
-
-    data, name = documents.read_argument(file, bytes_max=rules.FILE_BYTES_MAX)
-    try:
-        rules.check_new(text := rules.text_of(data, name))
-    except BadPolicy as error:
-        raise BadPolicy(documents.unusable(name, error), error.hint) from error
-    return text
 
 
 @resource.command("invite")

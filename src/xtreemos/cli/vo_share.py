@@ -11,6 +11,7 @@ from xtreemos.aem.scheduling.fairshare import share_of
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
+from xtreemos.cli.vo_members import member_of
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.names import SHARES
 
@@ -27,6 +28,7 @@ def share(
     vo: Vo = None,
 ) -> None:
     """Show or set the shares of the grid that members and groups get while detached jobs wait. A group's members divide its share."""
+    who, vo = member_of(who, vo)
 
     async def ask(method: str, params: dict[str, Any]) -> Any:
         return await context.agent_call("cda", {"method": method, "params": params}, vo=vo)

@@ -55,6 +55,28 @@ def look(folder: Path, *, count: bool = False) -> Room:
     return Room(status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize, stored)
 
 
+def shortage(storage: Mapping[str, tuple[int, int]], needed: int, most: int, folder: Path) -> tuple[str, str]:
+    """Return the message and the hint for a new VO that cannot reserve `needed` bytes.
+
+    Args:
+        storage: by core node, the bytes that its server has reserved, and those that it may store.
+        needed: the least that a VO reserves on each core node.
+        most: no server stores more, whatever its disk.
+        folder: where the servers store.
+    """
+    short = {node: row for node, row in storage.items() if row[1] - row[0] < needed} or storage
+    taken = ", ".join(f"on {node} {reserved >> 20} of {limit >> 20} MB" for node, (reserved, limit) in sorted(short.items()))
+    message = (
+        f"a VO needs {needed >> 20} MB of the fabric's storage on each core node, but other VOs have reserved {taken or 'all'}"
+    )
+    wanted = max((reserved for reserved, _limit in short.values()), default=0) + needed
+    if wanted > most:
+        return message, "a grid has no room for more VOs: found another grid"
+    where = f"on {' and '.join(sorted(short)) or 'each core node'}, one at a time"
+    free = f"have {(wanted + RESERVE_BYTES) >> 20} MB free on the disk of {folder}"
+    return message, f"{where}: {free}, then type `xos down` and `xos up`, which ends its jobs; then repeat this command"
+
+
 def is_stuck(ailment: str) -> bool:
     """Tell from what a server says of its own health (`SystemAccount.health`) whether only a new start lets it store again."""
     return "write error" in ailment or "not enabled" in ailment

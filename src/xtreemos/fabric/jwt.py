@@ -192,6 +192,11 @@ def mint_operator(operator: KeyPair, *, name: str, system_account: str, now: int
     return sign_claims(_base(operator.public, name, now, 0, nats), operator)
 
 
+def mint_deletion(signer: KeyPair, accounts: Sequence[str], *, now: int) -> str:
+    """Make the operator's order to delete accounts. The servers take it only if it is self-signed."""
+    return sign_claims(_base(signer.public, "", now, 0, {"type": "generic", "accounts": list(accounts)}), signer)
+
+
 def mint_account(
     signer: KeyPair,
     *,

@@ -245,6 +245,12 @@ class Bucket:
     async def keys(self, pattern: str = ">") -> list[str]:
         return [entry.key for entry in await self.entries(pattern)]
 
+    async def next_after(self, pattern: str, revision: int) -> Entry | Deleted | None:
+        """Return the oldest change of a matching key that is newer than `revision`, as the leader knows it; None if there is none."""
+        check_pattern(pattern)
+        message = await streams.read_next(self._fabric, self._stream, self._prefix + pattern, revision + 1)
+        return None if message is None else self._event(message)
+
     def watch(self, pattern: str = ">") -> AsyncGenerator[WatchEvent, None]:
         check_pattern(pattern)
         return self._watch_published(pattern) if self._follow else self._watch_feed(pattern)

@@ -25,7 +25,10 @@ from xtreemos.foundation.paths import NATS_PORT, ROUTE_PORT
 VERSION_MIN = (2, 15, 0)
 """Older ones may lose acknowledged writes in a power cut: they rewrite a block without regard to `sync_interval: always` (nats-server #8475)."""
 PAYLOAD_BYTES_MAX = 1 << 20
+DISK_BYTES_MAX = 32 << 30
 STREAM_BYTES_MAX = 1 << 30  # no stream sets aside more
+SPARE_BYTES = STREAM_BYTES_MAX - (1 << 20)
+"""For the smaller streams of a cluster. It is no multiple of a stream's size, so a stream that fits leaves room for smaller ones."""
 SLACK_US = 5000
 """How late the kernel may fire the server's timers. At each of some sixty wake-ups a second of an idle cluster, Go's scheduler sleeps and looks
 several times for 20 us; so it looks once. Measured: idle CPU -40 %, CPU per write -30 %, answers as fast as before (20 ms is too long)."""
@@ -65,7 +68,7 @@ class ServerConfig:
     """On which address it listens, if that is not `host`."""
     log_file: Path | None = None
     memory_bytes_max: int = 256 << 20
-    disk_bytes_max: int = 32 << 30
+    disk_bytes_max: int = DISK_BYTES_MAX
     """What it stores at most; less if the disk has less."""
     connections_max: int = 20_000
 
@@ -132,7 +135,7 @@ def config_text(config: ServerConfig) -> str:
         "logtime_utc: true",
         f"operator: {_quoted(config.operator_jwt)}",
         f"system_account: {_quoted(config.system_account)}",
-        f'resolver: {{ type: full, dir: {_quoted(config.jwt_dir)}, allow_delete: true, interval: "30s", timeout: "2s" }}',
+        f'resolver: {{ type: full, dir: {_quoted(config.jwt_dir)}, allow_delete: true, hard_delete: true, interval: "30s", timeout: "2s" }}',
     ]
     if not config.relays:
         lines += [
@@ -187,8 +190,8 @@ def store_bytes_max(config: ServerConfig) -> int:
     tokens = [_claims(path.read_text()) for path in config.jwt_dir.glob("*.jwt")]
     limits = [int((claims.nats.get("limits") or {}).get("disk_storage", 0)) for claims in tokens if claims is not None]
     promised = sum(limit for limit in limits if limit > 0)
-    if config.clustered:  # and to one VO that may come
-        promised = max(promised, STREAM_BYTES_MAX * (1 + sum(limit != 0 for limit in limits)))
+    if config.clustered:  # and to one VO that may come; a server that joins has not yet received the account of its VO
+        promised = max(promised, STREAM_BYTES_MAX * (1 + max(1, sum(limit != 0 for limit in limits))) + SPARE_BYTES)
     return min(config.disk_bytes_max, max(promised, diskroom.look(config.store_dir, count=True).bytes_max(config.disk_bytes_max)))
 
 

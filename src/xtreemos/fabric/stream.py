@@ -44,6 +44,7 @@ TRY_AGAIN = frozenset({10004, 10005, 10008, 10009, 10023, 10039, 10041, 10076, 1
 WRONG_SEQUENCE = frozenset({10071, 10164})
 NOT_FOUND = frozenset({10037, 10059, 10014})
 NO_STORAGE = 10047
+NO_PEERS = 10005
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +96,8 @@ async def api(fabric: Fabric, name: str, body: Mapping[str, Any] | None = None, 
             if error is None:
                 return dict(answer)
             failure: ApiError | Unreachable = _api_error(error)
+            if name.startswith("STREAM.CREATE.") and _lacks_storage(error):
+                raise ApiError("a server has no storage left to reserve", err_code=NO_STORAGE, status=int(error.get("code", 0)))
             if isinstance(failure, ApiError) and failure.err_code not in TRY_AGAIN:
                 raise failure
         except Unreachable as cause:
@@ -109,6 +112,11 @@ async def api(fabric: Fabric, name: str, body: Mapping[str, Any] | None = None, 
             )
         await asyncio.sleep(wait_s * random.uniform(0.5, 1.5))
         wait_s = min(1.0, wait_s * 2)
+
+
+def _lacks_storage(error: Mapping[str, Any]) -> bool:
+    """Tell whether a cluster has no room for a stream. It says so only in words, under the number for servers that are not up yet."""
+    return error.get("err_code") == NO_PEERS and "insufficient storage" in str(error.get("description"))
 
 
 def _api_error(error: Mapping[str, Any]) -> ApiError:

@@ -111,6 +111,14 @@ class SystemAccount:
         verify_account(token, operator=self._operator, now=time.time())
         await self._order("$SYS.REQ.CLAIMS.UPDATE", token, copies, timeout_s)
 
+    async def delete_accounts(self, order: str) -> None:
+        """Have the running servers forget the accounts in a `jwt.mint_deletion`, and disconnect their clients. Their streams stay."""
+        await self._order("$SYS.REQ.CLAIMS.DELETE", order, 1, 10)
+
+    async def purge_streams(self, account: str) -> None:
+        """Delete all streams of an account, also of a deleted one."""
+        await api(self._fabric, f"ACCOUNT.PURGE.{account}")
+
     async def _order(self, subject: str, token: str, copies: int, timeout_s: float) -> None:
         deadline_s = time.monotonic() + timeout_s
         while True:

@@ -7,7 +7,6 @@ membership: a *lookup* of a name must never make an account (else guessing names
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import sqlite3
@@ -15,6 +14,8 @@ from collections.abc import Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
+
+import msgspec
 
 from xtreemos import names
 from xtreemos.errors import XosError
@@ -29,7 +30,7 @@ SCHEMA = """
 CREATE TABLE IF NOT EXISTS account (
     uid  INTEGER PRIMARY KEY,  -- also the gid; rows are never deleted, so max(uid) + 1 is always fresh
     user TEXT NOT NULL,        -- name in the VO
-    vo   TEXT NOT NULL,
+    vo   TEXT NOT NULL,        -- '': the VO was purged from this machine, and `user` is the uid
     UNIQUE (user, vo)
 ) STRICT;
 CREATE TABLE IF NOT EXISTS team (
@@ -39,6 +40,7 @@ CREATE TABLE IF NOT EXISTS team (
     UNIQUE (name, vo)
 ) STRICT;
 """
+_NEW_ACCOUNT = "INSERT INTO account (uid, user, vo) VALUES (?, ?, ?)"
 
 
 class NameTaken(XosError):
@@ -105,7 +107,7 @@ class Accounts:
         names.check_user(user)
         names.check_vo(vo)
         found = self.find(user, vo)
-        return self._enter("INSERT INTO account (uid, user, vo) VALUES (?, ?, ?)", user, vo) if found is None else found
+        return self._enter(_NEW_ACCOUNT, user, vo) if found is None else found
 
     def gid_for(self, group: str, vo: str) -> int:
         """Return the gid of a group of a VO, entering it the first time. The caller knows that it has members.
@@ -120,23 +122,34 @@ class Accounts:
         row = self._db.execute("SELECT gid FROM team WHERE name = ? AND vo = ?", (group, vo)).fetchone()
         return int(row[0]) if row else self._enter("INSERT INTO team (gid, name, vo) VALUES (?, ?, ?)", group, vo)
 
+    def enter_all(self, users: Iterable[str], vo: str) -> None:
+        """Give uids to many members in one transaction. Names that `uid_for` refuses with NameTaken are left out."""
+        if new := [names.check_user(user) for user in users if self.find(user, names.check_vo(vo)) is None]:
+            local_names, local_ids = local_accounts(*self._files)
+            self._insert(_NEW_ACCOUNT, [user for user in new if names.unix_name(user, vo) not in local_names], vo, local_ids)
+
     def _enter(self, insert: str, name: str, vo: str) -> int:
         local_names, local_ids = local_accounts(*self._files)
         if names.unix_name(name, vo) in local_names:
             raise NameTaken(f"this machine has a local account {names.unix_name(name, vo)}", "its owner must rename it")
+        return self._insert(insert, [name], vo, local_ids)[0]
+
+    def _insert(self, insert: str, new: list[str], vo: str, local_ids: set[int]) -> list[int]:
+        numbers = []
         self._db.execute("BEGIN IMMEDIATE")
         try:
-            number = self._next(local_ids)
-            self._db.execute(insert, (number, name, vo))
+            for name in new:
+                numbers.append(self._next(local_ids))
+                self._db.execute(insert, (numbers[-1], name, vo))
             self._db.execute("COMMIT")
         except BaseException:
             self._db.execute("ROLLBACK")
             raise
-        return number
+        return numbers
 
     def _next(self, local_ids: set[int]) -> int:
         (last,) = self._db.execute(
-            "SELECT max(number) FROM (SELECT uid AS number FROM account UNION ALL SELECT gid FROM team)"
+            "SELECT max(number) FROM (SELECT max(uid) AS number FROM account UNION ALL SELECT max(gid) FROM team)"
         ).fetchone()
         number = names.FIRST_GRID_UID if last is None else last + 1
         while number in local_ids:
@@ -166,6 +179,14 @@ class Accounts:
     def teams(self, vo: str) -> list[str]:
         """Names of all groups of a VO ever entered."""
         return [row[0] for row in self._db.execute("SELECT name FROM team WHERE vo = ?", (vo,))]
+
+    def retire(self, vo: str) -> None:
+        """Erase the names of a VO's users and groups. Their numbers stay taken, so a later VO of that name gets new ones."""
+        self._db.execute("PRAGMA secure_delete = ON")
+        self._db.execute("UPDATE team SET name = gid, vo = '' WHERE vo = ?", (vo,))
+        self._db.execute("UPDATE account SET user = uid, vo = '' WHERE vo = ?", (vo,))
+        self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+        self._uids.clear()
 
     def close(self) -> None:
         """Close the file."""
@@ -214,6 +235,6 @@ def write_snapshot(
     ]
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(6)}")
     groups = [{"group": team.name, "vo": team.vo, "gid": team.gid, "members": list(team.members)} for team in teams]
-    temporary.write_text(json.dumps({"users": users, "groups": groups}))
+    temporary.write_bytes(msgspec.json.encode({"users": users, "groups": groups}))
     os.chmod(temporary, 0o644)  # names and uids are public on the machine, as /etc/passwd is
     temporary.replace(path)

@@ -7,7 +7,7 @@ certificate, and `node` is the name that its certificate proves.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -91,19 +91,24 @@ def judge(asked: Query, facts: Mapping[str, Any]) -> bool:
     return named(asked) <= facts.keys() and asked.matches(facts)
 
 
+def may_match(asked: Query, facts: Mapping[str, Any]) -> bool:
+    """Judge like `judge`, but leave `programs` to the node, which does not list them in its facts."""
+    return named(asked) <= facts.keys() and _verdict(asked, facts, lambda name: name != "programs" or name in facts) is not False
+
+
 def allows(asked: Query, node: str, values: Attested) -> bool:
     """Tell whether a node's name and attested values leave a match possible, whatever its hints are or become."""
     facts = over({}, node, values)
-    return named(asked) <= facts.keys() and _verdict(asked, facts) is not False
+    return named(asked) <= facts.keys() and _verdict(asked, facts, (*NAMES, "node").__contains__) is not False
 
 
-def _verdict(part: Query, facts: Mapping[str, Any]) -> bool | None:
-    """Judge in three-valued logic: a comparison of a hint is None, unknown."""
+def _verdict(part: Query, facts: Mapping[str, Any], is_known: Callable[[str], bool]) -> bool | None:
+    """Judge in three-valued logic: a comparison of an attribute that is not known is None."""
     if isinstance(part, Test):
-        return part.matches(facts) if part.name in (*NAMES, "node") else None
+        return part.matches(facts) if is_known(part.name) else None
     if isinstance(part, Not):
-        inner = _verdict(part.part, facts)
+        inner = _verdict(part.part, facts, is_known)
         return None if inner is None else not inner
-    verdicts = [_verdict(one, facts) for one in part.parts]
+    verdicts = [_verdict(one, facts, is_known) for one in part.parts]
     deciding = not part.every
     return deciding if deciding in verdicts else None if None in verdicts else part.every

@@ -20,7 +20,10 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "runtimes": "words", "tags": "words", "load": "count", "memory_free": "bytes", "disk_free": "bytes", "users": "words", "reachable": "switch",
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
     "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "reservations": "words", "part_addresses": "word",
-    "file_scopes": "switch",
+    "file_scopes": "switch", "images": "switch", "software": "word",
+    "gpu_cards": "words", "gpus_busy": "words",
+    "temporary_vos": "switch", "isolation": "switch",
+    "programs": "words",
     "site": "word", "owner": "word", "labels": "words",
 }  # fmt: skip
 BARE_BYTES_MIN: Final = 1 << 20
@@ -81,7 +84,8 @@ def check_values(asked: Query) -> None:
 def what_there_is(asked: Query, nodes: Collection[Facts]) -> str:
     """Say what nodes have of the attributes that a query asks for, as `arch aarch64 or x86_64, cpus 2 to 8`."""
     names = dict.fromkeys(test.name for test in tests(asked))
-    return ", ".join(f"{name} {_summary([facts[name] for facts in nodes if name in facts], ATTRIBUTES.get(name))}" for name in names)
+    rows = (f"{name} {_summary([facts[name] for facts in nodes if name in facts], ATTRIBUTES.get(name))}" for name in names)
+    return ", ".join("other programs" if row == "programs none" else row for row in rows)
 
 
 def _summary(values: Collection[object], kind: Kind | None) -> str:

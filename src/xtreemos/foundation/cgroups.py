@@ -13,12 +13,21 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.errors import XosError
-from xtreemos.foundation.grouppaths import ACCOUNTS_GLOB, Account, cgroup_path, node_path, parse_path
+from xtreemos.foundation.grouppaths import (
+    ACCOUNTS_GLOB,
+    Account,
+    account_path,
+    cgroup_path,
+    node_path,
+    parse_account,
+    parse_path,
+    vo_of_group,
+)
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 
 V2_MOUNT = Path("/sys/fs/cgroup")
@@ -41,11 +50,12 @@ class CgroupError(XosError):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """What a job may use; None is no limit. `cpus` in cores (0.5 is half a core)."""
+    """What a job may use; None is no limit. `cpus` in cores (0.5 is half a core). `cores`: the numbers of those on which it runs."""
 
     cpus: float | None = None
     memory_bytes: int | None = None
     pids_max: int | None = None
+    cores: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +189,19 @@ class Cgroups:
         weight = CPU_WEIGHT_IN_CONTAINER if is_container else 1
         _write(folder / ("cpu.weight" if is_v2 else "cpu.shares"), str(weight if is_v2 else weight * 1024 // 100))
 
+    def weigh_vos(self, shares: Mapping[str, float]) -> None:
+        """Divide the jobs' processor time among the VOs that have a group, in the ratio of `shares`. The default share is 1."""
+        group = self.all_jobs
+        folder = group.folder("cpu")
+        if folder is None:
+            return
+        name, default = ("cpu.weight", 100) if folder == group.v2 else ("cpu.shares", 1024)
+        for child in folder.iterdir():
+            if (vo := vo_of_group(child.name)) is not None:
+                weight = str(round(default * shares.get(vo, 1.0)))
+                if _read(child / name).strip() != weight:
+                    _write(child / name, weight)
+
     def limit_all_memory(self, limit_bytes: int) -> None:
         """Limit the memory of all jobs together, if the machine has a memory controller. Jobs may still use swap."""
         if (file := self._memory_limit_file(self.all_jobs)) is not None:
@@ -233,6 +256,21 @@ class Cgroups:
             else:
                 _write(folder / "cpu.cfs_period_us", str(CPU_PERIOD_US))
                 _write(folder / "cpu.cfs_quota_us", str(quota))
+        if limits.cores:
+            self._limit_cores(group, limits.cores)
+
+    def _limit_cores(self, group: Group, cores: tuple[int, ...]) -> None:
+        """Give the job a cpuset, which it cannot leave as it can its affinity, if v2 has that controller.
+
+        crun enables all controllers from the root down, but too late for the first job. An inherited affinity is not enough: the move into
+        a new cpuset resets it before Linux 6.2, and recent versions of crun always do.
+        """
+        if "cpuset" not in _read(self._v2 / "cgroup.controllers").split():
+            return
+        for parent in reversed(group.v2.parents):
+            if parent.is_relative_to(self._v2):
+                _write(parent / "cgroup.subtree_control", "+cpuset")
+        _write(group.v2 / "cpuset.cpus", ",".join(map(str, cores)))
 
     def _limit_memory(self, group: Group, limit_bytes: int) -> None:
         folder = self._need(group, "memory")
@@ -259,6 +297,19 @@ class Cgroups:
         top = self.all_jobs.v2
         folders = (one for parent in (top, *top.glob(ACCOUNTS_GLOB)) for one in parent.iterdir() if one.is_dir())
         return [self._existing(path) for one in folders if parse_path(path := f"/{one.relative_to(self._v2)}")]
+
+    def each_account(self) -> dict[Account, Group]:
+        """Return the group of each user who has had a job in the nested layout since the boot."""
+        found = (parse_account(f"/{one.relative_to(self._v2)}") for one in self.all_jobs.v2.glob(ACCOUNTS_GLOB))
+        return {account: self._existing(account_path(self.tag, account)) for account in found if account}
+
+    def remove_other_vos(self, kept: Container[str]) -> None:
+        """Remove the groups of VOs that are not `kept`, with those of their users. Raises OSError if one still has processes."""
+        for mount in {self._v2, *self._v1.values()}:
+            for folder in list((mount / node_path(self.tag)[1:]).iterdir()):
+                if (vo := vo_of_group(folder.name)) is not None and vo not in kept:
+                    for group, _children, _files in os.walk(folder, topdown=False):
+                        os.rmdir(group)
 
     def stats(self, group: Group) -> Stats:
         """Read what the job uses; a job that is gone uses nothing more (zeros)."""

@@ -1,15 +1,32 @@
-"""The GPUs of this machine: how many there are, and the device files by which programs use them."""
+"""GPUs as values: a card, a job's request for cards, and the choice among free ones. Pure; `node/gpus` finds the cards.
+
+A node reports each card that its owner lends as one word of the fact CARDS, and the UUIDs of the booked ones in BUSY. A request is a
+count and a query in the language of `query`, which each single card must match.
+"""
 
 from __future__ import annotations
 
-import os
-import stat
+import functools
+import re
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from pathlib import Path
+from typing import Any, Final
 
-DEV = Path("/dev")
-_SHARED = ("nvidiactl", "nvidia-modeset", "nvidia-uvm*", "kfd")
-"""What programs need beside the GPUs themselves: NVIDIA's control files, AMD's queue."""
+from xtreemos.foundation import attributes, query
+from xtreemos.foundation.query import BadQuery
+
+CARDS: Final = "gpu_cards"
+BUSY: Final = "gpus_busy"
+CARDS_MAX: Final = 64
+GPUS_MAX: Final = 1024
+"""A larger request counts as this many, which no node has either."""
+QUERY_CHARS_MAX: Final = 300
+NAMES: Final = ("memory", "vendor", "model", "driver", "uuid")
+"""The attributes of a card."""
+NVIDIA: Final = "nvidia"
+_WORDS_MAX: Final = 8
+_REPORTED: Final = re.compile(r"(\S{1,80}) (\S{1,20}) (\d{1,9})M (\S{1,40}) (.{0,80})")
+_REQUEST: Final = re.compile(r"\s*(-?\d{1,9})\s*(?::(.*))?", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,24 +38,99 @@ class Device:
     minor: int
 
 
-def _cards(dev: Path) -> list[Path]:
-    return sorted(dev.glob("nvidia[0-9]*")) or sorted(dev.glob("dri/renderD*"))
+@dataclass(frozen=True, slots=True)
+class Card:
+    """One GPU. Only its node knows `files`, the names of its own device files below /dev, and whether it drives a display."""
+
+    uuid: str
+    vendor: str
+    memory_bytes: int
+    driver: str
+    model: str
+    files: tuple[str, ...] = ()
+    has_display: bool = False
+
+    def as_fact(self) -> str:
+        """Return the card as its node reports it."""
+        return f"{self.uuid} {self.vendor} {self.memory_bytes >> 20}M {self.driver or '-'} {self.model[:80]}"
+
+    def matches(self, wanted: str) -> bool:
+        """Judge a query. `model` matches the whole name or words of it, as in `model==a100` and `model==rtx4090`."""
+        model = _names_of(self.model)
+        # Makers round: a card that is sold with 24 GB reports 24564M, and one with 80 GB 81559M.
+        memory = -(-self.memory_bytes >> 30) << 30
+        return _parsed(wanted).matches(
+            {"memory": memory, "vendor": self.vendor, "model": model, "driver": self.driver, "uuid": self.uuid}
+        )
 
 
-def gpu_count(dev: Path = DEV) -> int:
-    """Count GPUs: NVIDIA devices, else render nodes."""
-    return len(_cards(dev))
+_parsed: Final = functools.lru_cache(256)(query.parse)
 
 
-def gpu_devices(dev: Path = DEV) -> tuple[Device, ...]:
-    """Return the devices that a program needs to use the GPUs; none without a GPU."""
-    cards = _cards(dev)
-    if not cards:
-        return ()
-    paths = {*cards, *dev.glob("dri/renderD*"), *(path for name in _SHARED for path in dev.glob(name))}
-    found = [(path, path.stat()) for path in sorted(paths)]
-    return tuple(
-        Device(str(DEV / path.relative_to(dev)), os.major(status.st_rdev), os.minor(status.st_rdev))
-        for path, status in found
-        if stat.S_ISCHR(status.st_mode)
-    )
+@functools.lru_cache(256)
+def _names_of(model: str) -> list[str]:
+    words = re.split(r"[\s_-]+", model)[:_WORDS_MAX]
+    names = {model, *("".join(words[start:end]) for end in range(len(words) + 1) for start in range(end))}
+    return sorted(names | {name.lower() for name in names})
+
+
+@functools.lru_cache(4096)
+def _card_of(text: str) -> Card | None:
+    found = _REPORTED.fullmatch(text)
+    return Card(found[1], found[2], int(found[3]) << 20, found[4], found[5]) if found and text.isprintable() else None
+
+
+def _words(facts: Mapping[str, Any], name: str) -> list[str]:
+    said = facts.get(name)
+    return [word for word in said[:CARDS_MAX] if isinstance(word, str) and len(word) < 256] if isinstance(said, list) else []
+
+
+def reported(facts: Mapping[str, Any]) -> list[Card]:
+    """Return the cards that a node reports, without those that cannot be read."""
+    return [card for text in _words(facts, CARDS) if (card := _card_of(text))]
+
+
+def reported_busy(facts: Mapping[str, Any]) -> list[str]:
+    """Return the UUIDs of the cards that a node reports as booked."""
+    return _words(facts, BUSY)
+
+
+def choose(cards: Iterable[Card], busy: Collection[str], count: int, wanted: str = "") -> list[Card]:
+    """Return up to `count` free cards that match, the smallest first, so that large ones stay free for jobs that need them."""
+    free = (card for card in cards if card.uuid not in busy and card.matches(wanted))
+    return sorted(free, key=lambda card: card.memory_bytes)[:count]
+
+
+def parse_request(text: str) -> tuple[int, str]:
+    """Return the count and the query of `2`, `2:memory>=40G` or `memory>=40G`. Raises BadQuery."""
+    found = _REQUEST.fullmatch(text)
+    count, wanted = (max(0, int(found[1])), found[2]) if found else (1, text)
+    if wanted is None:
+        return count, ""
+    hint = f"write for example 1 or '2:memory>=40G'; a GPU has {', '.join(NAMES)}"
+    if not count or not wanted.strip() or len(wanted) > QUERY_CHARS_MAX:
+        raise BadQuery(f"{text[:40]!r} is no count of GPUs, and no count above 0 with a short condition", hint)
+    try:
+        asked = query.parse(wanted)
+    except BadQuery as error:
+        raise BadQuery(error.message, hint) from error
+    for test in attributes.tests(asked):
+        if test.name not in NAMES or test.op == "truthy":
+            raise BadQuery(f"{test.name!r} is no comparison of an attribute of a GPU", hint)
+    attributes.check_values(asked)
+    return count, wanted.strip()
+
+
+def request_text(count: int, wanted: str) -> str:
+    """Return a request as `parse_request` reads it."""
+    return f"{count}:{wanted}" if wanted else str(count)
+
+
+def count_in(where: str | None) -> int:
+    """Return how many cards a job books by its query on nodes: `--on 'gpus>=2'` means `--gpus 2`. Raises BadQuery."""
+    return min(query.gpus_asked(where), GPUS_MAX) if where and "gpu" in where.lower() else 0
+
+
+def nodes_with(count: int, wanted: str = "") -> str:
+    """Return the condition on nodes for a request. Nodes of earlier releases cannot choose cards, so they match only a plain count."""
+    return f"gpus>={count} and {CARDS}" if wanted else f"gpus>={count}"

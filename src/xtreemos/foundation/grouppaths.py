@@ -39,6 +39,11 @@ def node_path(tag: str) -> str:
     return f"/xtreemos-{tag}"
 
 
+def vo_of_group(name: str) -> str | None:
+    """Return the VO for which a group directly below that of the node has this name, or None."""
+    return name.removeprefix("vo=") if name.startswith("vo=") else None
+
+
 def account_path(tag: str, account: Account) -> str:
     """Return the path of the group that contains all jobs of a user."""
     return f"{node_path(tag)}/vo={account.vo}/user={account.user}"
@@ -56,6 +61,12 @@ def parse_path(path: str) -> JobPath | None:
     """
     found = _PATH.fullmatch(path)
     return JobPath(found[1], found[4], Account(found[2], found[3]) if found[2] else None) if found else None
+
+
+def parse_account(path: str) -> Account | None:
+    """Return the account of a user's group, or None if the path is not that of such a group."""
+    found = parse_path(f"{path}/job")
+    return found.account if found else None
 
 
 def path_of_process(pid: int) -> JobPath | None:

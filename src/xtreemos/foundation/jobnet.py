@@ -29,6 +29,7 @@ from xtreemos.foundation.paths import NODE_PORTS
 
 SERVICE_PORT = NODE_PORTS[0]
 """Connections to services, and between the jobs and logins of one user, come to this port of the gateway."""
+CLOSED_TABLE = "xtreemos_closed"
 TUN_MTU = 65500  # a packet costs its carrier the same, whatever its size
 TUN_QUEUE = 64  # packets
 VXLAN_PORT = NODE_PORTS[0]  # of UDP
@@ -88,6 +89,27 @@ def add_vxlan(path: str, name: str, hardware: str, number: int, local: str, inte
     size, way = ("", f"dev {interface}") if interface else (f"mtu {VXLAN_MTU}", "")
     run_tool(f"ip link add {name} netns {path} address {hardware} {size} type vxlan id {number} dstport {VXLAN_PORT} local {local} {way} nolearning".split())
     run_in(path, "ip", [f"link set {name} addrgenmode none", f"link set {name} up"])
+
+
+def close_way_out(path: str, ranges: Ranges) -> None:
+    """Let only the TCP connections that xosd relays leave a job's network. Repeatable; raises NetworkFailed.
+
+    The filter lies in that network itself, where the job has no right to change it. So it outlasts xosd and a reload of the owner's
+    firewall, and it also stops connections that exist already.
+    """
+    rules = f"""table inet {CLOSED_TABLE} {{}}
+delete table inet {CLOSED_TABLE}
+table inet {CLOSED_TABLE} {{
+  chain output {{
+    type filter hook output priority 0; policy accept;
+    oifname != "eth0" accept
+    ip daddr {{ {ranges.jobs}, {ranges.services} }} meta l4proto tcp accept
+    meta l4proto tcp reject with tcp reset
+    reject with icmpx admin-prohibited
+  }}
+}}
+"""
+    run_tool(["nsenter", f"--net={path}", "nft", "-f", "-"], rules)
 
 
 def run_in(path: str, program: str, lines: Sequence[str]) -> None:

@@ -276,12 +276,15 @@ class JobRules:
 
     def is_stale(self) -> bool:
         """Tell whether anything was changed since `load` was last called. This runs no program."""
+        self._is_stale = self.was_changed() or _link_local_name_servers() != self._name_servers
+        return self._is_stale
+
+    def was_changed(self) -> bool:
+        """Like `is_stale`, but without reading the machine's name servers again."""
         removals = [kind for kind, _ in self._received(_XFRM_POLICY) if kind is None or kind in _XFRM_REMOVALS]
         rerouted = bool(list(self._received(_IPV4_NETCONF))) and _interfaces() != self._interfaces
         rerouted |= forwarding.filters_bridges() != self._filters_bridges
-        self._is_stale |= (
-            self._count_transactions() > 0 or bool(removals) or rerouted or _link_local_name_servers() != self._name_servers
-        )
+        self._is_stale |= self._count_transactions() > 0 or bool(removals) or rerouted
         return self._is_stale
 
     def load(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 DEFAULT_DIR = Path("/var/lib/xtreemos")
@@ -50,7 +51,7 @@ def standby_ports(place: int, vos: int) -> range:
     return range(first, first + 3) if first > max(vo_ports(vos - 1).sshd, SSHD_PORT + 5) else range(0)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class NodePaths:
     """Paths of one node whose folder is `dir`."""
 
@@ -61,7 +62,7 @@ class NodePaths:
         """Public facts of the grid, 0644."""
         return self.dir / "grid.json"
 
-    @property
+    @cached_property
     def private(self) -> Path:
         """Keys and state, 0700."""
         return self.dir / "node"
@@ -96,7 +97,7 @@ class NodePaths:
         """Where xosd takes descriptors from agents of this machine; anybody may connect."""
         return self.run / "guests.sock"
 
-    @property
+    @cached_property
     def jobs(self) -> Path:
         """One folder per job attempt: bundle, spool, init's FIFO."""
         return self.private / "jobs"
@@ -125,6 +126,10 @@ class NodePaths:
     def restic_cache(self) -> Path:
         """What restic remembers of the repositories that volumes are backed up to. It can be deleted."""
         return self.dir / "restic-cache"
+
+    def purge_mark(self, vo: str) -> Path:
+        """Exists while the purge of a VO is unfinished: its data was found to be expendable."""
+        return self.private / f"purge-{vo}"
 
     def backups(self, vo: str) -> Path:
         """Nightly backups of what a VO has in the fabric (core nodes)."""

@@ -102,6 +102,15 @@ def look_at(pid: int, proc: Path = Path("/proc")) -> Seen | None:
     return Seen(pid, name, int(fields[19]) / _TICKS, (int(fields[11]) + int(fields[12])) / _TICKS, int(fields[21]) * _PAGE_BYTES, moved, is_ours)
 
 
+def anonymous_bytes(pid: int, proc: Path = Path("/proc")) -> int:
+    """Return the resident memory of a process that no file backs, 0 if it is gone. Source: proc_pid_statm(5)."""
+    try:
+        resident, shared = map(int, (proc / str(pid) / "statm").read_bytes().split()[1:3])
+    except _GONE:
+        return 0
+    return max(0, resident - shared) * _PAGE_BYTES
+
+
 def pid_inside(pid: int, proc: Path = Path("/proc")) -> int:
     """Return the number that a process has in its own name space, 0 if it is gone."""
     try:

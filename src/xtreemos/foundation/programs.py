@@ -13,6 +13,11 @@ def installed() -> list[str]:
     return _listed(tuple((folder, os.stat(folder).st_mtime_ns) for folder in FOLDERS if os.path.isdir(folder)))
 
 
+def is_installed(name: str) -> bool:
+    """Tell whether a bare name is one of them."""
+    return "/" not in name and any(os.access(f"{folder}/{name}", os.X_OK) for folder in FOLDERS)
+
+
 @functools.lru_cache(1)
 def _listed(folders: tuple[tuple[str, int], ...]) -> list[str]:
     return sorted({name for folder, _changed in folders for name in os.listdir(folder) if name.isascii() and os.access(f"{folder}/{name}", os.X_OK)})

@@ -9,6 +9,7 @@ runtimes) matches if one of its elements does. An attribute that a node does not
 
 from __future__ import annotations
 
+import functools
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -156,6 +157,17 @@ def conditions(asked: Query) -> set[Query]:
     if isinstance(asked, Group) and asked.every:
         return {condition for part in asked.parts for condition in conditions(part)}
     return {asked}
+
+
+@functools.lru_cache(256)
+def gpus_asked(where: str | None) -> int:
+    """Return the least number of GPUs that a query demands in any case, such as the N of `gpus>=N`; 0 without one. Raises BadQuery."""
+    least = 0
+    for one in conditions(parse(where)):
+        if isinstance(one, Test) and one.name == "gpus" and one.op in (">=", ">", "==", "=", "truthy"):
+            value = 1 if one.op == "truthy" else number(one.value)
+            least = max(least, 0 if value is None else int(value) + (one.op == ">" or value != int(value)))
+    return least
 
 
 def _meant(name: str, value: str) -> str:

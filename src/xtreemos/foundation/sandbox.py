@@ -2,7 +2,7 @@
 
 `bundle_config` is pure; `probe_system` looks at the machine once per node; `write_bundle` makes the folder that jobd starts.
 
-What a job sees: the machine's programs and libraries read-only, its own /tmp, /run and /dev (with the machine's GPUs), its home and working folders, its
+What a job sees: the machine's programs and libraries read-only, its own /tmp, /run and /dev (with the GPUs that it has booked), its home and working folders, its
 own PID, mount, IPC, UTS, network and cgroup namespaces, no capability, no way to gain one, the filter of `seccomp`, a filter for devices.
 There is **no user namespace**: a grid user has a uid of its own per VO and node, which keeps people apart, and a job is refused to
 make user namespaces of its own. PID 1 is `native/init.c`; the job is its child (see there why).
@@ -22,7 +22,7 @@ from typing import Any
 import msgspec
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation.gpus import Device, gpu_devices
+from xtreemos.foundation.gpus import Device
 from xtreemos.foundation.jobd.model import FDS_FROM, FIFO_NAME, PARK_NAME
 from xtreemos.foundation.resolver import ResolverFile, find_resolver
 from xtreemos.foundation.seccomp import seccomp_profile
@@ -49,12 +49,13 @@ _USUAL_DEVICES = (
     (136, None),
 )  # null zero full random urandom tty ptmx pts/*
 _READ_ONLY = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
-_SYSTEM = (
+SYSTEM = (
     "/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/etc", "/opt", "/nix", "/gnu", "/snap",
     "/var/lib", "/var/cache",
 )  # fmt: skip
 SOFTWARE = ("/usr", "/opt", "/nix", "/gnu")
 """Shown with all that is mounted below, as a site's programs may have a disk of their own. Not /var/lib: container engines mount their guests' files there."""
+RUN_LINKS = (("/var/run", "/run"), ("/var/lock", "/run/lock"))
 
 RLIMITS = {
     "RLIMIT_CPU": 0, "RLIMIT_FSIZE": 1, "RLIMIT_DATA": 2, "RLIMIT_STACK": 3, "RLIMIT_CORE": 4, "RLIMIT_NPROC": 6,
@@ -70,11 +71,18 @@ class BadSandbox(UsageError):
 
 @dataclass(frozen=True, slots=True)
 class SystemTree:
-    """What of the machine every job sees: `folders` bound read-only, `links` (path, target) and `devices` made again."""
+    """What of the machine every job sees: `folders` bound read-only, `links` (path, target) and `devices` made again.
+
+    With `source`, the folders are those of the image that is mounted there, and `files` are those of them that are regular files.
+    `of_node` are then further folders, which the machine supplies.
+    """
 
     folders: tuple[str, ...]
     links: tuple[tuple[str, str], ...]
     devices: tuple[Device, ...] = ()
+    source: str = ""
+    files: tuple[str, ...] = ()
+    of_node: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -168,7 +176,9 @@ def _bind_system(path: str) -> dict[str, Any]:
 
 def _mounts(spec: SandboxSpec, resolver: ResolverFile | None) -> list[dict[str, Any]]:
     quiet = ("nosuid", "nodev", "noexec")
-    mounts = [_bind_system(path) for path in spec.system.folders]
+    image = spec.system.source
+    mounts = [bind(image + path, path) if image else _bind_system(path) for path in spec.system.folders]
+    mounts += map(_bind_system, spec.system.of_node)
     mounts += [
         mount("proc", "/proc", *quiet),
         mount("tmpfs", "/dev", "nosuid", "strictatime", "mode=755", "size=65536k"),
@@ -296,12 +306,12 @@ def bundle_config(spec: SandboxSpec, resolver: ResolverFile | None = None) -> di
 def probe_system() -> SystemTree:
     """Look which system folders this machine has; once per node, the answer serves every job."""
     folders, links = [], []
-    for path in _SYSTEM:
+    for path in SYSTEM:
         if os.path.islink(path):
             links.append((path, os.readlink(path)))
         elif os.path.isdir(path):
             folders.append(path)
-    return SystemTree(tuple(folders), (*links, ("/var/run", "/run"), ("/var/lock", "/run/lock")), gpu_devices())
+    return SystemTree(tuple(folders), (*links, *RUN_LINKS))
 
 
 def make_root(root: Path, system: SystemTree) -> None:
@@ -341,10 +351,13 @@ def write_bundle(folder: Path, spec: SandboxSpec) -> Path:
     if spec.root is None:
         make_root(bundle / "rootfs", spec.system)
     make_fifo(Path(spec.fifo_dir), spec.uid)
-    resolver = find_resolver()
+    resolver = None if spec.system.source else find_resolver()  # an image gets the file as a bind of `work`
     config = bundle_config(spec, resolver)
     for point in mount_points(config):  # crun would make them, but fails if another job of the user's makes one at that moment
-        make_mount_point(Path((spec.root or f"{bundle}/rootfs") + point), file=resolver is not None and point == resolver.place)
+        if spec.system.source and any(f"{point}/".startswith(f"{link}/") for link, _target in spec.system.links):
+            raise BadSandbox(f"a link of the image is on the way to {point}")  # root would follow it
+        is_file = point in spec.system.files or (resolver is not None and point == resolver.place)
+        make_mount_point(Path((spec.root or f"{bundle}/rootfs") + point), file=is_file)
     (bundle / "config.json").write_bytes(msgspec.json.encode(config))  # ten times as fast as the json module
     return bundle
 

@@ -85,6 +85,18 @@ def restic_path() -> Path:
     return _find("restic", "restic")
 
 
+def skopeo_path() -> Path:
+    """Return skopeo, which fetches images: the system's, else the one that set-up has unpacked in a checkout."""
+    root = checkout()
+    return _find("skopeo", "skopeo", *([root / "build/images/usr/bin"] if root and not shutil.which("skopeo") else []))
+
+
+def check_sif_tools() -> None:
+    """Raise ToolMissing unless the programs are installed with which skopeo reads a SIF file."""
+    _find("unsquashfs", "squashfs-tools")
+    _find("fakeroot", "fakeroot")
+
+
 def ending_with_us(signal_name: str) -> list[str]:
     """Return the words before a command that have it get a signal when the calling thread ends."""
     return [str(_find("setpriv", "util-linux")), "--pdeathsig", signal_name, "--"]

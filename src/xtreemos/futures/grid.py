@@ -48,6 +48,7 @@ class Grid(Executor):
         idle_s: float = 60.0,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
+        image: str | None = None,
     ) -> None:
         """Make it; nothing is started yet.
 
@@ -58,13 +59,14 @@ class Grid(Executor):
             where: the older name of `on`.
             cpus: cores that a worker may use at most, as `xos run --cpus`.
             memory: memory that it may use at most, in bytes or as "2G".
-            gpus: only nodes with so many GPUs, as `xos run --gpus`.
+            gpus: the GPUs that each worker books, as `xos run --gpus`.
             vo: the VO, if you are logged in to several.
             python: the Python to run on the nodes. By default yours if it lies in your home (which is the same everywhere), else the node's `python3`.
             retries: how often a call is made again whose worker died in the midst of it. 0 for functions that must not run twice.
             idle_s: seconds after which a worker without calls ends.
             initializer: called once in each worker, before anything else.
             initargs: its arguments.
+            image: the image in which workers run, as `xos run --image`. `python` is then the image's `python3` by default.
 
         Raises:
             XosError: an argument is wrong, the initializer cannot be sent, or there is no `xos` or no cloudpickle here.
@@ -83,12 +85,12 @@ class Grid(Executor):
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         asked = demands.checked(cpus=cpus, memory=memory, gpus=gpus, on=on, where=where)
-        query.parse(asked.on)
-        limits = {"--cpus": asked.cpus, "--memory": asked.memory_bytes}
+        cards = query.gpus_asked(asked.on)
+        limits = {"--cpus": asked.cpus, "--memory": asked.memory_bytes, "--gpus": cards}
         options = tuple(word for name, limit in limits.items() if limit for word in (name, str(limit)))
         self._process_id = os.getpid()
         self._open = True
-        self._crew = Crew(terms(asked.on, vo, options, python, initializer, initargs), Foreman(workers, retries, idle_s, worker_request(asked.cpus, asked.memory_bytes)))
+        self._crew = Crew(terms(asked.on, vo, options, python, initializer, initargs, image=image), Foreman(workers, retries, idle_s, worker_request(asked.cpus, asked.memory_bytes, cards)))
         weakref.finalize(self, self._crew.close).atexit = False  # forgotten without `shutdown`: workers end after the last call
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import ANY_JOB, LedgerSummary, NodeState, Request, Scorer, state_of_answer
-from xtreemos.aem.scheduling.rank import by_name, rank
+from xtreemos.aem.scheduling.rank import books_its_gpus, by_name, rank
 from xtreemos.errors import XosError
 from xtreemos.futures.errors import CallLost, NoWorker
 
@@ -319,7 +319,7 @@ class Foreman:
         """Return the node for the next worker: the one with the fewest of our workers for each core, then with the lowest load."""
         ours = Counter(one.node for one in self._workers.values())
         scorers: list[Scorer] = [lambda _request, node: (ours[node.name] + 1) / max(node.cores, 1), lambda _request, node: node.facts["load"], by_name]
-        ranked = rank(self._request, (node for name, node in self._nodes.items() if name not in self._refused), scorers)
+        ranked = rank(self._request, (node for name, node in self._nodes.items() if name not in self._refused), [books_its_gpus, *scorers])
         return self._nodes[ranked[0].node] if ranked and ranked[0].refusal is None else None
 
     def _shrink(self, steps: list[Step], now_s: float) -> None:

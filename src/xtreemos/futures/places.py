@@ -61,24 +61,30 @@ def terms(
     python: str | None = None,
     initializer: Callable[..., object] | None = None,
     initargs: tuple[Any, ...] = (),
+    *,
+    image: str | None = None,
 ) -> Terms:
     """Find out how to start workers from this process.
 
     Raises:
         NoWorker: there is no `xos` here. CannotSend: the initializer cannot be pickled.
     """
-    python = python or _python()
-    conditions = [*(["runtimes==python3"] if python == "python3" else []), *([f"({where})"] if where else [])]
+    is_foreign = image not in (None, "", "node", "mine")
+    is_mine = image == "mine" and all(_is_captured_or_shared(Path(prefix)) for prefix in (sys.prefix, sys.base_prefix))
+    python = python or (sys.executable if is_mine else "python3" if is_foreign else _python())
+    options += (f"--image={image}",) if image else ()
+    needs = ["images"] if is_foreign or image == "mine" else ["runtimes==python3"] if python == "python3" else []
+    conditions = [*needs, *([f"arch=={os.uname().machine}"] if image == "mine" else []), *([f"({where})"] if where else [])]
     command = (_command(), *(["--vo", vo] if vo else []))
     return Terms(command, options, " and ".join(conditions), python, _folder(), _code(worker.__name__), _setup(initializer, initargs))
 
 
-def worker_request(cpus: float | None, memory_bytes: int | None) -> Request:
+def worker_request(cpus: float | None, memory_bytes: int | None, gpus: int = 0) -> Request:
     """Return the scheduler's request for one worker.
 
     A job does not know its depth, so its workers count on all that drivers lend. The node has the last word.
     """
-    return Request(Resources(cpus or 0, memory_bytes or 0, 1), depth=DEPTH_MAX if "XOS_JOB" in os.environ else 0)
+    return Request(Resources(cpus or 0, memory_bytes or 0, 1, gpus), depth=DEPTH_MAX if "XOS_JOB" in os.environ else 0)
 
 
 def cores(where: str | None, vo: str | None) -> int:
@@ -125,6 +131,10 @@ def _python() -> str:
     are found all the same, see `_paths`.
     """
     return sys.executable if Path(sys.base_prefix).is_relative_to(Path.home()) else "python3"
+
+
+def _is_captured_or_shared(path: Path) -> bool:
+    return any(path.is_relative_to(same) for same in ("/usr", Path.home(), GRID_FILES))
 
 
 def _folder() -> str:

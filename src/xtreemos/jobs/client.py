@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import Any, NoReturn
 
 from xtreemos.errors import EXIT_USAGE, JSON_ERRORS, UsageError, XosError
+from xtreemos.foundation import gpus
 from xtreemos.foundation.demands import BadArgument
 from xtreemos.foundation.tools import ToolMissing, xos_path
 from xtreemos.jobs import reports
@@ -73,8 +74,11 @@ def _demands(wanted: Wanted) -> list[str]:
         "--memory": demands.memory_bytes and f"{math.ceil(demands.memory_bytes / 1024)}K",
         "--time": wanted.wall_s and f"{wanted.wall_s:.3f}".rstrip("0").rstrip(".") + "s",
         "--on": demands.on,
+        "--gpus": wanted.gpu_query and gpus.request_text(gpus.count_in(demands.on) or 1, wanted.gpu_query),
         "--node": wanted.node,
         "--reservation": wanted.reservation,
+        "--within": wanted.within,
+        "--image": wanted.image,
         "--nodes": wanted.nodes > 1 and str(wanted.nodes),
     }
     words = [text for name, value in options.items() if value for text in (name, value)]

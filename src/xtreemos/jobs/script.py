@@ -120,6 +120,12 @@ class Wanted:
     """The command that `xos ps` shows."""
     requeue_signal: int = 0
     """When this signal has ended the program, the job is queued again under the same id."""
+    image: str | None = None
+    """The image in which it runs, as for `xos sub --image`."""
+    within: str | None = None
+    """The temporary VO in which it runs."""
+    gpu_query: str = ""
+    """What each of its GPUs must match, such as "memory>=40G". Without a count of GPUs it gets one."""
 
     def __post_init__(self) -> None:
         """Refuse arguments of the wrong type. Raises BadArgument."""

@@ -20,7 +20,9 @@ from types import FrameType
 from typing import Any, NoReturn, Self
 
 from xtreemos.errors import XosError
-from xtreemos.lab import lab, store
+from xtreemos.images.selection import RULES_FILE
+from xtreemos.lab import lab, software, store
+from xtreemos.lab.model import OTHER_SOFTWARE, LabError
 from xtreemos.lab.screen import Screen
 from xtreemos.lab.stage import Stage
 
@@ -76,6 +78,13 @@ echo $(hostname): has the answer, $(cat answer)
 
 COUNTER = "i=1; while :; do echo $i >>counted; sync counted; echo $i on $(hostname); i=$((i + 1)); sleep 1; done\n"
 
+SMALL_CAPTURE = rf"""mkdir -p {os.path.dirname(RULES_FILE)}; cd /usr/bin; programs="sh sleep sync hostname"
+{{ echo - /usr; for path in $programs $(ldd $programs | grep -o '/\S*') ../lib/locale/C.utf8 ../lib/*/gconv/gconv-modules.cache; do
+    echo + $(realpath $(dirname $path))/$(basename $path); echo + $(realpath $path)
+done; }} >{RULES_FILE}
+"""
+"""For root of a node. All of this machine's /usr would take minutes to capture, so the owner's rules select what the counter needs."""
+
 LETTER = ["Dear reader,", "", "these keys were pressed on n1, and vi runs on n2.", "The terminal is a real one, of this window's size."]
 
 
@@ -84,8 +93,9 @@ LETTER = ["Dear reader,", "", "these keys were pressed on n1, and vi runs on n2.
 
 def start_grid(stage: Stage) -> str:
     """Make the lab."""
-    stage.prompt(f"xos lab up --nodes {NODES}{_option(stage)}", "root@host#")
-    for line in lab.up(stage.lab, nodes=NODES, sites=1, say=lambda line: stage.say(f"    {line}"))[:1]:
+    unkind = _other_software(stage)
+    stage.prompt(f"xos lab up --nodes {NODES}{''.join(f' --with {one}' for one in unkind)}{_option(stage)}", "root@host#")
+    for line in lab.up(stage.lab, nodes=NODES, sites=1, unkind=unkind, say=lambda line: stage.say(f"    {line}"))[:1]:
         stage.say(f"    {line}")
     spaces = {(stage.init_of(f"n{n + 1}") / "ns" / kind).readlink() for n in range(NODES) for kind in ("net", "pid", "mnt")}
     stage.check("no two nodes share a network, a process table or mounts", len(spaces) == 3 * NODES)
@@ -136,18 +146,18 @@ def compile_and_run(stage: Stage) -> str:
     """Build a C program on another node, stream hundreds of megabytes through it on a third, compare with a local run."""
     stage.run("cat > digits.c", show=False, stdin=SOURCE.encode())
     stage.run("wc -l digits.c")
-    stage.run("xos run --node n2 -- gcc -O2 -Wall digits.c -o digits")
-    stage.run("xos run --node n3 -- ls -l digits")
+    stage.run("xos run --node n3 -- gcc -O2 -Wall digits.c -o digits")
+    stage.run("xos run --node n2 -- ls -l digits")
     began = time.monotonic()
-    far = stage.run(f"seq {NUMBERS} | xos run --node n3 -- ./digits")
+    far = stage.run(f"seq {NUMBERS} | xos run --node n2 -- ./digits")
     took_s = time.monotonic() - began
-    stage.check("it was compiled on n2 and ran on n3", (_ran_on(stage, "gcc -O2"), _ran_on(stage, "./digits")) == (["n2"], ["n3"]))
+    stage.check("it was compiled on n3 and ran on n2", (_ran_on(stage, "gcc -O2"), _ran_on(stage, "./digits")) == (["n3"], ["n2"]))
     stage.say("  the same program, on this side:")
     near = stage.run(f"seq {NUMBERS} | ./digits")
     megabytes = NUMBERS_BYTES / 1e6
     is_equal = _of_program(far) == near.splitlines() and near.startswith(f"{NUMBERS_BYTES} bytes")
-    stage.check(f"{megabytes:.0f} MB went through n3, and its result equals the local one byte for byte", is_equal)
-    return f"compiled on n2, run on n3: {megabytes:.0f} MB streamed through it in {took_s:.1f} s ({megabytes / took_s:.0f} MB/s), same result as on n1"
+    stage.check(f"{megabytes:.0f} MB went through n2, and its result equals the local one byte for byte", is_equal)
+    return f"compiled on n3, run on n2: {megabytes:.0f} MB streamed through it in {took_s:.1f} s ({megabytes / took_s:.0f} MB/s), same result as on n1"
 
 
 def one_home(stage: Stage) -> str:
@@ -158,7 +168,7 @@ def one_home(stage: Stage) -> str:
     stage.run("cat > make-parts", show=False, stdin=PARTS.encode())
     stage.run("sh make-parts && cd parts && ls | wc -l")
     began = time.monotonic()
-    text = stage.run("cd parts && make -s -j4 CC='xos run -- gcc' && ./whole")
+    text = stage.run("cd parts && make -s -j4 CC='xos run --on node!=n2 -- gcc' && ./whole")
     took_s = time.monotonic() - began
     nodes = _ran_on(stage, "gcc -c")
     where = ", ".join(sorted(set(nodes)))
@@ -269,7 +279,11 @@ def power_cut(stage: Stage) -> str:
 
 
 def moving(stage: Stage) -> str:
-    """Move a program that counts in its terminal twice, then pull the plug of its node."""
+    """Move a program that counts in its terminal to another system and back, then pull the plug of its node."""
+    systems = {row["node"]: row["os"] for row in json.loads(stage.run("xos nodes --json 2>/dev/null", show=False))}
+    stage.say(f"  n2 runs {systems['n2']}, and n3 runs {systems['n3']}. To keep this short, their owners let only a few programs be captured.")
+    for node in ("n2", "n3"):
+        stage.run_as_owner(node, SMALL_CAPTURE)
     stage.run("cat > count", show=False, stdin=COUNTER.encode())
     with _Shell(stage, rows=300, cols=100) as shell:
         command = "xos run --keep 5s --on 'node!=n1' -- sh count"
@@ -299,12 +313,15 @@ def moving(stage: Stage) -> str:
     numbers = [number for _node, run in before for number in run]
     is_whole = [node for node, _run in before] == [first, other, first] and numbers == list(range(1, len(numbers) + 1))
     stage.check("two moves lost no number and repeated none", is_whole)
+    if OTHER_SOFTWARE in store.load(stage.lab).unkind:
+        is_taken_along = systems[first] != systems[other] and f"mine:{first}" in stage.run("xos image ls")
+        stage.check(f"on {systems[other]} it ran with the software of {systems[first]}", is_taken_along)
     at_last_move = before[-1][1][0]
     stage.check("after the power cut it counted on from its checkpoint", after[0] >= at_last_move, f"it went from {numbers[-1]} to {after[0]}")
     counted = [int(word) for word in stage.run("cat counted", show=False).split()]
     stage.check("its file has each number once: it went back with the memory", counted == list(range(1, max(len(counted), after[-1]) + 1)))
     _switch_on(stage, first)
-    return f"moved twice; {first} lost its power at {numbers[-1]}, and after {pause_s:.0f} s the count went on from {after[0]}, on {other}"
+    return f"moved from {systems[first]} to {systems[other]} and back; {first} lost its power at {numbers[-1]}, and after {pause_s:.0f} s the count went on from {after[0]}, on {other}"
 
 
 STEPS = (
@@ -376,6 +393,18 @@ class _Shell:
             else:
                 self.stage.say(f"    {line}")
         return lines
+
+
+def _other_software(stage: Stage) -> list[str]:
+    """Return what makes n2 another system; nothing on a machine that cannot fetch the packages for it."""
+    try:
+        if not software.layer().exists():
+            stage.say("    fetching another release's C library and Python for n2, once")
+        software.fetch()
+    except LabError as error:
+        stage.say(f"    all nodes will run the same system: {error.message}")
+        return []
+    return [OTHER_SOFTWARE]
 
 
 def _switch_off(stage: Stage, node: str) -> None:

@@ -20,10 +20,23 @@ from typing import Any
 from xtreemos.errors import UsageError
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import modules
-from xtreemos.lab import disks, groups, linux, netns, product, store
+from xtreemos.lab import disks, gpus, groups, linux, netns, product, software, store
 from xtreemos.lab.enter import require_root
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import FORGETFUL, VO, Lab, LabError, Node, WrongState, check_unkind, hosts_file, next_node, plan, user_names
+from xtreemos.lab.model import (
+    FORGETFUL,
+    GPUS,
+    VO,
+    Lab,
+    LabError,
+    Node,
+    WrongState,
+    check_unkind,
+    hosts_file,
+    next_node,
+    plan,
+    user_names,
+)
 from xtreemos.lab.node import PLACES, Machine, power_on
 
 Say = Callable[[str], None]
@@ -46,6 +59,9 @@ def up(
     """Make a lab and, unless `bare`, the grid on it; return the closing lines. What fails is left for a look and for `down`."""
     require_root()
     lab = replace(plan(name, nodes, sites, core), files=files, unkind=check_unkind(unkind))
+    if any(map(lab.has_other_software, lab.nodes)) and not software.layer().exists():
+        say(f"lab {name}: fetching another release's C library and Python into {software.layer()}")
+        software.fetch()
     with store.locked(name):
         if groups.held_pids(name):
             raise LabError(f"lab {name} exists already, or an unfinished one is left", f"`xos lab down --name {name}` removes it")
@@ -246,10 +262,14 @@ def _switch_on(lab: Lab, node: Node) -> Lab:
     groups.kill_and_remove(lab.name, node.name)
     netns.unplug(lab, node)
     folder = store.make_node_dir(lab, node)
+    if lab.has_other_software(node):
+        software.fetch()  # for a machine that is added later, or after the cache was cleared
     if "small-disk" in lab.unkind:
         _mount_small_disk(folder / "state")
     elif FORGETFUL in lab.unkind and not (folder / "state").is_mount():
         disks.make(folder / "state")
+    if GPUS in lab.unkind:
+        gpus.build(folder)
     init = power_on(Machine(lab, node, folder))
     netns.plug_in(lab, node, init.pid)
     if "firewall" in lab.unkind:

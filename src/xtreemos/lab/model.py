@@ -18,12 +18,16 @@ VO = "demo"
 NODES_MAX = 200  # the last byte of an address is 10 + N
 SITES_MAX = 50
 CORES_IF_POSSIBLE = 3
-UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk")
+OTHER_SOFTWARE = "other-software"
+"""n2 has the C library, Python and os-release of another release, and neither make nor gcc."""
+UNKIND = ("stub-resolver", "software-disk", "firewall", "small-disk", OTHER_SOFTWARE)
 """What real machines have and a lab's have not, if nobody asks for it. Each has brought down jobs that ran well in a lab."""
 FORGETFUL = "forgetful-disk"
 """A power cut takes what was not synced, and the machine has another boot id then. It goes with all of UNKIND but the small disk."""
 ROUTERS = "routers"
 """From n3 on, each machine that is no core node is behind a router of its own, at the same private address. Every other router is symmetric."""
+GPUS = "gpus"
+"""Each machine has two stand-ins for GPUs."""
 PRIVATE_ADDRESS = "192.168.1.2"
 RECORD_VERSION = 1
 _LAB_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
@@ -112,6 +116,10 @@ class Lab:
         """Tell whether a machine can only call out."""
         return ROUTERS in self.unkind and not node.core and node.index > 2
 
+    def has_other_software(self, node: Node) -> bool:
+        """Tell whether a machine's /usr differs from the host's."""
+        return OTHER_SOFTWARE in self.unkind and node.index == 2
+
     def with_node(self, node: Node) -> Lab:
         """Return the lab with `node` in place of its namesake, or added."""
         others = [other for other in self.nodes if other.index != node.index]
@@ -159,11 +167,11 @@ def check_lab_name(text: str) -> str:
 
 
 def check_unkind(words: Iterable[str]) -> tuple[str, ...]:
-    """Return `words` if each is one of UNKIND, FORGETFUL or ROUTERS."""
+    """Return `words` if each is one of UNKIND, FORGETFUL, ROUTERS or GPUS."""
     wanted = tuple(words)
     for word in wanted:
-        if word not in (*UNKIND, FORGETFUL, ROUTERS):
-            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}, {ROUTERS}")
+        if word not in (*UNKIND, FORGETFUL, ROUTERS, GPUS):
+            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}, {ROUTERS}, {GPUS}")
     return wanted
 
 

@@ -15,14 +15,15 @@ import contextlib
 import os
 import socket
 import stat
+import sys
 import uuid
 from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.paths import GRID_FILES
-from xtreemos.lab import groups, linux
+from xtreemos.lab import gpus, groups, linux, software
 from xtreemos.lab.launch import launch
-from xtreemos.lab.model import FORGETFUL, Lab, Node, Running, hosts_file
+from xtreemos.lab.model import FORGETFUL, GPUS, Lab, Node, Running, hosts_file
 from xtreemos.lab.view import search_path, visible_trees
 
 _PERSISTENT = {"state": "/var/lib/xtreemos", "log": "/var/log/xtreemos", "home": "/home", "root": "/root"}
@@ -66,8 +67,17 @@ def build_root(machine: Machine) -> None:
         os.makedirs(place, exist_ok=True)
     linux.mount("", "/", "", flags=linux.MS_REC | linux.MS_PRIVATE)
     linux.set_read_only("/", recursive=True)
+    driver = {name: (machine.folder / name).read_bytes() for name in gpus.LIBRARIES if GPUS in machine.lab.unkind}
+    if driver:
+        gpus.overlay_dev()
     _mount_kernel_trees()
-    _mount_overlays(("/etc", "/var", *(("/usr/local",) if "software-disk" in machine.lab.unkind else ())))
+    interpreter = Path(sys.executable).resolve()
+    layer = _path_handle(software.layer()) if machine.lab.has_other_software(machine.node) else None
+    targets = ("/etc", "/var", *(("/usr/local",) if "software-disk" in machine.lab.unkind else ()))
+    _mount_overlays(targets if layer is None else ("/usr", *targets), usr_layer=layer)
+    if layer is not None:
+        software.remove_what_it_lacks(Path(f"/proc/self/fd/{layer}"))
+        linux.set_read_only("/usr")
     for target, options in {**_FRESH_TMPFS, **dict.fromkeys(PLACES, "mode=0755")}.items():
         linux.mount("tmpfs", target, "tmpfs", flags=linux.MS_NOSUID | linux.MS_NODEV, data=options)
     for target, handle in own.items():
@@ -75,8 +85,14 @@ def build_root(machine: Machine) -> None:
         linux.bind(handle, target)
     for path, handle in trees.items():
         _show(path, handle)
+    if layer is not None and sys.prefix != sys.base_prefix:
+        _mount_overlays((f"{sys.prefix}/bin",))
+        software.keep_interpreter(interpreter)
+        linux.set_read_only(f"{sys.prefix}/bin")
     _mount_v1(v1)
     _write_identity(machine, machine_id)
+    if driver:
+        gpus.install(machine.node.name, driver)
     if FORGETFUL in machine.lab.unkind:
         _show_new_boot()
 
@@ -108,15 +124,19 @@ def _mount_kernel_trees() -> None:
         linux.mount("mqueue", "/dev/mqueue", "mqueue", flags=plain)
 
 
-def _mount_overlays(targets: tuple[str, ...]) -> None:
+def _mount_overlays(targets: tuple[str, ...], *, usr_layer: int | None = None) -> None:
     """Make folders of the shared root writable for this node alone. The changes live in a tmpfs: no trace on the host."""
-    staging = "/tmp"  # noqa: S108  # exists on every machine; covered by the node's own right after
+    staging = "/dev/pts"  # exists on every machine, and no target lies below it; covered only until the end of this function
+    below = {target: [_path_handle(Path(target))] for target in targets}  # opened first: the kernel stacks only two overlays
+    if usr_layer is not None:
+        below["/usr"].insert(0, usr_layer)
     linux.mount("tmpfs", staging, "tmpfs", data="mode=0700")
     for target in targets:
         upper, work = (f"{staging}/{part}{target}" for part in ("upper", "work"))
         os.makedirs(upper)
         os.makedirs(work)
-        linux.mount("overlay", target, "overlay", data=f"lowerdir={target},upperdir={upper},workdir={work}")
+        lower = ":".join(f"/proc/self/fd/{handle}" for handle in below[target])
+        linux.mount("overlay", target, "overlay", data=f"lowerdir={lower},upperdir={upper},workdir={work}")
     linux.detach(staging)
 
 

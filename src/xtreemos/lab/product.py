@@ -22,11 +22,13 @@ STEP_WAIT_S = 120.0
 READY_WAIT_S = 180.0
 READY_WAIT_PER_NODE_S = 2.0
 _POLL_S = 0.1
+_OVERBOOK = ("--overbook", "16")
+"""A lab's nodes all have the same few cores, so a booking could not make a core a job's own."""
 
 
 def found(lab: Lab, node: Node) -> None:
     """Found the grid on the first node."""
-    _xos(lab, node, ["up", "--name", node.name, "--address", node.address, "--core", "--files", lab.files])
+    _xos(lab, node, ["up", "--name", node.name, "--address", node.address, "--core", "--files", lab.files, *_OVERBOOK])
 
 
 def boot(lab: Lab, node: Node) -> None:
@@ -63,7 +65,12 @@ def invite_node(lab: Lab, node: Node, admin: str, invited: Node) -> str:
 def join(lab: Lab, node: Node, token: str) -> None:
     """Start the machine's software and make it a resource of the VO; its owner consents. The token is no word of `ps`."""
     core, address = ["--core"] if node.core else [], [] if lab.has_router(node) else ["--address", node.address]
-    _xos(lab, node, ["join", "-", "--name", node.name, *address, *core, "--yes", "--files", lab.files], stdin=token + "\n")
+    _xos(
+        lab,
+        node,
+        ["join", "-", "--name", node.name, *address, *core, "--yes", "--files", lab.files, *_OVERBOOK],
+        stdin=token + "\n",
+    )
 
 
 def wait_ready(lab: Lab, node: Node, admin: str) -> None:

@@ -164,6 +164,13 @@ class Stage:
             raise StepFailed(f"`{command}` ended with {child.returncode}, expected {code}: {text.strip()[-300:]}")
         return text
 
+    def run_as_owner(self, node: str, script: str) -> None:
+        """Run a script as root of a node, unseen. Raises StepFailed."""
+        words = [sys.executable, "-m", "xtreemos.lab.enter", "--name", self.lab, node, "--", "bash", "-ec", script]
+        done = subprocess.run(words, env=_env(), stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        if done.returncode:
+            raise StepFailed(f"a script of the owner of {node} ended with {done.returncode}: {done.stderr.strip()[-300:]}")
+
     def _follow(self, child: subprocess.Popen[bytes], command: str, *, show: bool, on_line: Callable[[str], None] | None) -> str:
         """Print lines as they come, and a sign of life when nothing comes for a while."""
         assert child.stdout

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shutil
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any, Protocol
 
 import msgspec
 
-from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -42,6 +43,7 @@ from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.lending.service import Lending
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.outdated import Outdated
@@ -50,11 +52,13 @@ from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
-from xtreemos.node.vo import authority, backups, joining
+from xtreemos.node.usage.metering import Metering
+from xtreemos.node.vo import authority, backups, joining, rescue
 from xtreemos.node.vo.account import mint_vo_account
 from xtreemos.node.vo.audit import noted_head
+from xtreemos.node.vo.dissolving import Dissolving
 from xtreemos.node.vo.runtime import VoRuntime, save_credential
-from xtreemos.vo.founding import found_vo, save
+from xtreemos.vo.founding import VoSecrets, found_vo, save
 from xtreemos.vo.grid import VoEntry, load_grid
 
 FOUNDED_S = 60.0  # the services of a VO that was just founded or joined answer by then
@@ -66,7 +70,9 @@ class Features(Protocol):
 
     jobs: LocalJobs
     availability: Availability
+    lending: Lending
     core: CoreService
+    dissolving: Dissolving
     quorum: Quorum
     guard: Guard
     detached: Launcher
@@ -76,6 +82,7 @@ class Features(Protocol):
     file_service: FileService
     moving: Moving
     moves: MoveService
+    metering: Metering
     reachability: Reachability
     relay: Relay
     ingress: Ingress
@@ -105,9 +112,12 @@ class Admin(Component):
             "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,
+            "usage.read": self._usage_read,
             "vo.backup": self._vo_backup,
             "vo.recover": self._vo_recover,
             "vo.renew": self._vo_renew,
+            "vo.dissolve": self._vo_dissolve,
+            "vo.rescue": self._vo_rescue,
             "backup.schedule": self._backup_schedule,
             "backup.unschedule": self._backup_unschedule,
             "backup.schedules": self._backup_schedules,
@@ -141,7 +151,7 @@ class Admin(Component):
                 "vo": vo, "connected": state.connected, "server": state.server, "reason": state.reason, "cut_s": round(runtime.fabric.cut_s(), 1),
                 "members": len(runtime.users), "nodes": len(runtime.nodes), "cda": runtime.cda is not None,
                 "manager": runtime.manager.leads if runtime.manager else False, **reaching.standing(runtime, features.reachability.calling[vo]),
-                "relayed": features.relay.statistics(vo),
+                "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
                 "clock_off_s": round(runtime.clock_off_s),
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
             })  # fmt: skip
@@ -158,7 +168,7 @@ class Admin(Component):
             "unexposed": features.ingress.troubles,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
-            "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths),
+            "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
             "policy": features.policy.trouble(), "moved": features.moving.doubt, "job_rules": features.guard.trouble,
             "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *features.policy.unmatched()],
@@ -175,11 +185,6 @@ class Admin(Component):
         attested = checked(msgspec.convert(call.params.get("attested", {}), Attested))
         founding = found_vo(vo, int(time.time()), fabric_ca=features.core.grid.fabric_ca_pem)
         start.check_no_namesake(node.paths, vo, founding.secrets.root_sha256)
-        folder = node.vo_folder(vo)
-        save(folder, founding.secrets)
-        root = save(folder, founding.root)
-        trust = joining.trust_of(founding.secrets)
-        await features.core.system.push_account(mint_vo_account(trust, features.core.grid, {}, int(time.time())))
         entry = VoEntry(
             vo=vo,
             root_sha256=founding.secrets.root_sha256,
@@ -188,17 +193,38 @@ class Admin(Component):
             fabric=[f"{node.config.address}:{NATS_PORT}"],
             grid=features.core.grid.name,
         )
-        save_credential(folder, joining.provisional(founding.secrets, node.config.name))
-        runtime = await joining.open_first(node.config.name, entry, folder, features.core.grid, features.core.system)
-        assert runtime.cda is not None
-        issued = await joining.join_self(runtime.cda, trust, node.paths, node.config, attested)
-        save_credential(folder, issued)
-        invitation = await runtime.cda.call("invite", Caller("local", uid=0), {"user": admin, "roles": ["admin", "member"]})
-        await runtime.close()
+        folder = node.vo_folder(vo)
+        with contextlib.ExitStack() as undo:
+            if not folder.exists():  # else it may hold the audit log of an earlier VO
+                folder.mkdir(mode=0o700, parents=True)
+                undo.callback(shutil.rmtree, folder)
+            save(folder, founding.secrets)
+            root = save(folder, founding.root)
+            token = await self._found(entry, founding.secrets, attested, admin)
+            undo.pop_all()
         node.remember(entry)
         await self._open_vo(entry)
         await node.vos[vo].served_cda(FOUNDED_S)
-        return {"vo": vo, "invite": invitation["token"], "admin": admin, "root_key": str(root)}
+        return {"vo": vo, "invite": token, "admin": admin, "root_key": str(root)}
+
+    async def _found(self, entry: VoEntry, secrets: VoSecrets, attested: Attested, admin: str) -> str:
+        """Make a new VO's account and streams, let this node join it, and return the administrator's invitation."""
+        node, grid, system = self.node, self._features.core.grid, self._features.core.system
+        assert grid is not None
+        assert system is not None
+        folder, trust = node.vo_folder(entry.vo), joining.trust_of(secrets)
+        await system.push_account(mint_vo_account(trust, grid, {}, int(time.time())))
+        save_credential(folder, joining.provisional(secrets, node.config.name))
+        runtime = await joining.open_first(node.config.name, entry, folder, grid, system)
+        assert runtime.cda is not None
+        try:
+            save_credential(folder, await joining.join_self(runtime.cda, trust, node.paths, node.config, attested))
+            invitation = await runtime.cda.call("invite", Caller("local", uid=0), {"user": admin, "roles": ["admin", "member"]})
+        except XosError:
+            await joining.abandon(runtime)
+            raise
+        await runtime.close()
+        return str(invitation["token"])
 
     async def _vo_joined(self, call: ServerCall) -> Any:
         """`vo.joined {vo, placed?}` of root: `xos join` has stored new credentials; the node serves that VO, too.
@@ -269,9 +295,23 @@ class Admin(Component):
         folder, fence = self.node.paths.backups(runtime.vo), self._features.jobs.store.fence(runtime.vo)
         return {"vo": runtime.vo, "day": await backups.recover(runtime.fabric, folder, call.params.get("day"), fence=fence)}
 
+    async def _vo_rescue(self, call: ServerCall) -> Any:
+        """`vo.rescue {vo, user}` of root: makes a user an administrator; answers an invitation, as `cda.invite` does."""
+        return await rescue.rescue(await self._core_runtime(call).served_cda(), call.caller, str(call.params.get("user")))
+
     async def _vo_renew(self, call: ServerCall) -> Any:
         """`vo.renew {vo, root?, new_keys?}` of root: signs the VO's authority to issue credentials anew, by the root key in `root` or the one that is here; with `new_keys` for a stolen one."""
         return await authority.renew(self._core_runtime(call), call.params.get("root"), new_keys=bool(call.params.get("new_keys")))
+
+    async def _vo_dissolve(self, call: ServerCall) -> Any:
+        """`vo.dissolve {vo, root?, now?}` of root: ends a VO that has been closing for 7 days, or with `now` for less, by the root key in `root` or the one that is here. Answers `{vo, nodes, audit}`."""
+        runtime = self._core_runtime(call)
+        return await self._features.dissolving.dissolve(runtime, call.params.get("root"), early=bool(call.params.get("now")))
+
+    async def _usage_read(self, _call: ServerCall) -> Any:
+        """`usage.read` of root: adds what jobs have used since the last reading to the node's totals, and sends those to the VOs."""
+        await self._features.metering.read()
+        return {}
 
     async def _audit_noted(self, call: ServerCall) -> Any:
         """`audit.noted {vo}` of root: what the VO has noted of this node's audit, `{count, hash}` or nil."""
@@ -310,6 +350,13 @@ class Admin(Component):
             raise
         self._forget(vo)
         return {"vo": vo, "told": True, "unwritten": unwritten}
+
+    async def retire(self, vo: str) -> None:
+        """End the jobs of a dissolved VO, and serve it no more."""
+        self._features.availability.leaving.add(vo)
+        await self._features.jobs.wait_life()
+        await eviction.end_jobs(self._features.jobs, vo)
+        self._forget(vo)
 
     def _forget(self, vo: str) -> None:
         """Serve a VO no more: started again by the supervisor, without it."""

@@ -2,27 +2,65 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.context import Node
 from xtreemos.node.jobs.guard import Guard
 from xtreemos.node.jobs.hooks import JobHook
-from xtreemos.node.jobs.refusals import NodeLeaves
+from xtreemos.node.jobs.refusals import NodeLeaves, OwnerRefuses
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.lending.hours import parse
+from xtreemos.node.lending.service import Lending
 from xtreemos.node.moves import wishes
+from xtreemos.vo.errors import VoClosing
 
 
 class Availability(JobHook):
-    """Refuses jobs while the node is paused or leaves their VO."""
+    """Refuses jobs while the node is paused, is not lent, or leaves their VO, and while that VO is closing."""
 
-    def __init__(self, node: Node, guard: Guard, reachability: Reachability) -> None:
+    def __init__(self, node: Node, guard: Guard, reachability: Reachability, lending: Lending) -> None:
+        self._lending = lending
         self._node = node
         self._guard = guard
         self._reachability = reachability
         self.leaving: set[str] = set()
         """VOs of which this node takes no new programs, because it waits for the last ones to end."""
+        self._ssh_sessions: set[str] = set()
+
+    @contextlib.contextmanager
+    def ssh_session(self, job: str) -> Iterator[None]:
+        """Admit this job even if its VO is closing: members without a node of their own copy their files out by ssh."""
+        self._ssh_sessions.add(job)
+        try:
+            yield
+        finally:
+            self._ssh_sessions.discard(job)
 
     def admit(self, spec: JobSpec) -> None:
+        if self.is_closing(spec.vo) and spec.job not in self._ssh_sessions:
+            # A detached job that was submitted earlier waits, because the VO may reopen.
+            raise NodeLeaves(f"VO {spec.vo} is closing") if spec.detached else VoClosing.of(spec.vo, "jobs")
         self.check_open(spec.vo)
+        self._check_lent()
+
+    async def before_start(self, running: Running) -> None:
+        if running.detached and not running.arrives:  # it may have waited here since the machine was lent
+            self._check_lent()
+
+    def check_period(self, begins_at: float, ends_at: float) -> None:
+        """Raise OwnerRefuses if the owner's hours do not cover a reservation."""
+        if not (machine := self._lending.current()).lends_throughout(begins_at, ends_at):
+            hours = parse(machine.terms.hours).text()
+            raise OwnerRefuses(
+                f"node {self._node.config.name} is lent only {hours}, in its local time", "choose another time or node"
+            )
+
+    def _check_lent(self) -> None:
+        if withheld := self._lending.withheld():
+            raise NodeLeaves(f"node {self._node.config.name} {withheld}", "use another node, or let the job wait with `xos sub`")
 
     def check_open(self, vo: str) -> None:
         """Raise NodeLeaves if the node is paused or leaves the VO."""
@@ -31,9 +69,14 @@ class Availability(JobHook):
         if wishes.is_paused(self._node.paths):
             raise NodeLeaves(f"the owner of node {self._node.config.name} has paused it", "use another node")
 
+    def is_closing(self, vo: str) -> bool:
+        """Tell whether a VO is being dissolved."""
+        return vo in self._node.vos and "closing.vo" in self._node.vos[vo].public
+
     def takes_none(self, vo: str) -> bool:
-        """Tell whether schedulers must avoid this node: it is unreachable, paused or leaving, or its clock or firewall is wrong."""
+        """Tell whether schedulers must avoid this node: it is unreachable, paused, not lent or leaving, or its clock or firewall is wrong."""
         vos = self._node.vos
         is_off = (vo in vos and vos[vo].clock_off_s != 0) or bool(self._guard.trouble)
         is_unreachable = self._reachability.is_shut(vo) and not self._reachability.relays(vo)
-        return vo in self.leaving or is_unreachable or is_off or wishes.is_paused(self._node.paths)
+        is_taken_back = wishes.is_paused(self._node.paths) or bool(self._lending.withheld())
+        return vo in self.leaving or is_unreachable or is_off or is_taken_back

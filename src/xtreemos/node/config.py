@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import ipaddress
+import itertools
+from collections.abc import Mapping
 from typing import Annotated, Any, Literal
 
 import msgspec
 
+from xtreemos.aem.scheduling.tenants import SHARE_MAX, SHARE_MIN
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents, formats, jobranges
 from xtreemos.foundation.addresses import has_address
@@ -15,6 +18,8 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import BadName, check_node
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import NoGrid
+
+OVERBOOK_MAX = 1000
 
 
 class Exposed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -48,7 +53,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     relays: bool = False
     """Its server holds none of the fabric's data and passes messages on only: a core node that was taken out of the VO."""
     vos: list[str] = []
+    places: dict[str, int] = {}
+    """The places by which VOs keep their ports after an earlier one has gone; see `vo_places`."""
     slots: int = 0
+    overbook: Annotated[float, msgspec.Meta(ge=1, le=OVERBOOK_MAX)] = 1.0
+    """How many times jobs may book each core."""
+    memory_bytes: Annotated[int, msgspec.Meta(ge=0, lt=1 << 60)] = 0
+    """How much memory all jobs together may book and use; 0: all but the reserve (`jobs.protection`)."""
+    shares: dict[str, Annotated[float, msgspec.Meta(ge=SHARE_MIN, le=SHARE_MAX)]] = {}
+    """The weights by which VOs divide the node when several want it; a VO that is not named has 1."""
     network: str = "outgoing"
     calls_out: bool = True
     """If nobody reaches it, it lets members come by the relays of core nodes."""
@@ -60,6 +73,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Such as 10.1.0.0/16: nobody listens in there, so parts of jobs may speak without encryption."""
     link_local: bool = False
     """Jobs may reach 169.254.0.0/16, where a cloud serves this machine's credentials."""
+    private_providers: list[str] = []
+    """Origins such as `https://login.internal` of identity providers that a core node may contact at a private address or by plain HTTP."""
     job_addresses: str = ""
     """This and the next two are the ranges of `jobranges`; "": the default."""
     part_addresses: str = ""
@@ -77,6 +92,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Folders on further disks for the VOs' files; each VO has one of its own in them. Files lie there: one is taken out only when its disk is gone for good."""
     tmp_bytes: int = -1
     """Size of the disk that each user's programs have as /tmp and /var/tmp; 0: they have memory, -1: as `scratch` sees fit."""
+    image_cache_bytes: int = -1
+    """The bound of each VO's cache of software images; 0: no jobs with images run here, -1: as the image process sees fit."""
+    gpus: str = "auto"
+    """The GPUs that guests get: all, none, auto (those without a display), or UUIDs with commas between them."""
     metrics: str = ""
     """`ADDRESS:PORT` at which Prometheus may read this node; "": nowhere."""
     created_at: float = 0.0
@@ -84,6 +103,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     def storage_for(self, vo: str) -> int:
         """Return what the owner gives to the files of one VO, as `storage_bytes`."""
         return self.storage_of.get(vo, self.storage_bytes)
+
+    def vo_places(self) -> dict[str, int]:
+        """Return each VO's place for `vo_ports`: the one in `places`, or else the lowest free one."""
+        kept = {vo: self.places[vo] for vo in self.vos if vo in self.places}
+        free = (place for place in itertools.count() if place not in kept.values())
+        return {vo: kept[vo] if vo in kept else next(free) for vo in self.vos}
 
     @property
     def server_name(self) -> str:
@@ -194,6 +219,19 @@ def metrics_at(config: NodeConfig) -> tuple[str, int] | None:
         return (str(ipaddress.ip_address(host.strip("[]"))), int(port)) if 0 < int(port) < 65536 else None
     except ValueError:
         return None
+
+
+def with_vos(config: NodeConfig, vos: list[str]) -> NodeConfig:
+    """Return the settings with this list of VOs. Those that stay keep their ports."""
+    places = {vo: place for vo, place in config.vo_places().items() if vo in vos}
+    is_plain = all(vos.index(vo) == place for vo, place in places.items())
+    return msgspec.structs.replace(config, vos=vos, places={} if is_plain else places)
+
+
+def with_shares(config: NodeConfig, changes: Mapping[str, float | None]) -> NodeConfig:
+    """Return the settings with these shares between VOs. None removes a VO's share."""
+    shares = {vo: share for vo, share in {**config.shares, **changes}.items() if share is not None}
+    return msgspec.structs.replace(config, shares=shares)
 
 
 def save_node(paths: NodePaths, config: NodeConfig) -> None:

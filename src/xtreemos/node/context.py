@@ -17,7 +17,7 @@ from xtreemos.fabric.rpc import Handler, Peer, Server
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.paths import RPC_PORT, NodePaths
 from xtreemos.node import start
-from xtreemos.node.config import NodeConfig, load_node, save_node
+from xtreemos.node.config import NodeConfig, load_node, save_node, with_vos
 from xtreemos.node.vo import joining
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.grid import VoEntry, load_grid, save_grid, with_entry
@@ -100,7 +100,7 @@ class Node:
 
     def save_vos(self, vos: list[str]) -> None:
         """Store the list of this node's VOs, and update the supervisor's services to match."""
-        self.config = msgspec.structs.replace(load_node(self.paths), vos=vos)
+        self.config = with_vos(load_node(self.paths), vos)
         save_node(self.paths, self.config)
         start.refresh_services(self.paths, self.config)
 

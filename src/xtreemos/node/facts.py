@@ -9,6 +9,7 @@ from xtreemos.aem.scheduling.attributes import probe_all
 from xtreemos.foundation.facts import live_facts, read_tags, static_facts
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
+from xtreemos.node.jobs.protection import jobs_memory_bytes, shown_memory_bytes
 
 FACTS_S = 2.0  # live facts are read at most this often
 
@@ -20,6 +21,10 @@ class MachineFacts(Component):
         self._node = node
         self._tags = node.paths.private / "tags"
         self.static = static_facts(node.config.name, node.paths.dir, self._tags)
+        machine_bytes, lent_bytes = int(self.static["memory"]), node.config.memory_bytes
+        self._memory_bytes = self.static["memory"] = shown_memory_bytes(machine_bytes, lent_bytes)
+        self.reserve_bytes = self._memory_bytes - jobs_memory_bytes(machine_bytes, lent_bytes)
+        """The part of the attribute `memory` that jobs cannot book."""
         self._live: dict[str, Any] = {}
         self.read_s = 0.0
         """When the live facts were last read, by the monotonic clock."""
@@ -28,6 +33,7 @@ class MachineFacts(Component):
         now_s = time.monotonic()
         if now_s - self.read_s > FACTS_S:
             self.read_s, self._live = now_s, live_facts(self._node.paths.dir) | probe_all()
+            self._live["memory_free"] = min(self._live["memory_free"], self._memory_bytes)
         found = {**self.static, **self._live, "tags": read_tags(self._tags), "clock_off": 0}
         if (runtime := self._node.vos.get(vo)) is not None:
             found |= {"clock_off": round(runtime.clock_off_s), **runtime.issued.attested.facts()}

@@ -31,6 +31,8 @@ from xtreemos.node.files.scoped import ScopedVolumes
 from xtreemos.node.files.servers import Files
 from xtreemos.node.files.service import FileService
 from xtreemos.node.files.shared import SharedVolumes
+from xtreemos.node.gpus.service import Gpus
+from xtreemos.node.images.jobs import Images
 from xtreemos.node.jobs import addressing
 from xtreemos.node.jobs.advertising import Advertising
 from xtreemos.node.jobs.audit import ProgramAudit
@@ -41,27 +43,33 @@ from xtreemos.node.jobs.detached.nodestore import NodeStore
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.guard import Guard
-from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.hooks import HookChain, JobHook
 from xtreemos.node.jobs.local import SLOTS_PER_CPU, LocalJobs
 from xtreemos.node.jobs.networks import JobNetworks, rules_of
 from xtreemos.node.jobs.output.saving import SavedOutput
+from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.protection import Protection
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService
+from xtreemos.node.jobs.shares import Shares
 from xtreemos.node.jobs.spares import SpareExpiry
 from xtreemos.node.jobs.topic_door import keeper_for
+from xtreemos.node.lending.restarting import Restarting
+from xtreemos.node.lending.service import Lending
 from xtreemos.node.moves import wishes
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.parts.service import Parts
 from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.logins import Logins
 from xtreemos.node.people.policy import NodePolicy
+from xtreemos.node.people.rule_service import RuleService
 from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
+from xtreemos.node.programs.service import Programs
 from xtreemos.node.services.authority import Authority
 from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.services.own_ports import OwnPorts
@@ -69,8 +77,19 @@ from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.tree.service import Trees
+from xtreemos.node.usage.budgets import BudgetService
+from xtreemos.node.usage.metering import Metering
+from xtreemos.node.usage.service import UsageService
+from xtreemos.node.usage.spending import Spending
+from xtreemos.node.vo.audit_service import AuditService
+from xtreemos.node.vo.dissolving import Dissolving
+from xtreemos.node.vo.erasures import Erasures
+from xtreemos.node.vo.isolation import Isolating
 from xtreemos.node.vo.memberships import Memberships
+from xtreemos.node.vo.purged_groups import PurgedGroups
 from xtreemos.node.vo.revocations import Revocations
+from xtreemos.node.vo.temporary import TemporaryJobs
+from xtreemos.vo import obituary
 from xtreemos.vo.grid import VoEntry
 
 
@@ -88,6 +107,7 @@ class Features:
         self._build_job_features()
         self._build_logins()
         self.admin = Admin(node, self, open_vo)
+        self.dissolving = Dissolving(node, self.core, retire=self.admin.retire, closing_changed=self._wake_detached)
         listed = self.in_order()
         self.components = [one for one in listed if isinstance(one, Component)]
         self.jobs.use_hooks(one for one in listed if isinstance(one, JobHook))
@@ -100,10 +120,13 @@ class Features:
             self.admin,  # first, so that `xos status` is answered while the others start
             self.machine,
             self.reachability,
+            self.lending,
             # Admission. A user gets the first refusal.
             self.availability,
             self.guard,
             self.policy,
+            self.temporary,
+            self.spending,
             self.serving,
             self.reservations,
             ProgramAudit(node.vos),
@@ -115,12 +138,19 @@ class Features:
             self.networks,
             self.ssh,
             self.samples,
+            self.metering.readings,
+            self.metering,
             Processes(jobs),
-            Protection(jobs.cgroups, jobs.live),
+            Protection(jobs.cgroups, jobs.live, node.config.memory_bytes),
+            Shares(node.paths, jobs.ledger, jobs.cgroups),
             SpareExpiry(jobs.spares, self._admission_rules),
             # The sandbox.
             self.homes,  # first, so that the home is requested while the others prepare
+            Pinning(node.config.name, jobs.ledger),
             *volumes,
+            self.images,  # after the home, whose ticket opens the image
+            Gpus(node.config.name, node.paths, jobs.ledger),  # after the image, into which it puts the driver
+            Programs(jobs, self.home_rule.hand_over if self._has_grid_files else None, self.detached.manager_knows_programs),
             self.scratch,
             self.reaching,
             Displays(jobs),
@@ -128,15 +158,27 @@ class Features:
             self.trees,
             self.trees.beside,
             self.moves,
-            # Services of the node.
+            *self._services(),
+        ]
+
+    def _services(self) -> list[Component | JobHook]:
+        """Return the end of `in_order`: the services of the node."""
+        node, jobs = self._node, self.jobs
+        return [
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
             self.logins,
             self.moving,
             self.relay,
             self.ingress,
+            Isolating(node, jobs=jobs, networks=self.networks, ssh=self.ssh, on_isolated=self.ingress.drop),
             self.own_ports,
             Authority(node.vos),
+            UsageService(node.vos),
+            BudgetService(node.vos, node.spawn),
+            RuleService(node.vos, self.policy, self.facts, self.spending.refusal),
+            AuditService(node.paths, node.vos),
+            *self._removers(),
             self.quorum,
             Background("metrics", lambda: metrics.serve(node.config, jobs, self.samples, node.paths.run / "fs")),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
@@ -149,6 +191,10 @@ class Features:
             self.core,
             self.advertising,
         ]
+
+    def _removers(self) -> list[Component]:
+        """Return the components that remove what is left of a VO or of a person."""
+        return [PurgedGroups(self._node, self.jobs.cgroups), self.dissolving, Erasures(self._node, self.jobs)]
 
     # -- sums over all components ----------------------------------------------------------------------------------------
 
@@ -170,7 +216,7 @@ class Features:
 
     def protocols(self) -> Protocols:
         """Return the other protocols of the TLS port."""
-        return {meeting.MARK: self.relay.take, carrying.MARK: self.service.links.take}
+        return {meeting.MARK: self.relay.take, carrying.MARK: self.service.links.take, obituary.MARK: self.dissolving.answer}
 
     # -- construction ----------------------------------------------------------------------------------------------------
 
@@ -182,7 +228,9 @@ class Features:
         self.machine = MachineFacts(node)
         self.policy = NodePolicy(paths.private, lambda: node.config, self.facts, node.vos)
         self.guard = Guard(config.name, rules_of(config, addresses), node.spawn)
-        self.networks = JobNetworks(paths, addresses.ranges, self.guard, node=config.name, enabled=config.network != "none")
+        self.networks = JobNetworks(
+            paths, addresses.ranges, self.guard, node=config.name, enabled=config.network != "none", is_isolated=self._is_isolated
+        )
         self.jobs = LocalJobs(
             paths=paths,
             node=config.name,
@@ -197,13 +245,21 @@ class Features:
             give_net=self.networks.give_back,
             adopt_net=self.networks.adopt,
             ranges=addresses.ranges,
+            overbooking=lambda: node.config.overbook,
+            reserve_bytes=self.machine.reserve_bytes,
         )
 
     def _build_addresses(self) -> None:
         node = self._node
         self.ssh = SshDoors(node.paths, node.config.name, self.networks.take, self.networks.give_back)
         self.reachability = Reachability(node, self.ssh)
-        self.availability = Availability(node, self.guard, self.reachability)
+        self.lending = Lending(
+            self.jobs,
+            changed=self._wake_detached,
+            holds_lock=lambda running: self.moves.saver.holds_lock(running),  # noqa: PLW0108  # built later
+            may_freeze=lambda running: self.detached.may_freeze(running),  # noqa: PLW0108
+        )
+        self.availability = Availability(node, self.guard, self.reachability, self.lending)
         self.moving = Moving(node)
         self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].secrets is not None else 0)
         self.serving = Serving(self.jobs, node.vos)
@@ -249,16 +305,23 @@ class Features:
             ssh=self.ssh,
         )
         self.parts = Parts(jobs, node.vos, lambda: node.config, has_networks=self.networks.enabled)
+        self.temporary = TemporaryJobs(node, jobs, self.policy, self.networks)
+        self.images = Images(node, jobs, self.home_rule, HookChain([self.policy, self.temporary]))
         self.moves = MoveService(
             jobs,
             node.vos,
             lambda vo: self.detached.by_vo[vo].may_move,
             cut_off=self.parts.cut_off,
+            show=self.images.show,
             quiet=self.serving.quiet,
             service_at=self.reaching.name_at,
+            evicts=lambda: self.lending.current().evicts,
+            stays=lambda running, error: Restarting(jobs, self.moves.leaving, self.detached.by_vo).consider(running, error),
             has_files=self._has_grid_files,
         )
         self.samples = Samples(jobs)
+        self.metering = Metering(node, jobs)
+        self.spending = Spending(node.vos, jobs)
         self.deposits = Deposits(node.vos)
         self.service = JobService(jobs, self.deposits, self.moves)
 
@@ -275,16 +338,22 @@ class Features:
             seats=seats,
             make_place=make_place,
             home=self.homes.home,
+            as_session=self.availability.ssh_session,
+            within_budget=self.spending.ssh_session,
         )
         self.logins = Logins(node, by_ssh, seats)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)
+
+    def _is_isolated(self, vo: str) -> bool:
+        return vo in self._node.vos and self._node.vos[vo].is_isolated
 
     def _wake_detached(self) -> None:
         self.detached.wake()
 
     def _may_reserve(self, hold: Hold) -> None:
         self.availability.check_open(hold.vo)
+        self.availability.check_period(hold.begins_at, hold.ends_at)
         self.policy.check_hold(hold)
 
     def _admission_rules(self) -> object:
-        return self.policy.version(), wishes.is_paused(self._node.paths), sorted(self.availability.leaving)
+        return self.policy.version(), wishes.is_paused(self._node.paths), self.lending.withheld(), sorted(self.availability.leaving)

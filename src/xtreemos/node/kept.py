@@ -20,6 +20,7 @@ from xtreemos.foundation import accounts, formats
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import load_node
 from xtreemos.node.jobs.detached import nodestore
+from xtreemos.node.usage import store as usage_store
 from xtreemos.vo.grid import load_grid
 from xtreemos.xtreemfs.mrc.errors import StoreBroken
 from xtreemos.xtreemfs.mrc.machine import schema
@@ -45,6 +46,7 @@ def _looks(paths: NodePaths) -> Iterator[Callable[[], object]]:
     yield partial(_look_at_json, paths.private / "reservations.json")
     yield partial(_look_at_database, paths.private / "jobs.sqlite", nodestore.VERSION_QUERY, nodestore.SCHEMA_VERSION)
     yield partial(_look_at_database, paths.private / "accounts.sqlite", accounts.FORMAT_QUERY, accounts.FORMAT)
+    yield partial(_look_at_database, paths.private / usage_store.FILE, usage_store.FORMAT_QUERY, usage_store.FORMAT)
     for folder in sorted([*paths.private.glob("fs/*/mrc"), *paths.private.glob("fs/*/standby/*")]):
         yield partial(_look_at_names, folder)
     for path in sorted(paths.private.glob(f"fs/*/osd/{NAME_FILE}")):

@@ -52,7 +52,7 @@ def stop_service(paths: NodePaths, service: str) -> bool:
 
 
 def renew_idle_jobd(paths: NodePaths) -> None:
-    """Replace a jobd that would restore programs as root, unless it has a job. Call while xosd starts, which gives it none."""
+    """Replace a jobd that would restore programs as root or cannot freeze them, unless it has a job. Call while xosd starts, which gives it none."""
     if asyncio.run(_is_old_and_idle(paths)):
         renew(paths, "jobd")
 
@@ -61,7 +61,7 @@ async def _is_old_and_idle(paths: NodePaths) -> bool:
     try:
         peer = await rpc.connect_unix(paths.jobd_socket)
         try:
-            return not (await peer.call("hello", timeout_s=END_S)).get("restores") and not await peer.call("list", timeout_s=END_S)
+            return not (await peer.call("hello", timeout_s=END_S)).get("suspends") and not await peer.call("list", timeout_s=END_S)
         finally:
             peer.close()
     except XosError:  # the supervisor is starting a new one
@@ -78,6 +78,7 @@ def renew_files(paths: NodePaths, config: NodeConfig) -> None:
         return
     asyncio.run(_write_back(paths, servers, [folder / "mount.sock" for folder in folders]))
     renew(paths, "mount", number=signal.SIGHUP)
+    renew(paths, "images")
 
 
 def _running(paths: NodePaths, kind: str) -> list[int]:

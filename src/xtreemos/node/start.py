@@ -34,10 +34,12 @@ from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.core.replacing import Place
 from xtreemos.node.files import binds, mounts, servers
 from xtreemos.node.files.space import Gives, takes_back, with_gives, withdraw_space
+from xtreemos.node.images import service as images
 from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
 from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd, stop_service
 from xtreemos.node.supervisor import supervise, unit
+from xtreemos.node.vo import archive
 from xtreemos.node.vo.joining import say, tell_joined
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.node.vo.runtime import load_credential, operator_jwt, save_credential
@@ -45,7 +47,7 @@ from xtreemos.vo.client import CdaClient, Issued, fetch_trust
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadKeyFile
 from xtreemos.vo.founding import GridSecrets, VoSecrets, found_grid, has_grid_keys, issue_server, load_grid, new_server_key, save
-from xtreemos.vo.grid import ONE_PER_NAME, GridFile, VoEntry, check_name_free, check_root, save_grid, with_entry
+from xtreemos.vo.grid import ONE_PER_NAME, GridFile, OtherVo, VoEntry, check_name_free, check_root, save_grid, with_entry
 from xtreemos.vo.grid import load_grid as load_grid_file
 from xtreemos.vo.tokens import Token, parse_token, sign_consent
 
@@ -124,14 +126,19 @@ _NOTHING = Gives()
 
 
 def set_files(paths: NodePaths, gives: Gives) -> None:
-    """Write the owner's decision; `up` carries it out. Where homes are is looked at when xosd starts, so it starts again if that changed."""
+    """Write the owner's decision; `up` carries it out. xosd reads `files`, `overbook`, `memory_bytes` and whether it runs images at its start, so a change restarts it."""
     before = load_node(paths)
     after = with_gives(paths, before, gives)
     save_node(paths, after)
     if ended := takes_back(before, gives):
         asyncio.run(withdraw_space(paths, ended))
-    if after.files != before.files:
+    if len({(one.files, one.overbook, one.memory_bytes, not one.image_cache_bytes) for one in (before, after)}) > 1:
         renew(paths, "xosd")
+
+
+def set_gpus(paths: NodePaths, choice: str) -> None:
+    """Write which GPUs the owner lends. xosd follows the setting while it runs."""
+    save_node(paths, msgspec.structs.replace(load_node(paths), gpus=choice))
 
 
 def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
@@ -145,7 +152,7 @@ def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
         command = argv(server_config(paths, config, load_grid(paths.private)))
         rows.append({"name": "nats-server", "argv": command, "env": {}, "slack_us": SLACK_US})
     rows.append({"name": "xosd", "argv": [sys.executable, "-m", "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env})
-    return rows + servers.services(paths, config, env)
+    return rows + servers.services(paths, config, env) + images.rows(paths, config, env)
 
 
 def refresh_services(paths: NodePaths, config: NodeConfig) -> None:
@@ -208,7 +215,7 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
         renew_idle_jobd(paths)
     elif supervisor_pid(paths) is None:
         _start_supervisor(paths)
-    status = asyncio.run(_wait_ready(paths))
+    status = asyncio.run(wait_ready(paths))
     if restart:
         renew_files(paths, config)
     for row in addressing.examine(paths, config)[1]:
@@ -241,7 +248,8 @@ def _start_supervisor(paths: NodePaths) -> None:
         select.select([process.stdout], [], [], READY_S)  # it is ready, or has ended: another one was faster
 
 
-async def _wait_ready(paths: NodePaths) -> dict[str, Any]:
+async def wait_ready(paths: NodePaths) -> dict[str, Any]:
+    """Wait until xosd answers and has jobd; return its status. Raises TryLater."""
     end = time.monotonic() + READY_S
     last: XosError = TryLater("the node does not start", f"see {paths.log}/xosd.log")
     while time.monotonic() < end:
@@ -284,6 +292,7 @@ def down(paths: NodePaths) -> bool:
         if config.files == "grid":
             mounts.take_away(str(GRID_FILES / vo))  # of a process that did not end by itself
     _tidy_mountpoints(config)
+    images.tidy(paths, config)
     hang_up_all(paths)
     addressing.end(paths)
     scratch.remove_all(paths)
@@ -304,6 +313,7 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     """Make this machine a resource of the VO that a token names; starts the node if need be. Returns its status and `joined`."""
     token = parse_token(text)
     check_node(name)
+    _refuse_link(token)
     if token.kind != "join":
         raise UsageError("this token invites a person", f"accept it with: xos vo accept {'TOKEN'}")
     check_no_namesake(paths, token.vo, token.ca)
@@ -330,10 +340,17 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     return {**status, "core": status["core"] or grows, "joined": token.vo}
 
 
+def _refuse_link(token: Token) -> None:
+    if token.kind == "apply":
+        raise UsageError("this is a link for applications", "apply with: xos vo apply LINK")
+
+
 def check_no_namesake(paths: NodePaths, vo: str, root_sha256: bytes) -> None:
     """Raise OtherVo if this machine knows or serves a VO of that name with another root. Call it before anything is written or spent."""
     if paths.grid_json.exists():
         check_name_free(load_grid_file(paths.dir), vo, root_sha256)
+    if has_grid_keys(paths.private) and archive.was_name_used(paths, vo):  # other VOs' shares of volumes and topics go by the name
+        raise OtherVo(f"a dissolved VO had the name {vo}, and a core node never serves a second VO of that name", "choose another name")
     if is_node(paths) and vo in load_node(paths).vos:  # the grid file may have been lost
         with contextlib.suppress(BadKeyFile):  # damaged credentials are replaced by joining again
             check_root(vo, load_credential(paths.private / "vo" / vo).trust.root_sha256, root_sha256, ONE_PER_NAME)
@@ -352,6 +369,7 @@ async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig
     told = answer["extra"]
     entry = _entry(trust, told)
     folder = paths.private / "vo" / token.vo
+    paths.purge_mark(token.vo).unlink(missing_ok=True)
     save_credential(folder, issued)
     place = None
     if told.get("core"):
@@ -403,15 +421,16 @@ def _entry(trust: Trust, told: dict[str, Any]) -> VoEntry:
     )
 
 
-def accept_invitation(directory: Path, text: str, password: str) -> dict[str, Any]:
-    """Set an invited person's password and remember the VO in this user's (or machine's) grid file."""
+def accept_invitation(directory: Path, text: str, password: str | None) -> dict[str, Any]:
+    """Set an invited person's password, unless it is None, and remember the VO in this user's (or machine's) grid file."""
     token = parse_token(text)
+    _refuse_link(token)
     if token.kind != "invite":
         raise UsageError("this token is for a machine", "its owner uses it with: xos join TOKEN")
     return asyncio.run(_accept(directory, token, password))
 
 
-async def _accept(directory: Path, token: Token, password: str) -> dict[str, Any]:
+async def _accept(directory: Path, token: Token, password: str | None) -> dict[str, Any]:
     known = load_grid_file(directory) if (directory / "grid.json").exists() else GridFile()
     target = directory if os.access(directory, os.W_OK) or (not directory.exists() and os.geteuid() == 0) else user_dir()
     own = load_grid_file(target) if (target / "grid.json").exists() else known
@@ -419,7 +438,9 @@ async def _accept(directory: Path, token: Token, password: str) -> dict[str, Any
         check_name_free(grid, token.vo, token.ca, "keep the new one in a folder of its own: mkdir FOLDER; xos --grid FOLDER vo accept TOKEN")
     trust, _answer = await fetch_trust(token)
     client = CdaClient(trust, list(token.endpoints))
-    answer: dict[str, Any] = await client.call("accept", {"id": token.id, "secret": token.secret, "password": password})
+    answer: dict[str, Any] = {"vo": token.vo}
+    if password is not None:
+        answer = await client.call("accept", {"id": token.id, "secret": token.secret, "password": password})
     peer = await client.connect()
     try:
         told = await peer.call("grid.facts", timeout_s=10)

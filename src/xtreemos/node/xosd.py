@@ -20,6 +20,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.config import carries
 from xtreemos.node.context import Node
 from xtreemos.node.features import Features
+from xtreemos.node.vo import purging
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.grid import VoEntry, load_grid
 
@@ -30,6 +31,7 @@ class Xosd:
     """The daemon. `main` runs until it is told to end."""
 
     def __init__(self, directory: Path) -> None:
+        purging.finish_marked(NodePaths(directory))  # blocks; nothing else runs yet
         self._node = Node(NodePaths(directory))
         self._features = Features(self._node, self.open_vo)
 

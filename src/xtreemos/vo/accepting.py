@@ -14,6 +14,7 @@ from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed
+from xtreemos.vo.isolation import check_sharing
 from xtreemos.vo.model import ACCEPTED_MAX, Accepted
 
 _VOLUME: Final = re.compile(r"[a-z0-9._-]{1,63}")
@@ -35,6 +36,8 @@ def table(desk: Desk) -> dict[str, Method]:
         vo = names.check_vo(params.vo)
         if vo == desk.vo or not _VOLUME.fullmatch(params.volume):
             raise NotAllowed(f"{params.volume[:64]}@{vo} is no volume of another VO", "write VOLUME@VO")
+        if params.accepted:
+            await check_sharing(desk, "accept a volume of another VO")
 
         def decide(old: Accepted | None) -> Accepted:
             volumes = {*(old.volumes if old else ())} - {params.volume} | ({params.volume} if params.accepted else set())

@@ -93,13 +93,14 @@ def _link_of(raw: bytes, where: str) -> tuple[int, str, str]:
     return link
 
 
-def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0) -> tuple[int, str]:
+def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0, may_be_torn: bool = False) -> tuple[int, str]:
     """Check the whole chain of a file, and that the chain whose head was `noted` elsewhere is its beginning.
 
     Args:
         path: the file.
         noted: what was noted, None if nothing.
         skip: how many records at the beginning are not looked at; fewer than were noted.
+        may_be_torn: half a line at the end is ignored, as its writer would drop it at its next start.
 
     Returns:
         (number of records, hash of the last one, GENESIS if none).
@@ -108,7 +109,8 @@ def verify_file(path: Path, noted: Head | None = None, *, skip: int = 0) -> tupl
         AuditBroken: names the first line that does not hold, or says that records are gone or are not those that were noted.
     """
     with path.open("rb") as file:
-        count, prev, agrees = _follow(file, str(path), noted, skip, BEGINNING)
+        lines = (line for line in file if line.endswith(b"\n") or not may_be_torn)
+        count, prev, agrees = _follow(lines, str(path), noted, skip, BEGINNING)
     if not agrees:
         assert noted is not None
         if count < noted.count:

@@ -17,17 +17,44 @@ import msgspec
 from xtreemos.errors import InternalError, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.foundation import attested
-from xtreemos.vo import accepting, heads, machines, members, ruling, services, sessions, standing, topics, topicshares
+from xtreemos.vo import (
+    accepting,
+    applying,
+    budgets,
+    closing,
+    end_dates,
+    erasing,
+    heads,
+    isolation,
+    machines,
+    members,
+    reminders,
+    robots,
+    rule_versions,
+    ruling,
+    second_factor,
+    services,
+    sessions,
+    software,
+    standing,
+    temporary,
+    topics,
+    topicshares,
+)
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Account, Desk, Method
 from xtreemos.vo.errors import NotAllowed, Revoked
 from xtreemos.vo.founding import IssuingKeys, VoSecrets
+from xtreemos.vo.oidc import providers, vouchers
 from xtreemos.vo.passwords import Passwords
 from xtreemos.vo.registry import Registry
 
 Handler = Callable[[Caller, Any], Awaitable[Any]]
 REFUSALS_PER_S_MAX: Final = 50
 """Refusals of strangers that are written one by one; a flood beyond it is counted, so that it cannot fill the disk."""
+
+GROWING: Final = frozenset({"add_form", "apply", "approve", "resource_invite", "join_node", "create_temporary_vo"})
+"""Methods that a closing VO refuses. `Members` refuses new members itself, because a present one may need a new invitation."""
 
 WORDS_MAX: Final = 64
 """Roles or groups that are looked at for the audit."""
@@ -53,6 +80,7 @@ class Cda:
         passwords: Passwords | None = None,
         account: Account | None = None,
         endpoints: tuple[str, ...] = (),
+        node: str = "",
         node_extra: Callable[[str, Mapping[str, Any]], Awaitable[Mapping[str, Any]]] | None = None,
     ) -> None:
         """Wire one up.
@@ -66,6 +94,7 @@ class Cda:
             passwords: the hasher; made with production parameters if None.
             account: NATS account minter and publisher; None in tests without servers.
             endpoints: where CDAs of the VO answer, written into tokens.
+            node: the name of this core node.
             node_extra: called at joining with (node name, {"core", "addresses", "extra"}); its result is handed to the node.
         """
         self.desk = Desk(
@@ -76,18 +105,34 @@ class Cda:
             passwords=passwords or Passwords(),
             account=account,
             endpoints=endpoints,
+            node=node,
         )
         self.audit = audit
         self._refusals = (0, 0)
+        self.providers = providers.Providers(self.desk, audit)
         self._table: dict[str, Method] = {
             **sessions.table(self.desk),
+            **second_factor.table(self.desk),
+            **providers.table(self.providers),
+            **vouchers.table(self.desk),
+            **robots.table(self.desk),
             **members.table(self.desk),
+            **end_dates.table(self.desk),
+            **applying.table(self.desk),
+            **closing.table(self.desk),
+            **erasing.table(self.desk),
+            **reminders.table(self.desk),
             **machines.table(self.desk, node_extra),
             **heads.table(self.desk),
             **accepting.table(self.desk),
             **ruling.table(self.desk),
+            **rule_versions.table(self.desk),
+            **budgets.table(self.desk),
             **services.table(self.desk),
+            **software.table(self.desk),
             **standing.table(self.desk),
+            **temporary.table(self.desk),
+            **isolation.table(self.desk),
             **topics.table(self.desk),
             **topicshares.table(self.desk),
         }
@@ -115,7 +160,10 @@ class Cda:
             self._admit(method, caller)
             if method.admin and caller.kind == "user":
                 await self._still_admin(caller)
-            result = await method.run(caller, _convert(params, method.params))
+            if name in GROWING:
+                await closing.check_open(self.desk)
+            result = await method.run(caller, converted := _convert(params, method.params))
+            about |= method.detail(converted, result) if method.detail else {}
         except XosError as error:
             self._note_refusal(caller, name, about, error)
             raise
@@ -169,7 +217,7 @@ def _about(params: Any) -> dict[str, str]:
     """Whom the call is about, and which roles, groups, share or attested attributes they get, for the audit: cut short and printable, since strangers choose it."""
     if not isinstance(params, Mapping):
         return {}
-    subject = next((params[key] for key in ("user", "node", "sid", "holder") if isinstance(params.get(key), str)), "")
+    subject = next((params[key] for key in ("user", "node", "sid", "holder", "provider") if isinstance(params.get(key), str)), "")
     about = {"subject": _short(subject)} if subject else {}
     words = next((params[key] for key in ("roles", "groups") if isinstance(params.get(key), list | tuple)), None)
     values = params["attested"] if isinstance(params.get("attested"), Mapping) else params

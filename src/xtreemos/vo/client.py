@@ -19,8 +19,10 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import moment
+from xtreemos.vo import obituary
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
+from xtreemos.vo.errors import VoDissolved
 from xtreemos.vo.grid import VoEntry, split_endpoint
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tls import Identity, chain_pem, client_context, identify_node
@@ -96,7 +98,7 @@ class CdaClient:
         """Connect to a core node, tried in random order, or `only` to the one at that endpoint. If one cannot prove itself, the VO may have a newer document than we know: then with that.
 
         Raises:
-            Unreachable: none answers; definite, with the last reason.
+            Unreachable: none answers; definite, with the last reason. VoDissolved.
         """
         try:
             return await self._connect(only)
@@ -130,6 +132,8 @@ class CdaClient:
                 peer = await rpc.connect_tls(host, port, context, cda_dns(self.trust.vo), identify=identify, timeout_s=CONNECT_S)
             except Unreachable as error:
                 last = error
+                if isinstance(error.__cause__, SSLError | ConnectionResetError):  # so ends a handshake for a VO that is not served
+                    await self._check_not_dissolved(endpoint)
                 continue
             try:
                 if len(self.endpoints) > 1:
@@ -141,6 +145,10 @@ class CdaClient:
                     continue
             return peer
         raise last
+
+    async def _check_not_dissolved(self, endpoint: str) -> None:
+        if last := await obituary.ask([endpoint], self.trust.vo, self.trust.root_sha256):
+            raise VoDissolved(f"VO {last.vo} was dissolved on {moment(last.document.dissolved_at)}")
 
     async def call(self, method: str, params: Mapping[str, Any] | None = None) -> Any:
         """Make one call of the CDA on a connection of its own."""

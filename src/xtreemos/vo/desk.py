@@ -11,8 +11,9 @@ import msgspec
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.jwt import Claims
 from xtreemos.vo.credentials import Issuer
-from xtreemos.vo.errors import TooManyAttempts
+from xtreemos.vo.errors import ProviderFailed, TooManyAttempts
 from xtreemos.vo.founding import IssuingKeys
+from xtreemos.vo.mirror import Mirror
 from xtreemos.vo.model import (
     CREDENTIAL_S_MAX,
     FOR_EVER,
@@ -24,10 +25,12 @@ from xtreemos.vo.model import (
     Issue,
     Revocation,
     TopicLinks,
+    User,
 )
 from xtreemos.vo.passwords import Attempts, Passwords
 from xtreemos.vo.registry import AccountState, Registry
 from xtreemos.vo.revocation import nats_revocations, subject_key
+from xtreemos.vo.tokens import Token
 from xtreemos.vo.topicrights import account_key
 
 ACCOUNT_FORM: Final = 2
@@ -60,6 +63,16 @@ class Account(Protocol):
         ...
 
 
+Fetch = Callable[[str, Mapping[str, str], Mapping[str, str] | None], Awaitable[tuple[int, bytes]]]
+"""(URL, headers, form to post or None) -> (HTTP status, body); given by `node/`, which decides what may be contacted."""
+AskVo = Callable[[Token, str, Mapping[str, Any]], Awaitable[Any]]
+"""(another VO's link, method of its CDA, parameters) -> the answer; given by `node/`, too."""
+
+
+async def _not_yet(*_arguments: object) -> Any:
+    raise ProviderFailed("this core node is starting", "try again")
+
+
 @dataclass(frozen=True)
 class Method:
     """One row of the table: who may call (`admin` among `roles` narrows users), what it takes, what does it.
@@ -72,6 +85,8 @@ class Method:
     run: Callable[[Caller, Any], Awaitable[Any]]
     admin: bool = False
     audited: bool = True
+    detail: Callable[[Any, Any], Mapping[str, str]] | None = None
+    """(parameters, answer) -> what the audit adds about a call that succeeded: `subject`, `set`. Never a secret."""
 
 
 @dataclass
@@ -85,12 +100,20 @@ class Desk:
     passwords: Passwords
     account: Account | None = None
     endpoints: tuple[str, ...] = ()
+    node: str = ""
+    """The core node on which this CDA runs."""
+    fetch: Fetch = _not_yet
+    ask_vo: AskVo = _not_yet
     user_attempts: Attempts = field(default_factory=lambda: Attempts(free=USER_FREE_ATTEMPTS))
     address_attempts: Attempts = field(default_factory=lambda: Attempts(free=ADDRESS_FREE_ATTEMPTS))
 
     def __post_init__(self) -> None:
         self.vo = self.keys.secrets.vo
         self.issuer = Issuer(self.keys)
+        self.roster = Mirror(self.registry.users, self.clock, lambda user: user.groups if user.state != "removed" else ())
+        """All users, tagged with their groups."""
+        self.end_dates = Mirror(self.registry.end_dates, self.clock)
+        self.budgets = Mirror(self.registry.budgets, self.clock)
         self._topics_shown: TopicLinks | None = None
         """What we have brought to the servers of the account of the topics. Before that they may have lost it, or never had it."""
 
@@ -102,6 +125,14 @@ class Desk:
         """Write these places of the VO's core nodes into tokens from now on."""
         self.endpoints = tuple(endpoints)
 
+    def fetch_by(self, fetch: Fetch) -> None:
+        """Reach identity providers by this function from now on."""
+        self.fetch = fetch
+
+    def ask_vos_by(self, ask: AskVo) -> None:
+        """Reach trusted VOs by this function from now on."""
+        self.ask_vo = ask
+
     def now(self) -> int:
         """Whole seconds since 1970."""
         return int(self.clock())
@@ -109,6 +140,19 @@ class Desk:
     def serial(self) -> int:
         """A fresh serial for certificates, 62 random bits, never 0."""
         return int.from_bytes(self.rng(8), "big") >> 2 | 1
+
+    async def logged_in(self, caller: Caller) -> User | None:
+        """Return the record of a calling user who is active and whose session still exists, by the registry itself."""
+        held = await self.registry.users.get(caller.name)
+        is_good = held is not None and held.record.state == "active" and await self.registry.sessions(caller.name).get(caller.sid)
+        return held.record if held is not None and is_good else None
+
+    async def administers(self, caller: Caller) -> bool:
+        """Tell whether the caller of a method that is open to all members is root, or an administrator now."""
+        if caller.kind == "local":
+            return True
+        user = await self.logged_in(caller) if caller.has_role("admin") else None
+        return user is not None and "admin" in user.roles
 
     async def revoke(self, key: str, issues: tuple[Issue, ...], who: str, *, jobs: bool = False) -> None:
         """Withdraw credentials by a registry key, and their NATS keys from the account; `jobs`: and what they signed for detached jobs."""
@@ -158,9 +202,13 @@ class Desk:
         """Make the account of the VO's topics say what the registry says. Of two who do so at once the later one looks again, as above."""
         void: dict[str, int] | None = None
         links = TopicLinks()
-        while self.account is not None and (void, links) != (latest := (await self._void_for_topics(), await self.registry.topic_links())):
-            void, links = latest
-            await self.account.publish_topics(account_key(self.keys.secrets).public, void, self.now(), links)
+        isolated = False
+        while self.account is not None and (void, links, isolated) != (
+            latest := (await self._void_for_topics(), await self.registry.topic_links(), await self.registry.is_isolated())
+        ):
+            void, links, isolated = latest
+            in_force = msgspec.structs.replace(links, given=(), accepted=()) if isolated else links
+            await self.account.publish_topics(account_key(self.keys.secrets).public, void, self.now(), in_force)
         self._topics_shown = links
 
     async def show_topics(self, links: TopicLinks | None = None) -> None:

@@ -42,6 +42,8 @@ class VoDocument(Record, frozen=True, kw_only=True):
     nats_roles: dict[str, str]
     fabric_ca: str = ""
     root: bytes = b""
+    dissolved_at: int = 0
+    """Not 0 in the last document of a VO: every node that sees it removes the VO."""
 
 
 class _Signed(Record, frozen=True, kw_only=True):

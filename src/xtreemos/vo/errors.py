@@ -51,6 +51,18 @@ class BadToken(PermissionRefused):
     code = "bad-token"
 
 
+class ApplicationPending(TryLater):
+    """Nobody has approved or rejected this application for membership yet."""
+
+    code = "application-pending"
+
+
+class ApplicationRejected(PermissionRefused):
+    """The application for membership was rejected; the text has the reason."""
+
+    code = "application-rejected"
+
+
 class BadTokenText(UsageError):
     """The text is not a token of ours at all."""
 
@@ -105,3 +117,48 @@ class Busy(TryLater):
     """Too many password checks are waiting here; another core node may be free."""
 
     code = "busy"
+
+
+class CodeNeeded(PermissionRefused):
+    """The password is right, and the account also needs a one-time code: type the password, a space and the code."""
+
+    code = "code-needed"
+
+
+class BadIdToken(PermissionRefused):
+    """An identity provider's ID token was refused; the message names the part that is wrong."""
+
+    code = "bad-id-token"
+
+    def __init__(self, part: str) -> None:
+        super().__init__(f"the provider's ID token has a wrong {part}", "tell an administrator of the VO")
+        self.part = part
+
+
+class ProviderFailed(TryLater):
+    """An identity provider did not answer, or its answer was unusable. Running sessions and jobs are not affected."""
+
+    code = "provider-failed"
+
+
+class UrlRefused(PermissionRefused):
+    """A core node contacts an identity provider only by HTTPS at a public address, unless the node's owner has allowed more."""
+
+    code = "url-refused"
+
+
+class VoClosing(PermissionRefused):
+    """The VO is being dissolved, and takes no new jobs, members, machines or volumes. Its files can still be read."""
+
+    code = "vo-closing"
+
+    @classmethod
+    def of(cls, vo: str, what: str) -> VoClosing:
+        """Refuse new `what`, such as jobs."""
+        return cls(f"VO {vo} is closing, and takes no new {what}", f"an administrator can reopen it: xos vo dissolve {vo} --undo")
+
+
+class VoDissolved(PermissionRefused):
+    """The VO's root key has ended the VO for good."""
+
+    code = "vo-dissolved"

@@ -207,6 +207,12 @@ def prolong_issuing(secrets: VoSecrets, root: RootKey, now: int, *, fabric_ca: s
     return msgspec.structs.replace(secrets, document=sign_document(document, root_certificate, root_key))
 
 
+def sign_dissolution(trust: Trust, root: RootKey, now: int) -> Trust:
+    """Sign the last document of a VO."""
+    document = msgspec.structs.replace(trust.document, version=trust.document.version + 1, issued_at=now, dissolved_at=now)
+    return open_document(sign_document(document, *_open_root(root, b"")), root_sha256=trust.root_sha256, vo=trust.vo)
+
+
 def prolong_fabric(grid: GridSecrets, now: int) -> GridSecrets:
     """Return the transport's keys with a CA that lives on, if its end is in sight; each core node may do so for itself, for the key stays."""
     return msgspec.structs.replace(grid, fabric_ca=_prolong_ca(grid.fabric_ca, _load_ec(grid.fabric_ca_key), now))

@@ -17,7 +17,7 @@ from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
 ONE_PER_NAME = (
-    "a machine keeps one VO of each name, also after leaving it: one of the two VOs needs another name or another machine"
+    "a machine keeps one VO of each name, also after leaving it: use another name or machine, or `xos leave --purge` for the old VO"
 )
 
 
@@ -113,6 +113,12 @@ def with_entry(grid: GridFile, entry: VoEntry) -> GridFile:
     check_name_free(grid, check_vo(entry.vo), entry.root_sha256)
     vos = {**grid.vos, entry.vo: entry}
     return msgspec.structs.replace(grid, vos=vos, default_vo=grid.default_vo or entry.vo)
+
+
+def without_vo(grid: GridFile, vo: str) -> GridFile:
+    """Return `grid` without one VO; if that was the default, the first of the others is."""
+    vos = {name: entry for name, entry in grid.vos.items() if name != vo}
+    return msgspec.structs.replace(grid, vos=vos, default_vo=grid.default_vo if grid.default_vo in vos else next(iter(vos), ""))
 
 
 def split_endpoint(endpoint: str, default_port: int = RPC_PORT) -> tuple[str, int]:

@@ -36,6 +36,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     started_at: float = 0.0
     line: tuple[str, ...] = ()
     is_cut: bool = False
+    within: str = ""
 
     @property
     def ends_at(self) -> float | None:
@@ -48,6 +49,7 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         within = {
             "--on": self.where is None or query.conditions(query.parse(self.where)) <= query.conditions(query.parse(child.where)),
             "--files": filescope.is_within(child.volumes, self.volumes),
+            "--within": self.within in ("", child.within),
             "--cpus": _is_within(child.cpus, self.cpus),
             "--memory": _is_within(child.memory_bytes, self.memory_bytes),
             "--time": _is_within(child.wall_s, None if self.wall_s is None else self.wall_s - spent_s),

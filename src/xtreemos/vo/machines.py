@@ -21,7 +21,7 @@ from xtreemos.vo import pop
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
-from xtreemos.vo.members import _token_id
+from xtreemos.vo.members import check_token_id
 from xtreemos.vo.model import (
     JOIN_S,
     NODE_CREDENTIAL_S,
@@ -130,7 +130,7 @@ class Machines:
         """Make a machine a node; answers `{credentials, document, core, extra}`."""
         desk, now = self.desk, self.desk.now()
         name, addresses = names.check_node(params.node), check_addresses(params.addresses)
-        token = await desk.registry.tokens.get(_token_id(params.id))
+        token = await desk.registry.tokens.get(check_token_id(params.id))
         if token is None or not holds(token.record, kind="join", secret=params.secret, now=now):
             raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one")
         challenge = pop.open_challenge(

@@ -1,27 +1,49 @@
 """CDA methods of membership: invite, accept, password, list, roles, suspend, restore, remove.
 
 An invitation works once because acceptance moves the user from `invited` to `active` by compare-and-set; the token's record is only
-the proof. Removal leaves a tombstone: a name, and the uids and files that hang on it, never pass to another person.
+the proof. Removal leaves a tombstone: a name, and the uids and files that hang on it, never pass to another person. Only the name of
+an invitation that nobody has accepted becomes free again.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import hmac
+import itertools
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
-from xtreemos.vo import children
+from xtreemos.vo.closing import check_open
 from xtreemos.vo.desk import Desk, Method, kinds
-from xtreemos.vo.errors import AlreadyThere, BadToken, LoginRefused, NoSuchMember, NotAllowed
-from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, PublicUser, TokenRecord, User
+from xtreemos.vo.errors import (
+    AlreadyThere,
+    ApplicationPending,
+    ApplicationRejected,
+    BadToken,
+    LoginRefused,
+    NoSuchMember,
+    NotAllowed,
+)
+from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, PublicUser, TokenRecord, User
+from xtreemos.vo.overdue import check_renewed
 from xtreemos.vo.passwords import check_new
+from xtreemos.vo.proving import ROBOT
 from xtreemos.vo.sessions import NoParams, Sessions
 from xtreemos.vo.tokens import holds, make_token, secret_hash
 
 _BAD_TOKEN = "this token is not valid (any more)"  # noqa: S105  # a message, not a secret
+PAGE_MAX: Final = 1000
+
+
+class MembersParams(msgspec.Struct, forbid_unknown_fields=True):
+    """At most `limit` members (nil: all) whose names sort behind `after` and contain `match`."""
+
+    after: str = ""
+    limit: Annotated[int, msgspec.Meta(ge=1, le=PAGE_MAX)] | None = None
+    match: str = ""
 
 
 class InviteParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -82,15 +104,22 @@ class Members:
         """
         desk, now = self.desk, self.desk.now()
         user, roles = names.check_user(params.user), check_roles(params.roles)
-        if any(user in one.groups for one in await desk.registry.users.all()):
+        await desk.roster.refresh()
+        if desk.roster.has_tag(user):
             raise AlreadyThere(f"VO {desk.vo} has a group {user}", "choose another name: a user has a group of that name, too")
+        if (known := desk.roster.records.get(user)) is None or known.state == "removed":
+            await check_open(desk)
+        elif known.state == "suspended" and params.again:
+            await check_renewed(desk, user)
         token = make_token("invite", vo=desk.vo, endpoints=desk.endpoints, ca=desk.keys.secrets.root_sha256, rng=desk.rng)
         before: list[User | None] = []
 
         def enter(old: User | None) -> User:
             before[:] = [old]
-            if old is None:
-                return User(name=user, state="invited", roles=roles, created_at=now, invited_by=str(caller), token=token.id)
+            if old is None or (old.state == "removed" and old.is_unused):
+                return User(
+                    name=user, state="invited", roles=roles, created_at=now, invited_by=str(caller), token=token.id, is_unused=True
+                )
             if old.state == "removed":
                 raise AlreadyThere(f"the name {user} belonged to somebody else", "choose another one")
             if not params.again:
@@ -101,7 +130,7 @@ class Members:
 
         await desk.registry.users.change(user, enter)
         was = before[0]
-        if was is not None and was.state == "suspended":  # what was issued before stays void, what comes now is not
+        if was is not None and was.state in ("suspended", "removed"):  # what was issued before stays void, what comes now is not
             await self._tell(user)
             await self._end_all(user, str(caller))
         record = TokenRecord(
@@ -116,16 +145,52 @@ class Members:
         is_active = was is not None and was.state == "active"
         return {"user": user, "token": token.text(), "expires_at": record.expires_at, "active": is_active}
 
+    async def enter_applicant(self, caller: Caller, application: Application) -> None:
+        """Enter an invited user for an application that is being approved. It can be repeated. Raises AlreadyThere."""
+        desk, name, hint = self.desk, application.approved_as, "approve it under another name, with --as"
+        groups = (application.group,) if application.group else ()
+        await desk.roster.refresh()
+        if desk.roster.has_tag(name) or name in groups:
+            raise AlreadyThere(f"VO {desk.vo} has a group {name}", hint)
+        if application.group in desk.roster.records:
+            raise AlreadyThere(f"the form's group {application.group} is now the name of a user", "reject the application")
+        new = User(
+            name=name,
+            state="invited",
+            groups=groups,
+            created_at=desk.now(),
+            invited_by=str(caller),
+            token=application.id,
+            is_unused=True,
+        )
+
+        def enter(old: User | None) -> User:
+            if old is None or (old.state == "removed" and old.is_unused):
+                return new
+            if old.token != application.id:
+                raise AlreadyThere(f"the name {name} is taken in VO {desk.vo}", hint)
+            return old
+
+        await desk.registry.users.change(name, enter)
+        if await desk.registry.is_barred(name):  # a removed invitation had the name
+            await self._end_all(name, str(caller))
+
     async def accept(self, caller: Caller, params: AcceptParams) -> dict[str, Any]:
         """Set the password of an invited user; answers `{user, vo, ended}`. The token works once. `ended`: sessions that were opened with the old password."""
         desk = self.desk
-        held = await desk.registry.tokens.get(_token_id(params.id))
+        held = await desk.registry.tokens.get(check_token_id(params.id))
+        if held is None:
+            await self._refuse_applicant(params)
         if held is None or not holds(held.record, kind="invite", secret=params.secret, now=desk.now()):
             raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
         name = held.record.user
         user = await desk.registry.users.get(name)
         if user is None or not _is_awaited(user.record, params.id):
             raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
+        if (
+            user.record.is_unused and user.record.state != "active" and "admin" not in user.record.roles
+        ):  # one may be needed to reopen it
+            await check_open(desk)
         check_new(params.password, name)
         password = await desk.passwords.hash(params.password)
         try:
@@ -137,12 +202,22 @@ class Members:
         def activate(old: User | None) -> User:
             if old is None or not _is_awaited(old, params.id):
                 raise BadToken(_BAD_TOKEN, "ask who invited you for a new one")
-            return msgspec.structs.replace(old, state="active", password=password, token="")
+            return msgspec.structs.replace(old, state="active", password=password, token="", is_unused=False)
 
         await desk.registry.users.change(name, activate)
         await self._tell(name)
         desk.user_attempts.succeeded(name, clear=True)
         return {"user": name, "vo": desk.vo, "ended": await self._end_others(name, "", str(caller))}
+
+    async def _refuse_applicant(self, params: AcceptParams) -> None:
+        """Tell the holder of an application's token why it is no invitation."""
+        registry = self.desk.registry
+        held = await registry.applications.get(params.id) or await registry.rejected.get(params.id)
+        if held is None or not hmac.compare_digest(held.record.secret_sha256, secret_hash(params.secret)):
+            return
+        if held.record.answer:
+            raise ApplicationRejected(f"your application was rejected: {held.record.answer}")
+        raise ApplicationPending("your application has not been decided yet", "try again later")
 
     async def set_password(self, caller: Caller, params: PasswordParams) -> dict[str, Any]:
         """Change the caller's own password; every other session of the user ends. Answers `{ended}` (a count)."""
@@ -153,7 +228,7 @@ class Members:
         if held is None or not await desk.passwords.verify(held.record.password, params.old):
             raise LoginRefused("the old password is wrong")
         desk.user_attempts.succeeded(caller.name, clear=True)
-        password = await desk.passwords.hash(params.new)
+        password = await desk.passwords.hash(params.new, replaces=held.record.password)
 
         def set_it(user: User | None) -> User:
             if user is None or user.state != "active" or user.password != held.record.password:
@@ -172,14 +247,21 @@ class Members:
             await self.desk.publish_account()
         return len(others)
 
-    async def members(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out."""
-        found = [user for user in await self.desk.registry.users.all() if user.state != "removed"]
+    async def members(self, _caller: Caller, params: MembersParams) -> dict[str, Any]:
+        """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one."""
+        await self.desk.roster.refresh()
+        matching = (user for user in self.desk.roster.after(params.after) if user.state != "removed" and params.match in user.name)
+        found = itertools.islice(matching, params.limit)
         return {
             "members": [
                 {"user": user.name, "state": user.state, "roles": list(user.roles), "groups": list(user.groups)} for user in found
             ]
         }
+
+    async def member_sessions(self, _caller: Caller, params: UserParams) -> dict[str, Any]:
+        """Answer as `sessions`, for any member."""
+        name = (await self._held(names.check_user(params.user))).name
+        return await self.sessions.sessions(Caller("user", vo=self.desk.vo, name=name), NoParams())
 
     async def suspend(self, caller: Caller, params: UserParams) -> dict[str, Any]:
         """Stop a user at once: no log-in, no renewal, every credential void. Answers `{user, state}`."""
@@ -189,30 +271,36 @@ class Members:
 
     async def restore(self, caller: Caller, params: UserParams) -> dict[str, Any]:
         """Let a suspended user log in again; old credentials stay void. Answers `{user, state}`."""
+        await check_renewed(self.desk, names.check_user(params.user))
         return await self._set_state(caller, params.user, "active", revoke=False)
 
     async def remove(self, caller: Caller, params: UserParams) -> dict[str, Any]:
         """End a membership for good. Answers `{user, state}`."""
         if names.check_user(params.user) == caller.name:
             raise NotAllowed("you cannot remove yourself", "another administrator can")
-        return await self._set_state(caller, params.user, "removed", revoke=True)
+        answer = await self._set_state(caller, params.user, "removed", revoke=True)
+        await self.desk.registry.end_dates.delete(params.user)
+        return answer
 
     async def set_roles(self, caller: Caller, params: RolesParams) -> dict[str, Any]:
-        """Give a user other roles; if any is taken away, sessions end (they carry roles). Answers `{user, roles}`."""
+        """Give a user other roles; if any is taken away, sessions and jobs end (they carry roles). Answers `{user, roles, ended}`."""
         name, roles = names.check_user(params.user), check_roles(params.roles)
         held = await self._held(name)
         if name == caller.name and "admin" not in roles:
             raise NotAllowed("you cannot take the role admin from yourself", "another administrator can")
+        if held.password == ROBOT and "admin" in roles:
+            raise NotAllowed(f"{name} is a robot, and robots cannot be administrators")
 
         def decide(user: User | None) -> User:
             return msgspec.structs.replace(user or held, roles=roles)
 
         await self.desk.registry.users.change(name, decide)
-        if not set(held.roles) <= set(roles):
+        told = await self.desk.registry.public_users.get(name)  # it still has the old roles if an earlier call was cut short
+        if has_lost := not {*held.roles, *(told.record.roles if told else ())} <= set(roles):
             await self._end_all(name, str(caller))
         await self._tell(name)
         await self._ask_rules_again()
-        return {"user": name, "roles": list(roles)}
+        return {"user": name, "roles": list(roles), "ended": has_lost}
 
     async def set_groups(self, _caller: Caller, params: GroupsParams) -> dict[str, Any]:
         """Put a user into these groups and no others: what they may do there is said by policies. Answers `{user, groups}`."""
@@ -253,7 +341,8 @@ class Members:
                 raise NoSuchMember(f"VO {self.desk.vo} has no user {name}", "see `xos vo members`")
             if state == "active" and not old.password:
                 raise NotAllowed(f"{name} has not accepted the invitation yet")
-            return msgspec.structs.replace(old, state=state, password="" if state == "removed" else old.password, token="")
+            password, is_unused = "" if state == "removed" else old.password, old.is_unused and old.state != "active"
+            return msgspec.structs.replace(old, state=state, password=password, token="", is_unused=is_unused)
 
         await self.desk.registry.users.change(name, decide)
         if revoke:
@@ -266,11 +355,7 @@ class Members:
     async def _end_all(self, name: str, who: str, *, standing: bool = False) -> None:
         """Void everything that was issued to a user up to now, in all three dialects."""
         await self.desk.revoke_user(name, who, standing=standing)
-        for sid in await self.desk.registry.sessions(name).names():
-            await self.sessions.end(name, sid, who)
-        await children.end_all(self.desk, name, who)
-        await self.desk.registry.void_topics(self.desk.now())  # nodes have tokens for this user, by keys of their own
-        await self.desk.publish_account()
+        await self.sessions.disconnect(name, who)
 
     async def _tell(self, name: str) -> None:
         """Make the public half follow the deciding one; looks again afterwards, since another CDA may be telling too."""
@@ -306,7 +391,7 @@ def check_roles(roles: list[str]) -> tuple[str, ...]:
     return tuple(sorted(set(roles)))
 
 
-def _token_id(text: str) -> str:
+def check_token_id(text: str) -> str:
     """A token id becomes part of a registry key, so it must be hexadecimal and nothing else."""
     if len(text) != 16 or not set(text) <= set("0123456789abcdef"):
         raise BadToken(_BAD_TOKEN, "copy the whole word that starts with xos1.")
@@ -320,9 +405,12 @@ def table(desk: Desk) -> dict[str, Method]:
     reader = kinds("user", "node", "local")
     return {
         "invite": Method(admin, InviteParams, members.invite, admin=True),
-        "accept": Method(kinds("anonymous"), AcceptParams, members.accept),
+        "accept": Method(
+            kinds("anonymous"), AcceptParams, members.accept, detail=lambda _params, answer: {"subject": answer["user"]}
+        ),
         "set_password": Method(user, PasswordParams, members.set_password),
-        "members": Method(reader, NoParams, members.members, audited=False),
+        "members": Method(reader, MembersParams, members.members, audited=False),
+        "member_sessions": Method(admin, UserParams, members.member_sessions, admin=True, audited=False),
         "suspend": Method(admin, UserParams, members.suspend, admin=True),
         "restore": Method(admin, UserParams, members.restore, admin=True),
         "remove": Method(admin, UserParams, members.remove, admin=True),

@@ -5,7 +5,7 @@ No I/O, clock or randomness. Times are whole seconds since 1970, UTC. Records ar
 
 from __future__ import annotations
 
-from typing import Final, Literal, Self, TypeVar
+from typing import Annotated, Final, Literal, Self, TypeVar
 
 import msgspec
 
@@ -89,6 +89,8 @@ class User(Record, frozen=True, kw_only=True):
     invited_by: str = ""
     token: str = ""
     """Id of the only invitation that is good now. Empty in records of earlier versions: any that an invited user has."""
+    is_unused: bool = False
+    """Nobody has been a member under this name, so its removal frees it. It does not count while the state is `active`."""
 
 
 class PublicUser(Record, frozen=True, kw_only=True):
@@ -114,6 +116,8 @@ class Session(Record, frozen=True, kw_only=True):
     roles: tuple[str, ...]
     generation: int = 0
     issues: tuple[Issue, ...] = ()
+    address: str = ""
+    """Where the log-in came from."""
 
 
 class JobIssues(Record, frozen=True, kw_only=True):
@@ -157,6 +161,21 @@ class Rules(Record, frozen=True, kw_only=True):
     """The VO's Cedar policies as its administrators wrote them, key `rules.vo` in bucket `pub`. They were valid when they were written."""
 
     text: str
+    version: int = 0
+    """See `rule_versions`; 0 if a core node of an earlier release has set the rules."""
+
+
+class Budget(Record, frozen=True, kw_only=True):
+    """The core hours of a member or a group, key `budget.HOLDER` in bucket `pub`. See `budgets`."""
+
+    holder: str
+    core_hours: float
+    first_day: int = 0
+    """From this day on use is counted; 0: the hours are for each calendar month."""
+    level: int = 0
+    """The highest of `budgets.LEVELS` that the use has reached."""
+    renews_at: int = 0
+    """When the level becomes void because the next month begins; 0: never."""
 
 
 class StorageSettings(Record, frozen=True, kw_only=True):
@@ -197,10 +216,118 @@ class Shares(Record, frozen=True, kw_only=True):
     shares: dict[str, float] = {}
 
 
+class Isolation(Record, frozen=True, kw_only=True):
+    """Whether the VO is isolated, key `isolation.vo` in bucket `pub`. It is no field of `JobSettings`, which earlier core nodes would drop."""
+
+    isolated: bool = False
+
+
+class TemporaryVo(Record, frozen=True, kw_only=True):
+    """A VO inside this one, key `temporary.NAME` in bucket `pub`. The record never changes; see `temporary`.
+
+    `where` and `rules` narrow the parent's nodes and rules. `job`: the detached job with which it ends; "" if it lives by a lease.
+    `mrc`: the metadata server that makes its volume, which is called `name`, too.
+    """
+
+    name: str
+    id: str
+    owner: str
+    members: tuple[str, ...]
+    where: str = ""
+    rules: str = ""
+    isolated: bool = False
+    job: str = ""
+    mrc: str = ""
+    created_at: int = 0
+
+    @property
+    def full_name(self) -> str:
+        """What jobs name, so that none of them enters a later VO of the same name."""
+        return f"{self.name}.{self.id}"
+
+
+class Closing(Record, frozen=True, kw_only=True):
+    """The VO is being dissolved since `at`, and may be ended from `until` on, key `closing.vo` in bucket `pub`."""
+
+    at: float
+    until: int
+    by: str
+
+
+class Erased(Record, frozen=True, kw_only=True):
+    """Every node is to erase what it keeps of a former member, key `erased.USER` in bucket `pub`."""
+
+
+class OfferedImage(msgspec.Struct, frozen=True):
+    """An image in the VO's volume `images`, with the part of its configuration that a submission needs."""
+
+    digest: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
+    arch: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9_]{1,16}\Z")]
+    command: tuple[Annotated[str, msgspec.Meta(pattern=r"\A[^\x00]*\Z")], ...] = ()
+    has_sh: bool = False
+    size_bytes: int = 0
+    added_at: float = 0.0
+
+
+class VoImages(Record, frozen=True, kw_only=True):
+    """The VO's software images by name, key `images.vo` in bucket `pub`. `default`: a name, `mine`, or "" for each node's software."""
+
+    images: dict[str, OfferedImage] = {}
+    default: str = ""
+
+
 class StandingOn(Record, frozen=True, kw_only=True):
     """A member's standing `--on`, key `standing.USER` in bucket `vo`. It is no field of `User`, which earlier core nodes would drop."""
 
     where: str
+
+
+class EndDates(Record, frozen=True, kw_only=True):
+    """When a user's membership and role `admin` end (0: never), key `ends.USER` in bucket `vo`. A date that has been carried out is 0 again."""
+
+    user: str
+    member_until: int = 0
+    admin_until: int = 0
+    ended_at: int = 0
+    """The end date for which the user was suspended last; 0 after a new one was set."""
+
+
+class Manager(Record, frozen=True, kw_only=True):
+    """The groups for which a member decides applications, key `manager.USER` in bucket `vo`."""
+
+    groups: tuple[str, ...] = ()
+
+
+class Form(Record, frozen=True, kw_only=True):
+    """What a public link to the VO stands for, key `form.ID` in bucket `vo`. Approved people enter `group`, for `member_s` seconds (0: no end)."""
+
+    id: str
+    secret: bytes
+    terms: str = ""
+    group: str = ""
+    member_s: int = 0
+
+
+class Application(Record, frozen=True, kw_only=True):
+    """A stranger's request for membership, key `application.ID` in bucket `vo`, or `rejected.ID` with the `answer`.
+
+    `id` and `secret_sha256` are those of the applicant's token, which the approval turns into an invitation.
+    """
+
+    id: str
+    secret_sha256: bytes
+    form: str
+    user: str
+    contact: str
+    reason: str
+    address: str
+    applied_at: int
+    terms_sha256: str
+    group: str = ""
+    member_s: int = 0
+    approved_as: str = ""
+    """The name of an approval that has begun."""
+    answer: str = ""
 
 
 class Service(Record, frozen=True, kw_only=True):

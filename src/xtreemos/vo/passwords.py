@@ -29,6 +29,8 @@ WORKERS: Final = 2
 WAITING_MAX: Final = 256
 LENGTH_MIN: Final = 8
 LENGTH_MAX: Final = 1024
+WITH_CODE: Final = "totp:"
+"""Stands before the hash of a member who also needs a one-time code."""
 T = TypeVar("T")
 
 
@@ -53,12 +55,14 @@ class Passwords:
         self._waiting_max = waiting_max
         self._dummy = self._hasher.hash("nobody has this password")
 
-    async def hash(self, password: str) -> str:
-        """Hash a new password (argon2id string with its parameters and salt). Raises Busy."""
-        return await self._run(lambda: self._hasher.hash(_bytes(password)))
+    async def hash(self, password: str, *, replaces: str = "") -> str:
+        """Hash a new password (argon2id string with its parameters and salt); it needs a code if the hash that it `replaces` did. Raises Busy."""
+        prefix = WITH_CODE if replaces.startswith(WITH_CODE) else ""
+        return prefix + await self._run(lambda: self._hasher.hash(_bytes(password)))
 
     async def verify(self, stored: str, password: str) -> bool:
-        """Check a password; an empty `stored` costs the same and is False. Raises Busy."""
+        """Check a password; a `stored` that is empty or no hash costs the same and is False. Raises Busy."""
+        stored = "" if stored.startswith("!") else stored.removeprefix(WITH_CODE)
         answer = await self._run(lambda: self._verify(stored or self._dummy, password))
         return answer and bool(stored)
 

@@ -32,7 +32,7 @@ from xtreemos.vo import policy_text
 from xtreemos.vo.errors import BadPolicy
 
 Side = Literal["user", "vo", "site"]
-Action = Literal["run", "login", "forward", "home", "mkvol", "publish", "listen"]
+Action = Literal["run", "login", "forward", "home", "mkvol", "mkvo", "publish", "listen"]
 SIDE_TEXT: Final[dict[Side, str]] = {"user": "the user's own limits", "vo": "the VO", "site": "the node's owner"}
 TEXT_BYTES_MAX: Final = 256 * 1024
 FILE_BYTES_MAX: Final = 2 * TEXT_BYTES_MAX  # it may be UTF-16
@@ -40,9 +40,12 @@ UNMATCHED_MAX: Final = 3  # lines that `xos status` shows
 GROUPS_MAX: Final = 256
 VOS_MAX: Final = 16  # whose rules are kept as Cedar wants them
 SITE_FILE: Final = "policy.cedar"
+NOT_EVALUATED: Final = "its policy could not be evaluated"
 TOPICS_MAX: Final = 24
 TOPICS_CHARS_MAX: Final = 400
 """What rules may say of topics goes into each user's token, and NATS servers take lines of 4,096 bytes until somebody is logged in."""
+LIMITS: Final = ("cpus", "memory", "time")
+_UNLIMITED: Final = {".": {"left": {"Var": "context"}, "attr": "unlimited"}}
 _FIRST_WORD: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 SCHEMA: Final = """
@@ -50,16 +53,20 @@ entity Group;
 entity User in [Group] { vo: String, roles: Set<String> };
 entity Node { vo: String, site: String, core: Bool, tags: Set<String> };
 entity Topic;
-action run, login, forward, home, mkvol appliesTo {
+action run, login, forward, home, mkvol, mkvo appliesTo {
     principal: [User],
     resource: [Node],
-    context: { program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long },
+    context: {
+        program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool,
+    },
 };
 action publish, listen appliesTo {
     principal: [User],
     resource: [Node],
     context: {
         program: String, cpus: Long, memory_bytes: Long, wall_s: Long, network: Bool, hour: Long, weekday: Long, topic: Topic,
+        millicpus: Long, gpus: Long, unlimited: Set<String>, image: String, image_of_vo: Bool,
     },
 };
 """
@@ -96,10 +103,20 @@ class Request:
     topic: str = ""
     attested_site: str = ""
     """If there is one, the VO's rules see it in place of `site`, which is the owner's own word."""
+    millicpus: int = 0
+    """Thousandths of a core that a job can use at most: its limit, or all cores of the node."""
+    gpus: int = 0
+    """GPUs that a job can use."""
+    unlimited: tuple[str, ...] = ()
+    """Which of `cpus`, `memory` and `time` a job has no limit for."""
+    image: str = ""
+    """The digest of a job's image; "" for the node's own software."""
+    image_of_vo: bool = False
+    """The VO's administrators offer that image to all members."""
 
     def __post_init__(self) -> None:
         """Refuse what the schema would: then a side without policies need not be asked."""
-        numbers = (self.cpus, self.memory_bytes, self.wall_s, self.hour, self.weekday)
+        numbers = (self.cpus, self.memory_bytes, self.wall_s, self.hour, self.weekday, self.millicpus, self.gpus)
         if self.action not in get_args(Action) or not all(type(number) is int and 0 <= number < 1 << 63 for number in numbers):
             raise BadPolicy(f"this is no request that a policy can judge: {self.action!r}, {numbers}")
         if len(self.groups) > GROUPS_MAX:
@@ -158,11 +175,14 @@ class Policies:
         self._set = cedarpy.PolicySet.from_str(text)
         named = [(line, kind, name) for key, line in lines.items() for kind, name in _entities_in(policies[key])]
         doubts = [*((line, _unmatched(kind, name)) for line, kind, name in named), *policy_text.disguises(text)]
+        doubts += [(line, why) for key, line in lines.items() for why in _unknown_limits(policies[key])]
         self.unmatched = tuple(dict.fromkeys(f"line {line}: {why}" for line, why in doubts if why))
         """A line for each name that nobody can have, and for each invisible character. Such rules are refused when they are set, but stored ones stay in force."""
         self.topics = frozenset(name for _line, kind, name in named if kind == "Topic")
         """First words of the topics that the rules name."""
         _check_topics(self.topics)
+        self.groups = frozenset(name for _line, kind, name in named if kind == "Group")
+        self.users = frozenset(name for _line, kind, name in named if kind == "User")
         self._annotations: dict[str, dict[str, str]] = {
             name: item.get("annotations") or {} for name, item in policies.items()
         }
@@ -201,7 +221,7 @@ class Policies:
         answer = cedarpy.is_authorized(request, self._set, entities, schema=_SCHEMA)
         errors = list(answer.diagnostics.errors)
         if errors:
-            return Opinion(self.side, allowed=False, why=f"its policy could not be evaluated: {str(errors[0])[:200]}")
+            return Opinion(self.side, allowed=False, why=f"{NOT_EVALUATED}: {str(errors[0])[:200]}")
         reasons = ", ".join(sorted(self._say(name) for name in answer.diagnostics.reasons))
         if answer.decision == cedarpy.Decision.Allow:
             return Opinion(self.side, allowed=True, why=reasons)
@@ -226,15 +246,32 @@ def _as_json(text: str) -> dict[str, Any]:
     return dict(parsed["staticPolicies"])
 
 
-def _entities_in(rule: dict[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield (type, id) of each entity that a rule names, in the order of Cedar's JSON."""
-    parts: list[Any] = [part for key, part in rule.items() if key != "annotations"][::-1]
+def _objects_in(top: Any) -> Iterator[dict[str, Any]]:
+    """Yield each object of a part of Cedar's JSON, in its order."""
+    parts = [top]
     while parts:
         part = parts.pop()
-        if isinstance(part, dict) and isinstance(part.get("type"), str) and isinstance(part.get("id"), str):
+        if isinstance(part, dict):
+            yield part
+            parts += reversed(part.values())
+        elif isinstance(part, list):
+            parts += reversed(part)
+
+
+def _entities_in(rule: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield (type, id) of each entity that a rule names."""
+    for part in _objects_in([part for key, part in rule.items() if key != "annotations"]):
+        if isinstance(part.get("type"), str) and isinstance(part.get("id"), str):
             yield part["type"], part["id"]
-        elif isinstance(part, (dict, list)):
-            parts += reversed(part.values() if isinstance(part, dict) else part)
+
+
+def _unknown_limits(rule: dict[str, Any]) -> Iterator[str]:
+    """Yield an explanation for each word that a rule seeks in `context.unlimited` and that is never there."""
+    for part in _objects_in(rule["conditions"]):
+        if part.get("left") == _UNLIMITED:
+            for word in (one.get("Value") for one in _objects_in(part.get("right"))):
+                if isinstance(word, str) and word not in LIMITS:
+                    yield f"context.unlimited never contains {json.dumps(word[:64])}, only {', '.join(LIMITS)}"
 
 
 def _unmatched(kind: str, name: str) -> str:
@@ -270,6 +307,11 @@ def decide(request: Request, user_set: Policies, vo_set: Policies, site_set: Pol
     return Decision(allowed=False, who_refused=refused.side, why=why, opinions=opinions)
 
 
+def opinion_of_vo(request: Request, vo_set: Policies) -> Opinion:
+    """Ask the VO's rules alone."""
+    return decide(request, no_rules("user"), vo_set, no_rules("site")).opinions[1]
+
+
 def _cedar(request: Request) -> tuple[dict[str, Any], cedarpy.Entities]:
     """Write a request as Cedar wants it: only JSON values, so that no name can become syntax."""
     principal, resource = {"type": "User", "id": request.user}, {"type": "Node", "id": request.node}
@@ -291,6 +333,11 @@ def _cedar(request: Request) -> tuple[dict[str, Any], cedarpy.Entities]:
         "network": request.network,
         "hour": request.hour,
         "weekday": request.weekday,
+        "millicpus": request.millicpus,
+        "gpus": request.gpus,
+        "image": request.image,
+        "image_of_vo": request.image_of_vo,
+        "unlimited": list(request.unlimited),
     }
     if request.action in ("publish", "listen"):
         context["topic"] = {"__entity": {"type": "Topic", "id": request.topic}}

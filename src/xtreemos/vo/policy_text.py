@@ -16,7 +16,10 @@ NESTING_MAX: Final = 200
 """Open brackets and `if` expressions of one rule."""
 OPERATORS_MAX: Final = 2000
 """Operators of one rule that Cedar chains into a tree. The members of a list do not count."""
+TYPE_TESTS_MAX: Final = 4
+"""Uses of `is` in one rule on more than a plain name. Cedar copies X in `X is T in Y`, so each nested one doubles its work."""
 
+_BEFORE_OPERAND: Final = frozenset(("(", "[", "{", ",", "&&", "||", "if", "then", "else"))
 _TOKEN: Final = re.compile(r'//[^\n\r]*|"(?:\\.|[^"\\])*+"?|\w+|&&|\|\||\S', re.DOTALL)
 _OPERATORS: Final = frozenset(("&&", "||", "+", "-", "*", "/", "%", ".", "[", "(", "when", "unless"))
 _FALSE_LINE_END: Final = re.compile(r"[\v\f\x85\u2028\u2029](?= *\w)")
@@ -69,4 +72,6 @@ def _excess(tokens: list[str]) -> str:
         # Cedar expands `has a.b.c` into a tree of quadratic size, and no attribute of the schema has attributes.
         if token == "has" and tokens[index + 2 : index + 3] == ["."]:  # noqa: S105  # a token of the language
             return "has a path behind `has`"
+    if sum(token == "is" and tokens[at] not in _BEFORE_OPERAND for at, token in enumerate(tokens[2:])) > TYPE_TESTS_MAX:  # noqa: S105
+        return f"has more than {TYPE_TESTS_MAX} compound expressions before `is`"
     return f"has more than {OPERATORS_MAX} operators" if sum(token in _OPERATORS for token in tokens) > OPERATORS_MAX else ""

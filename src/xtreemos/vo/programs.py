@@ -4,7 +4,7 @@ Apart from the audit because there can be thousands a minute: what was decided a
 loop in somebody's script. A start costs no more than a place in a list here: every WRITE_S a thread writes what has come, without a flush.
 So what was decided in the last WRITE_S is lost if the daemon is killed, and after a power cut what the kernel had not written.
 
-Program means its short name. Arguments may hold secrets and are never here.
+Program means the first word of the command. Arguments may hold secrets and are never here.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import os
 import re
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from threading import Lock
 from typing import Final, Literal
@@ -56,10 +56,11 @@ class ProgramLog:
         self._refused = Repeats(again_s=REFUSAL_AGAIN_S, most=REFUSALS_MAX)
         self._arrays: dict[str, None] = {}
 
-    def note(self, kind: Kind, user: str, program: str, job: str, error: XosError | None, *, tasks: Callable[[], int] | None = None) -> None:
+    def note(self, kind: Kind, user: str, program: str, job: str, error: XosError | None, *, tasks: Callable[[], int] | None = None, image: str = "", limits: Mapping[str, int] | None = None) -> None:
         """Note that a program of `user` was taken, or refused with `error`; an array once, the same refusal once in REFUSAL_AGAIN_S.
 
-        `job`: its id, of an array that of the whole; `tasks` tells how many that has, if it is to be written.
+        `job`: its id, of an array that of the whole; `tasks` tells how many that has, if it is to be written. `image`: the digest of its image.
+        `limits` are kept, like a program's folder, so that new rules can be tried on this job.
         """
         name = program.rpartition("/")[2][:PROGRAM_CHARS]
         why = error.message if error is not None else ""
@@ -75,7 +76,11 @@ class ProgramLog:
                 del self._arrays[next(iter(self._arrays))]
         if len(self._waiting) >= WAITING_MAX:  # the disk is full, and said to be
             return
-        detail: dict[str, str | int | bool] = {"program": name, "node": self._node, "job": job}
+        detail: dict[str, str | int | bool] = {"program": name, "node": self._node, "job": job, **(limits or {})}
+        if limits and program != name:
+            detail["path"] = program
+        if image:
+            detail["image"] = image
         if tasks is not None:
             detail["tasks"] = tasks()
         who = str(Caller("user", vo=self._vo, name=user))
@@ -143,7 +148,7 @@ def read(folder: Path) -> list[bytes]:
     """
     while True:
         begun = _inode(folder / OLDER)
-        lines = [line for name in (OLDER, FILE) for line in _lines(folder / name)]
+        lines = [line for name in (OLDER, FILE) for line in whole_lines(folder / name)]
         if _inode(folder / OLDER) == begun:  # else the daemon began a new file meanwhile
             break
     verify_rest(lines, str(folder / FILE))
@@ -157,7 +162,7 @@ def _inode(path: Path) -> int:
         return 0
 
 
-def _lines(path: Path) -> list[bytes]:
+def whole_lines(path: Path) -> list[bytes]:
     """Return the whole lines of a file: the last one may be just being written."""
     try:
         data = path.read_bytes()

@@ -15,11 +15,20 @@ import msgspec
 from xtreemos import names
 from xtreemos.errors import TryLater
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.fabric.kv import Deleted
 from xtreemos.vo.model import (
     Accepted,
+    Application,
     AuditHead,
+    Budget,
+    Closing,
+    EndDates,
+    Erased,
+    Form,
+    Isolation,
     JobIssues,
     JobSettings,
+    Manager,
     Node,
     PublicNode,
     PublicUser,
@@ -32,10 +41,12 @@ from xtreemos.vo.model import (
     SignedDocument,
     StandingOn,
     StorageSettings,
+    TemporaryVo,
     TokenRecord,
     TopicLinks,
     TopicsVoid,
     User,
+    VoImages,
 )
 from xtreemos.vo.revocation import SubjectKind, sid_key, subject_key, widen
 
@@ -46,6 +57,9 @@ CHANGES_MAX: Final = 32
 
 class Entry(Protocol):
     """What the registry needs of `fabric.kv.Entry`."""
+
+    @property
+    def key(self) -> str: ...
 
     @property
     def value(self) -> bytes: ...
@@ -70,6 +84,8 @@ class Bucket(Protocol):
     async def keys(self, pattern: str = ">") -> list[str]: ...
 
     async def entries(self, pattern: str = ">") -> Sequence[Entry]: ...
+
+    async def next_after(self, pattern: str, revision: int) -> Entry | Deleted | None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +158,19 @@ class Shelf(Generic[R]):
         entries = await self._bucket.entries(f"{self._prefix}.*")
         return [self._kind.from_bytes(entry.value) for entry in entries]
 
+    async def all_held(self) -> dict[str, Held[R]]:
+        """All records by name, with their revisions."""
+        entries, cut = await self._bucket.entries(f"{self._prefix}.*"), len(self._prefix) + 1
+        return {entry.key[cut:]: Held(self._kind.from_bytes(entry.value), entry.revision) for entry in entries}
+
+    async def next_after(self, revision: int) -> tuple[str, R | None, int] | None:
+        """Return the next change after a revision as (name, record or None if deleted, revision); None if there is none."""
+        change = await self._bucket.next_after(f"{self._prefix}.*", revision)
+        if change is None:
+            return None
+        record = None if isinstance(change, Deleted) else self._kind.from_bytes(change.value)
+        return change.key[len(self._prefix) + 1 :], record, change.revision
+
 
 class AccountState(Record, frozen=True, kw_only=True):
     """The VO's NATS account JWT as last decided, key `account.jwt` in `vo`."""
@@ -164,6 +193,7 @@ class VolumePlace(msgspec.Struct, frozen=True):
     name: str
     mrc: str
     removed: bool = False
+    temporary: str = ""
 
 
 class ServerPlace(msgspec.Struct, frozen=True):
@@ -181,6 +211,11 @@ class Registry:
         self.nodes = Shelf(vo, "node", Node)
         self.tokens = Shelf(vo, "token", TokenRecord)
         self.standing_on = Shelf(vo, "standing", StandingOn)
+        self.end_dates = Shelf(vo, "ends", EndDates)
+        self.managers = Shelf(vo, "manager", Manager)
+        self.forms = Shelf(vo, "form", Form)
+        self.applications = Shelf(vo, "application", Application)
+        self.rejected = Shelf(vo, "rejected", Application)
         self.audit_heads = Shelf(vo, "audit", AuditHead)
         self.account = Shelf(vo, "account", AccountState)
         self._topics = Shelf(vo, "topics", TopicsVoid)
@@ -189,13 +224,30 @@ class Registry:
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
         self.rules = Shelf(pub, "rules", Rules)
+        self.budgets = Shelf(pub, "budget", Budget)
         self.settings = Shelf(pub, "settings", JobSettings)
         self.storage = Shelf(pub, "storage", StorageSettings)
         self.shares = Shelf(pub, "shares", Shares)
+        self.images = Shelf(pub, "images", VoImages)
         self.services = Shelf(pub, "service", Service)
+        self.temporary_vos = Shelf(pub, "temporary", TemporaryVo)
+        self.isolation = Shelf(pub, "isolation", Isolation)
         self.trust = Shelf(pub, "trust", SignedDocument)
+        self.closing = Shelf(pub, "closing", Closing)
+        self.erased = Shelf(pub, "erased", Erased)
         self._vo = vo
         self._pub = pub
+
+    async def is_isolated(self) -> bool:
+        """Tell whether the VO is isolated."""
+        held = await self.isolation.get("vo")
+        return held is not None and held.record.isolated
+
+    async def volume(self, name: str) -> VolumePlace | None:
+        """Return the volume of this name, None if there is none."""
+        entry = await self._pub.get(f"volume.{name}")
+        place = None if entry is None else msgspec.json.decode(entry.value, type=VolumePlace)
+        return None if place is None or place.removed else place
 
     async def topics_void_at(self) -> int:
         """Return up to when tokens for topics are void, seconds since 1970."""
@@ -242,6 +294,10 @@ class Registry:
         """Sessions of one user by id; the key names the user, so that suspending one need not read everybody's."""
         return Shelf(self._vo, f"session.{names.check_user(user)}", Session)
 
+    def private(self, prefix: str, kind: type[R]) -> Shelf[R]:
+        """Records in the bucket `vo` whose type and prefix another module defines."""
+        return Shelf(self._vo, prefix, kind)
+
     def job_issues(self, user: str) -> Shelf[JobIssues]:
         """What was issued to the jobs of one user."""
         return Shelf(self._vo, f"jobissues.{names.check_user(user)}", JobIssues)
@@ -273,6 +329,11 @@ class Registry:
             return True
         epoch = await self._epoch("user", user)
         return epoch is not None and (epoch.standing or issued_at <= epoch.at)
+
+    async def is_barred(self, user: str) -> bool:
+        """Tell whether everything of a user is void, whenever it is issued."""
+        epoch = await self._epoch("user", user)
+        return epoch is not None and epoch.standing
 
     async def first_valid(self, kind: SubjectKind, name: str, now: int) -> int:
         """Return the date for what is issued to a user or node from now on: behind the last revocation, which may have been in this very second."""

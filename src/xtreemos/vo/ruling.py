@@ -5,17 +5,22 @@ Its rules are Cedar policies that nodes ask beside their owners' own, and metada
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+import hashlib
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attested
 from xtreemos.names import KEEP_S_MIN, LOST_AFTER_S, SHARES, check_user
+from xtreemos.vo import isolation, policy_text, rule_versions
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.model import JobSettings, Rules, Shares, StorageSettings
+from xtreemos.vo.model import JobSettings, Shares, StorageSettings
 from xtreemos.vo.sessions import NoParams
+
+AUDITED_CHARS: Final = 2000
+"""Of a text that was set, so much goes into the audit."""
 
 
 class RulesParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,6 +57,17 @@ class ShareParams(msgspec.Struct, forbid_unknown_fields=True):
     share: Annotated[float, msgspec.Meta(ge=SHARES[0], le=SHARES[1])] | None
 
 
+def _rules_set(params: RulesParams, answer: Any) -> dict[str, str]:
+    digest = hashlib.sha256(params.text.encode()).hexdigest()
+    summary = f"{len(policy_text.split(params.text))} rules, sha256 {digest[:12]}, version {answer['version']}"
+    return {"set": summary, "sha256": digest, "text": params.text[:AUDITED_CHARS]}
+
+
+def _settings_set(params: msgspec.Struct, _answer: Any) -> dict[str, str]:
+    given = [f"{name}={value!r}" for name, value in msgspec.to_builtins(params).items() if value != {}]
+    return {"set": " ".join(given)[:AUDITED_CHARS]}
+
+
 def _share_table(desk: Desk) -> dict[str, Method]:
     async def shares(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{shares}`: the shares that are set, by the name of a member or group."""
@@ -60,8 +76,9 @@ def _share_table(desk: Desk) -> dict[str, Method]:
 
     async def set_share(_caller: Caller, params: ShareParams) -> dict[str, Any]:
         """Set the share of a member, or of a group that has members; answers as `shares`. Raises NoSuchMember."""
-        members = [user for user in await desk.registry.users.all() if user.state != "removed"]
-        exists = any(params.holder in (user.name, *user.groups) for user in members)
+        await desk.roster.refresh()
+        member = desk.roster.records.get(params.holder)
+        exists = (member is not None and member.state != "removed") or desk.roster.has_tag(params.holder)
 
         def decide(held: Shares | None) -> Shares:
             shares = dict(held.shares) if held else {}
@@ -87,16 +104,16 @@ def table(desk: Desk) -> dict[str, Method]:
     async def rules(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{text}`."""
         held = await shelf.get("vo")
-        return {"text": held.record.text if held else ""}
+        return {"text": isolation.without_guard(held.record.text) if held else ""}
 
-    async def set_rules(_caller: Caller, params: RulesParams) -> dict[str, Any]:
-        """Take new rules, if they are any; answer `{text}`. Raises BadPolicy."""
+    async def set_rules(caller: Caller, params: RulesParams) -> dict[str, Any]:
+        """Take new rules, if they are any; answer `{text, version}`. Raises BadPolicy."""
         from xtreemos.vo.policy import check_new  # Cedar costs 15 MB: a core node of a VO without rules needs none of it
 
         check_new(params.text)
-        await shelf.put("vo", Rules(text=params.text))
+        version = await rule_versions.put_in_force(desk, params.text, caller.name or "root")
         await desk.void_topics()
-        return {"text": params.text}
+        return {"text": params.text, "version": version}
 
     async def settings(_caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer what is set, nil where the software's own value holds."""
@@ -133,9 +150,9 @@ def table(desk: Desk) -> dict[str, Method]:
     return {
         **_share_table(desk),
         "storage": Method(kinds("user", "node", "local"), NoParams, storage, audited=False),
-        "set_storage": Method(kinds("user", "local"), StorageParams, set_storage, admin=True),
+        "set_storage": Method(kinds("user", "local"), StorageParams, set_storage, admin=True, detail=_settings_set),
         "settings": Method(kinds("user", "node", "local"), NoParams, settings, audited=False),
-        "set_settings": Method(kinds("user", "local"), SettingsParams, set_settings, admin=True),
+        "set_settings": Method(kinds("user", "local"), SettingsParams, set_settings, admin=True, detail=_settings_set),
         "rules": Method(kinds("user", "node", "local"), NoParams, rules, audited=False),
-        "set_rules": Method(kinds("user", "local"), RulesParams, set_rules, admin=True),
+        "set_rules": Method(kinds("user", "local"), RulesParams, set_rules, admin=True, detail=_rules_set),
     }

@@ -11,6 +11,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.names import check_service
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed
+from xtreemos.vo.isolation import check_sharing
 from xtreemos.vo.model import Service
 from xtreemos.vo.sessions import NoParams
 
@@ -49,6 +50,8 @@ def table(desk: Desk) -> dict[str, Method]:
         name, others = check_service(params.name), await shelf.all()
         if await desk.registry.nodes.get(name):
             raise NotAllowed(f"{name} is the name of a node", "choose another one")
+        if params.share == "world":
+            await check_sharing(desk, "share a service with the world")
 
         def decide(old: Service | None) -> Service:
             if old is not None and old.user != caller.name:

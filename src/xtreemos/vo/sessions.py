@@ -11,21 +11,20 @@ Races that matter, and why they end well:
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.vo import children, pop
+from xtreemos.vo import children, overdue, pop, proving
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_issue, kinds
-from xtreemos.vo.errors import Busy, LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
+from xtreemos.vo.errors import LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
 from xtreemos.vo.model import (
     CHALLENGE_S,
     CREDENTIAL_S_MAX,
-    SESSION_S_MAX,
     Credentials,
     Issue,
     Proofs,
@@ -35,8 +34,6 @@ from xtreemos.vo.model import (
 )
 from xtreemos.vo.registry import Held
 from xtreemos.vo.revocation import sid_key
-
-_WRONG: Final = "user name or password is wrong"
 
 
 class NoParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -129,10 +126,10 @@ class Sessions:
         )
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
         now = await desk.registry.first_valid("user", params.user, now)  # before the user's record is read: a revocation after that voids this
-        user = await self._authenticate(caller, params.user, params.password)
-        session = self._new_session(user, challenge.sid, params, now)
+        proof = await proving.prove(desk, caller, params.user, params.password)
+        user, session = proof.user, self._new_session(proof, challenge.sid, params, now)
         serial = desk.serial()
-        session = _issued(session, serial, params.keys.nats, now)
+        session = _issued(msgspec.structs.replace(session, address=caller.address), serial, params.keys.nats, now)
         shelf = desk.registry.sessions(user.name)
         try:
             await shelf.create(session.sid, session, ttl_s=session.ends_at - now)
@@ -144,45 +141,23 @@ class Sessions:
         again = await desk.registry.users.get(user.name)
         if again is None or again.record.state != "active" or again.record.password != user.password:
             await self.end(user.name, session.sid, str(caller))
-            raise LoginRefused(_WRONG)
+            raise LoginRefused(proving.WRONG)
+        if user.password.startswith("!") and await desk.registry.is_revoked(session.sid, user.name, now):  # see `revoke_all`
+            await self.end(user.name, session.sid, str(caller))
+            raise Revoked("the account's credentials were revoked during the log-in")
         return self._answer(desk.issuer.issue_user(session, params.keys, serial=serial, now=now))
 
     def _answer(self, credentials: Credentials) -> dict[str, Any]:
         return {"credentials": credentials.to_bytes(), "document": self.desk.keys.secrets.document}
 
-    def _new_session(self, user: User, sid: str, params: LoginParams, now: int) -> Session:
-        roles = tuple(sorted(user.roles if params.roles is None else {*params.roles}))
-        if not roles or not set(roles) <= set(user.roles):
+    def _new_session(self, proof: proving.Proof, sid: str, params: LoginParams, now: int) -> Session:
+        user, roles = proof.user, tuple(sorted(proof.roles if params.roles is None else {*params.roles}))
+        if not roles or not set(roles) <= set(proof.roles):
             raise NotAllowed(
                 f"{user.name} does not have the roles {', '.join(roles)}", "leave the role away, or ask an administrator"
             )
-        life_s = max(60, min(params.life_s, CREDENTIAL_S_MAX))
-        return Session(sid=sid, user=user.name, created_at=now, ends_at=now + SESSION_S_MAX, expires_at=now + life_s, roles=roles)
-
-    async def _authenticate(self, caller: Caller, name: str, password: str) -> User:
-        """Check the password; the work is the same whether the user exists or not."""
-        desk, clock = self.desk, self.desk.clock()
-        desk.user_attempts.begin(name, clock)
-        if caller.address:
-            desk.address_attempts.begin(caller.address, clock)
-        held = await desk.registry.users.get(name)
-        user = held.record if held else User(name=name, state="invited")
-        good = await self._verify(caller, name, password, user.password)
-        if not good or user.state in ("invited", "removed"):
-            raise LoginRefused(_WRONG, "or you were not invited; passwords are set by `xos vo accept`")
-        desk.user_attempts.succeeded(name, clear=True)
-        desk.address_attempts.succeeded(caller.address, clear=False)
-        if user.state == "suspended":
-            raise LoginRefused(f"{user.name} is suspended in VO {desk.vo}", "ask an administrator of the VO")
-        return user
-
-    async def _verify(self, caller: Caller, name: str, password: str, stored: str) -> bool:
-        try:
-            return await self.desk.passwords.verify(stored, password)
-        except Busy:  # nothing was checked, so nothing counts
-            self.desk.user_attempts.succeeded(name, clear=False)
-            self.desk.address_attempts.succeeded(caller.address, clear=False)
-            raise
+        life_s = max(60, min(params.life_s, CREDENTIAL_S_MAX, proof.session_s))
+        return Session(sid=sid, user=user.name, created_at=now, ends_at=now + proof.session_s, expires_at=now + life_s, roles=roles)
 
     async def renew(self, caller: Caller, params: RenewParams) -> dict[str, Any]:
         """Give the session new credentials on new keys; answers as `login`. With a password it lasts as long, and has the roles, as after a log-in now."""
@@ -192,18 +167,18 @@ class Sessions:
         if challenge.sid != caller.sid:
             raise Replayed("challenge is of another session")
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
-        if params.password:
-            await self._authenticate(caller, caller.name, params.password)
+        proof = await proving.prove(desk, caller, caller.name, params.password) if params.password else None
         held = await self._own_session(caller)
         if held.record.generation != challenge.generation:
             raise Replayed("challenge was used before", hint="try again")
-        user = await desk.registry.users.get(caller.name)
-        if user is None or user.record.state != "active":
+        known = await desk.registry.users.get(caller.name)
+        user = await overdue.as_of_now(desk, known.record) if known else None
+        if user is None or user.state != "active":
             raise Revoked(f"{caller.name} is no longer an active member", hint="ask an administrator of the VO")
         before = held.record
-        if params.password:
-            before = msgspec.structs.replace(before, ends_at=now + SESSION_S_MAX, roles=user.record.roles)
-        session, serial = self._renewed(before, user.record, now), desk.serial()
+        if proof is not None:
+            before = msgspec.structs.replace(before, ends_at=now + proof.session_s, roles=proof.roles)
+        session, serial = self._renewed(before, user, now), desk.serial()
         session = _issued(session, serial, params.keys.nats, now)
         try:
             await desk.registry.sessions(caller.name).replace(caller.sid, held, session, ttl_s=session.ends_at - now)
@@ -243,6 +218,40 @@ class Sessions:
             break
         await children.end(self.desk, user, sid, who, jobs=jobs)
 
+    async def end_all(self, user: str, who: str, *, but: str = "") -> int:
+        """End a member's sessions, except the one with the id `but`, and return their number. Detached jobs continue."""
+        sids = [sid for sid in await self.desk.registry.sessions(user).names() if sid != but]
+        for sid in sids:
+            await self.end(user, sid, who)
+        if sids:
+            await self.desk.publish_account()
+        return len(sids)
+
+    async def revoke_all(self, user: str, who: str) -> None:
+        """Revoke everything that was issued to a member so far, detached jobs included. A suspension stays in force.
+
+        The member stays active, so a concurrent log-in looks for this revocation after it has created its session.
+        """
+        desk = self.desk
+        if not await self._is_barred(user):
+            await desk.revoke_user(user, who, standing=False)
+        if await self._is_barred(user):  # also if the revocation above has replaced that of a concurrent suspension
+            await desk.revoke_user(user, who, standing=True)
+        await self.disconnect(user, who)
+
+    async def disconnect(self, user: str, who: str) -> None:
+        """After a member was revoked, end the sessions and tell the fabric of every key of the member's sessions and jobs."""
+        desk = self.desk
+        for sid in await desk.registry.sessions(user).names():
+            await self.end(user, sid, who)
+        await children.end_all(desk, user, who)
+        await desk.registry.void_topics(desk.now())  # nodes have tokens for this user, by keys of their own
+        await desk.publish_account()
+
+    async def _is_barred(self, user: str) -> bool:
+        held = await self.desk.registry.users.get(user)
+        return held is not None and held.record.state in ("suspended", "removed")
+
     async def logout(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
         """End the caller's own session everywhere; answers `{sid}`."""
         await self.end(caller.name, caller.sid, str(caller))
@@ -263,9 +272,9 @@ class Sessions:
         }
 
     async def sessions(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{sessions: [{sid, created_at, expires_at, ends_at, roles}]}` of the calling user."""
+        """Answer `{sessions: [{sid, created_at, expires_at, ends_at, roles, address}]}` of the calling user."""
         found = await self.desk.registry.sessions(caller.name).all()
-        fields = ("sid", "created_at", "expires_at", "ends_at", "roles")
+        fields = ("sid", "created_at", "expires_at", "ends_at", "roles", "address")
         return {"sessions": [{name: getattr(session, name) for name in fields} for session in found]}
 
     async def revoke_session(self, caller: Caller, params: SidParams) -> dict[str, Any]:

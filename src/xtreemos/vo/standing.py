@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Annotated, Any
 
 import msgspec
 
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attributes, query
+from xtreemos.names import check_user
 from xtreemos.vo.desk import Desk, Method, kinds
-from xtreemos.vo.errors import NotAllowed
+from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import StandingOn
 from xtreemos.vo.sessions import NoParams
 
@@ -20,14 +22,23 @@ class StandingParams(msgspec.Struct, forbid_unknown_fields=True):
     where: Annotated[str, msgspec.Meta(max_length=1024)]
 
 
+class MemberParams(msgspec.Struct, forbid_unknown_fields=True):
+    """A member."""
+
+    user: str
+
+
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
     shelf = desk.registry.standing_on
 
     async def standing_on(caller: Caller, _params: NoParams) -> dict[str, Any]:
-        """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too."""
-        held = await shelf.get(caller.name)
-        return {"where": held.record.where if held else ""}
+        """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
+
+        If the VO has a default image, `image` names it: every submission needs both.
+        """
+        held, images = await asyncio.gather(shelf.get(caller.name), desk.registry.images.get("vo"))
+        return {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:
         """Set the standing `--on` of the calling log-in's user; answers `{where}`. Raises BadQuery, UnknownAttribute."""
@@ -41,7 +52,17 @@ def table(desk: Desk) -> dict[str, Method]:
         await shelf.put(caller.name, StandingOn(where=where))
         return {"where": where}
 
+    async def standing_on_of(_caller: Caller, params: MemberParams) -> dict[str, Any]:
+        """Answer `{where}`, the standing `--on` of an active member, for `xos why --would`. Raises NoSuchMember."""
+        member = await desk.registry.users.get(check_user(params.user))
+        if member is None or member.record.state != "active":
+            state = f"is {member.record.state}, and can start no job" if member else "is no member of the VO"
+            raise NoSuchMember(f"{params.user} {state}", "see `xos vo members`")
+        held = await shelf.get(params.user)
+        return {"where": held.record.where if held else ""}
+
     return {
+        "standing_on_of": Method(kinds("user"), MemberParams, standing_on_of, admin=True),
         "standing_on": Method(kinds("user"), NoParams, standing_on, audited=False),
         "set_standing_on": Method(kinds("user"), StandingParams, set_standing_on),
     }

@@ -30,7 +30,7 @@ _CONSENT_CONTEXT: Final = b"xos-consent-v1|"
 class Token(msgspec.Struct, frozen=True, kw_only=True):
     """A token as its holder has it."""
 
-    kind: Literal["invite", "join"] = msgspec.field(name="k")
+    kind: Literal["invite", "join", "apply"] = msgspec.field(name="k")
     vo: str
     id: str
     secret: bytes

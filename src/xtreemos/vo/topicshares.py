@@ -14,6 +14,7 @@ from xtreemos.fabric.jwt import Claims
 from xtreemos.infra.kept.model import check_word
 from xtreemos.vo import topiclinks
 from xtreemos.vo.desk import Desk, Method, kinds
+from xtreemos.vo.isolation import check_sharing
 from xtreemos.vo.model import TopicLinks, TopicShare
 from xtreemos.vo.sessions import NoParams
 from xtreemos.vo.topicrights import account_key
@@ -36,6 +37,7 @@ def table(desk: Desk) -> dict[str, Method]:
         if not params.agreed:
             await _change(desk, lambda links: topiclinks.take_back(links, word, vo, desk.now()))
             return {}
+        await check_sharing(desk, "share topics")
         other = await _topics_of(desk, vo)
         if other is None:
             raise NotFound(
@@ -54,6 +56,7 @@ def table(desk: Desk) -> dict[str, Method]:
         if not params.agreed:
             await _change(desk, lambda links: topiclinks.decline(links, word, vo))
             return {}
+        await check_sharing(desk, "accept the topics of another VO")
         await desk.show_topics()  # so that the other VO can answer the refusal below
         other = await _topics_of(desk, vo)
         activation = topiclinks.offer_in(other.nats, word, account_key(desk.keys.secrets).public) if other else ""

@@ -5,7 +5,7 @@
     for node in xosaga.nodes("gpus>=1 and load<2"):
         print(node.name, node.free)
 
-Each function is one command of `xos`, with its rights and errors (`xtreemos.errors.XosError`). `vo` is the VO, for who is logged in to several.
+Each function is one command of `xos` or one call of its agent, with its rights and errors (`xtreemos.errors.XosError`). `vo` is the VO, for who is logged in to several.
 Topics, shared and replicated objects and overlays are here under their own names.
 """
 
@@ -23,6 +23,7 @@ from xtreemos.jobs.script import Wanted
 from xtreemos.replicated import replicated
 from xtreemos.topics import JOB_DOOR, Message, Topic, publish, publish_now, topic
 from xtreemos.xosaga.model import Decision, Identity, Member, Node, Reservation
+from xtreemos.xosaga.temporary import TemporaryVo, temporary_vo
 
 __all__ = [
     "Decision",
@@ -31,6 +32,7 @@ __all__ = [
     "Message",
     "Node",
     "Reservation",
+    "TemporaryVo",
     "Topic",
     "XosError",
     "audit",
@@ -47,6 +49,7 @@ __all__ = [
     "reservations",
     "reserve",
     "restart",
+    "temporary_vo",
     "topic",
     "vos",
     "whoami",
@@ -172,7 +175,7 @@ def restart(checkpoint: str, vo: str | None = None) -> str:
 
 
 def audit(vo: str, *, who: str = "", what: str = "", count: int = 20) -> list[Decision]:
-    """Return this machine's last decisions for a VO, oldest first. Only its root may ask.
+    """Return a VO's last decisions, oldest first: for root those of this machine, for an administrator those of all machines.
 
     Args:
         vo: the VO.
@@ -181,7 +184,7 @@ def audit(vo: str, *, who: str = "", what: str = "", count: int = 20) -> list[De
         count: how many at most.
 
     Raises:
-        PermissionRefused: you are not root.
+        PermissionRefused: you are neither root nor a logged-in administrator of the VO.
     """
     words = ["vo", "audit", vo, "-n", str(count), *(["--who", who] if who else []), *(["--what", what] if what else [])]
     return [Decision.of(row) for row in Jobs().ask(*words)]

@@ -19,7 +19,7 @@ import msgspec
 
 from xtreemos.errors import TryLater
 from xtreemos.foundation.files import write_atomically
-from xtreemos.vo.model import StorageSettings
+from xtreemos.vo.model import StorageSettings, TemporaryVo
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 
@@ -45,6 +45,11 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     rules: str = ""
     """The VO's Cedar policies."""
     storage: StorageSettings = StorageSettings()
+    isolated: bool = False
+    """While the VO is isolated, no agreement with another VO is in force."""
+    temporary: Mapping[str, TemporaryVo] = {}
+    closed_at: float = 0.0
+    """Since when the VO is closing, and its files are read-only; 0 while it is open."""
     revoked: Mapping[str, bytes] = {}
     """Records of withdrawn credentials as the registry holds them (`vo.revocation`), by their keys."""
 

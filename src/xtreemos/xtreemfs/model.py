@@ -26,6 +26,8 @@ XATTR_BYTES_MAX = 64 * 1024
 LINKS_MAX = 1 << 20
 FIRST_COOKIE = 16
 """A directory's names get the next cookies, one after the other. Smaller ones are the client's own ("." and "..")."""
+MRC_RESERVE_BYTES = 256 << 20
+"""With less free space on its disk, a metadata server adds nothing."""
 FILE_BYTES_MAX = (1 << 63) - 1
 OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OSD, 4 of them fill an object
 WIDTH_MAX = 64
@@ -352,6 +354,8 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The time of the state in its newest complete backup (`xos fs backup`), seconds since 1970; 0: it has none."""
     account: Account | None = None
     """None while its owner has no quota over all volumes."""
+    temporary: str = ""
+    """The id of the temporary VO with which it is removed."""
 
     def has(self, number: int) -> bool:
         """Whether this is the id of the volume, or of one of its snapshots."""

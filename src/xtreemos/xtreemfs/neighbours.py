@@ -157,6 +157,8 @@ class Neighbours:
         found = self.find(vo) if share is not None else None
         if share is None or found is None or found.store.trust().root_sha256 != share.root_sha256:
             return None
+        if self._directory.state.isolated or found.directory.state.isolated:
+            return None
         return share if volume.name in found.directory.state.accepted.get(self._directory.vo, ()) else None
 
     def is_guest(self, name: str) -> bool:

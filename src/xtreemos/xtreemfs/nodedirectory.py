@@ -21,7 +21,7 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
-from xtreemos.vo.model import Accepted, PublicUser, Rules, StorageSettings
+from xtreemos.vo.model import Accepted, Closing, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord
@@ -142,9 +142,18 @@ def applied(state: State, key: str, value: Any) -> State:
             return msgspec.structs.replace(state, accepted=accepted)
         if kind == "rules":
             return msgspec.structs.replace(state, rules=Rules.from_bytes(value).text if value is not None else "")
+        if kind == "closing":
+            return msgspec.structs.replace(state, closed_at=Closing.from_bytes(value).at if value is not None else 0.0)
         if kind == "storage":
             return msgspec.structs.replace(
                 state, storage=StorageSettings.from_bytes(value) if value is not None else StorageSettings()
+            )
+        if kind == "isolation":
+            return msgspec.structs.replace(state, isolated=value is not None and Isolation.from_bytes(value).isolated)
+        if kind == "temporary":
+            others = {other: one for other, one in state.temporary.items() if other != name}
+            return msgspec.structs.replace(
+                state, temporary=others | ({} if value is None else {name: TemporaryVo.from_bytes(value)})
             )
         if kind == "revoked":
             revoked = {**state.revoked, key: value}

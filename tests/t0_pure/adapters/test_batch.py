@@ -6,6 +6,7 @@ import json
 import subprocess
 import time
 from dataclasses import replace
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -24,6 +25,7 @@ from xtreemos.adapters.batch import (
     slurm,
     slurm_looking,
     slurm_nodes,
+    steps,
     tables,
     words,
 )
@@ -57,6 +59,7 @@ JOBS = [RUNNING, FAILED, KILLED]
 ENV = {"HOME": "/home/alice", "USER": "alice", "A": "mine"}
 NOW = time.mktime((2027, 3, 10, 12, 0, 0, 0, 0, -1))
 NODES = [{"node": f"n{at}", "cpus": 8, "memory": 1 << 30, "running": at == 2, "serves": at != 4} for at in (1, 2, 3, 4)]
+NODES[0]["gpu_cards"] = ["GPU-1 nvidia 32768M 550.1 Tesla V100-SXM2-32GB"]
 GRID = words.Grid(lambda _where: NODES, lambda: JOBS, NOW, "laptop")
 
 
@@ -121,6 +124,9 @@ def notes(*options, text="#!/bin/sh\n"):
         ("-n 20 -N 1", {"nodes": 1, "cpus": 20}),
         ("-n 5 --ntasks-per-node 2", {"nodes": 3, "cpus": 2}),
         ("-w n[1-2] -x n[08-09]", {"nodes": 2, "node": None, "where": "node!=n08 and node!=n09 and (node==n1 or node==n2)"}),
+        ("--gres=gpu:v100:2", {"where": "gpus>=2", "gpu_query": "model=='v100'"}),
+        ("--gpus-per-node=Tesla_V100-sxm2:1", {"gpu_query": "model=='teslav100sxm2'"}),
+        ("--gres=gpu:v10:1", {"gpu_query": ""}),
         ("-N2 -G 4 --cpus-per-gpu 3 --mem-per-gpu 1G", {"where": "gpus>=2", "cpus": 6, "memory_bytes": 2 << 30}),
         ("--exclusive=user", {"cpus": 8}),
         ("--begin now+1hour", {"begin_at": NOW + 3600}),
@@ -190,6 +196,7 @@ def test_the_calls_of_clients_are_understood():
         ("--reservation rabcdefgh", "ignored: --reservation=rabcdefgh"),
         ("-p gpu", "ignored: --partition=gpu"),
         ("--gres gpu:a100:1", "GPU type a100"),
+        ("--gres gpu:a100:1,gpu:v100:1", "GPU types a100, v100"),
         ("--signal USR1", "no time limit"),
         ("--cpus-per-gpu 2", "ignored: --cpus-per-gpu"),
         ("-a 1-2 -o out-%A", "overwrite each other"),
@@ -231,6 +238,16 @@ def test_a_broken_directive_is_reported_with_its_line():
 
 def test_singleton_waits_for_the_live_jobs_of_its_name():
     assert sbatch("-J", "my job", "-d", "singleton").after == [f"{ONE}:any"]
+
+
+def test_a_job_may_name_an_image_and_a_step_may_not():
+    line = ["--container-image=registry.example#a:1", "prog"]
+    for command in (slurm.srun, slurm.salloc):
+        assert command(line, "/work", ENV, GRID).wanted.image == "registry.example/a:1"
+    with pytest.raises(UsageError, match="software of its job"):
+        steps.step_of(SRUN.parse(line), Mock(), {})
+    with pytest.raises(UsageError, match="with --container-image"):
+        sbatch("--container=/bundle")
 
 
 def test_srun_and_salloc_outside_a_job_are_foreground_jobs():

@@ -85,7 +85,7 @@ def test_a_file_from_another_editor_is_the_same_flow(encoding):
         ("count = 2", 'shell = "zsh"', "f:12: a list of arguments runs without a shell"),
         ('run = "get"', 'run = "get"\nshell = 1', "f:17: shell is a program"),
         ("count = 2", 'nodes = 2\nnode = "n1"', "f:12: a parallel job takes neither --node"),
-        ("count = 2", 'gpus = "one"', "f:12: gpus: invalid int"),
+        ("count = 2", 'gpus = "one"', "f:12: gpus: 'one' is no comparison"),
         ("[tidy]", '["a\\nb"]', "the name of a step"),
         ("env = { A", "env = { XOS_JOB", "f:2: env/-e: XOS_JOB is what the node tells"),
         ("env = {", "steps = 1\nenv = {", "f:2: a flow has no key 'steps'"),

@@ -51,6 +51,9 @@ class Bench:
         assert asyncio.run(flow.run(flow_command.parser().parse_args(["../f.toml"]))) == code, self.warnings
         return " ".join(sorted(self.ran))
 
+    async def with_image(self, chosen, _hello, **_how):
+        return chosen
+
     def describe(self, chosen, hello):
         return describe(chosen, hello, self.vo, self.user, detached=True)
 

@@ -79,7 +79,10 @@ def test_the_page_of_a_job():
         ({"exit": {"signal": 11}}, "it died of SIGSEGV (the program's fault)"),
         ({"exit": {"signal": 40}}, "it died of signal 40 (the program's fault)"),
         ({"exit": {"signal": 9, "reason": "memory limit"}}, "it ran out of memory (your limit: --memory)"),
-        ({"exit": {"code": 127, "reason": "program not found"}}, "its program was not found (your command, or the node lacks it)"),
+        (
+            {"exit": {"code": 127, "reason": "program not found"}},
+            "its program was not found (your command, or the node or the job's image lacks it)",
+        ),
         ({"outcome": "lost", "reason": "node n2 went down while it ran"}, "node n2 went down while it ran (the node's fault)"),
     ],
 )
@@ -110,3 +113,8 @@ def test_text_of_users_stays_within_its_label():
 )
 def test_metrics_are_served_only_where_the_owner_says(said, address):
     assert metrics_at(NodeConfig(name="n1", address="10.0.0.1", metrics=said)) == address
+
+
+def test_a_job_that_exits_with_0_when_an_administrator_ends_it_names_her():
+    job = JobStatus(job="j1", exit={"code": 0, "reason": "administrator alice asked to end it"})
+    assert verdict.line(job) == "job j1 ended well, though administrator alice asked to end it"

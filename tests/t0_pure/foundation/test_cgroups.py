@@ -2,7 +2,7 @@
 
 import pytest
 
-from xtreemos.foundation.cgroups import Cgroups
+from xtreemos.foundation.cgroups import Cgroups, Limits
 from xtreemos.foundation.grouppaths import Account
 
 
@@ -28,6 +28,20 @@ def test_the_machines_own_programs_come_before_all_jobs(tmp_path, version, root_
     assert {file.name: text for file in own.iterdir() if (text := file.read_text())} == written
 
 
+@pytest.mark.parametrize("controllers", ["cpuset cpu", "cpu"])
+def test_a_job_gets_a_cpuset_if_the_kernel_has_that_controller_even_before_anybody_has_enabled_it(tmp_path, controllers):
+    job = tmp_path / "xtreemos-n1/vo=demo/user=alice/j.1"
+    job.mkdir(parents=True)
+    files = [job / "cpuset.cpus", *(folder / "cgroup.subtree_control" for folder in job.parents[:4])]
+    for file in files:
+        file.touch()
+    (tmp_path / "cgroup.controllers").write_text(controllers)
+    (tmp_path / "xtreemos-n1/cgroup.controllers").write_text("cpu")
+    Cgroups("n1", tmp_path, {}).create("j.1", Limits(cores=(5, 2)), Account("demo", "alice"))
+    expected = ["5,2", *["+cpuset"] * 4] if "cpuset" in controllers else [""] * 5
+    assert [file.read_text() for file in files] == expected
+
+
 def test_jobs_are_found_in_both_layouts(tmp_path):
     paths = {"old.1": "/xtreemos-n1/old.1", "new.1": "/xtreemos-n1/vo=demo/user=alice/new.1"}
     for path in (*paths.values(), "/xtreemos-n1/vo=demo/user=bob"):
@@ -35,3 +49,15 @@ def test_jobs_are_found_in_both_layouts(tmp_path):
     groups = Cgroups("n1", tmp_path, {})
     assert {job: groups.adopt(job, Account("demo", "alice")).path for job in paths} == paths
     assert {group.path for group in groups.each_job()} == set(paths.values())
+
+
+@pytest.mark.parametrize(("version", "file", "weights"), [(2, "cpu.weight", ["250", "100"]), (1, "cpu.shares", ["2560", "1024"])])
+def test_the_groups_of_vos_are_weighted_by_their_shares(tmp_path, version, file, weights):
+    files = [tmp_path / "xtreemos-n1" / name / file for name in ("vo=demo", "vo=chem", "old.1")]
+    for one in files:
+        one.parent.mkdir(parents=True)
+        one.write_text("7")
+    (tmp_path / "xtreemos-n1/cpu.max").touch()
+    groups = Cgroups("n1", tmp_path, {}) if version == 2 else Cgroups("n1", tmp_path / "v2", {"cpu": tmp_path})
+    groups.weigh_vos({"demo": 2.5, "absent": 3})
+    assert [one.read_text() for one in files] == [*weights, "7"]

@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from xtreemos.cli import lab as cli
 from xtreemos.errors import UsageError
 from xtreemos.lab import enter
 from xtreemos.lab import lab as labs
@@ -112,3 +113,9 @@ def test_what_a_log_in_warns_of_is_passed_on(tmp_path, capfd):
     (tmp_path / "xos").chmod(0o755)
     enter._log_in(Request("n1", (), "alice"), {"PATH": str(tmp_path)}, {"alice": "secret"})
     assert capfd.readouterr() == ("", "xos: your home is not there\n")
+
+
+def test_with_adds_to_unkind(monkeypatch):
+    monkeypatch.setattr(labs, "up", up := Mock(return_value=[]))
+    cli.up(unkind=True, with_=["gpus", "firewall"])
+    assert up.call_args.kwargs["unkind"] == [*UNKIND, "gpus"]

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+from types import SimpleNamespace
 
 from xtreemos.node.jobs.guard import Guard
 
@@ -18,6 +19,8 @@ class Rules:
 
     def is_stale(self):
         return self.stale
+
+    was_changed = is_stale
 
     def load(self):
         self.stale = False
@@ -37,3 +40,12 @@ def test_the_rules_are_restored_while_the_other_components_still_start():
     kernel, reports = socket.socketpair()
     with kernel, reports:
         asyncio.run(work(kernel, reports))
+
+
+def test_a_task_of_an_array_waits_until_changed_rules_are_restored():
+    async def work():
+        rules = Rules(None)
+        await Guard("n1", rules, None).before_start(SimpleNamespace(array="a"))
+        assert not rules.stale
+
+    asyncio.run(work())

@@ -190,3 +190,10 @@ def test_a_character_that_makes_a_rule_look_like_another_is_refused_when_set_and
 def test_a_latin1_no_break_space_in_a_string_of_a_policy_refuses_everybody(paths):
     (paths.private / "policy.cedar").write_bytes(when('principal.vo == "demo\xa0"').decode().encode("latin-1"))
     assert not allows(policy.load_site(paths.private), "alice")
+
+
+@pytest.mark.parametrize("asking", ['contains("wall")', 'containsAny(["time", "wall"])'])
+def test_a_limit_that_no_job_has_is_refused(asking):
+    with pytest.raises(policy.BadPolicy, match='never contains "wall"'):
+        policy.check_new(when(f"context.unlimited.{asking}").decode())
+    policy.check_new(when(f"context.unlimited.{asking.replace('wall', 'cpus')}").decode())

@@ -3,7 +3,7 @@
 import pytest
 
 from xtreemos.foundation.grouppaths import Account
-from xtreemos.node.jobs.protection import Booking, choose_victim, jobs_memory_bytes
+from xtreemos.node.jobs.protection import Booking, choose_victim, jobs_memory_bytes, shown_memory_bytes
 
 ALICE, BOB, OTHER_ALICE = Account("demo", "alice"), Account("demo", "bob"), Account("other", "alice")
 
@@ -25,3 +25,11 @@ def test_jobs_leave_a_reserve(machine_mib, jobs_mib):
 )
 def test_the_victim_is_the_user_who_is_furthest_above_his_bookings(jobs, victim):
     assert choose_victim((Booking("job", account, booked), used) for account, booked, used in jobs) == victim
+
+
+@pytest.mark.parametrize(
+    ("lent_mib", "shown_mib", "jobs_mib"), [(0, 2048, 1536), (512, 512, 512), (2000, 2000, 1536), (4096, 2048, 1536)]
+)
+def test_an_owner_lends_less_memory_but_never_the_reserve(lent_mib, shown_mib, jobs_mib):
+    sizes = 2048 << 20, lent_mib << 20
+    assert (shown_memory_bytes(*sizes), jobs_memory_bytes(*sizes)) == (shown_mib << 20, jobs_mib << 20)

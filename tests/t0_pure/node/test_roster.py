@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from xtreemos.aem.agent.commands.listings import fold_parts
+from xtreemos.aem.agent.commands.listings import fold_parts, ps_table
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
@@ -43,3 +43,24 @@ def test_the_entry_of_a_parallel_job_says_which_part_cannot_move():
     rows = [{"job": "a", "part_of": "a", "part": 0, "node": "n1", "stays": ""}, {"job": "b", "part_of": "a", "part": 1, "node": "n1", "stays": "holds a GPU"}]
     [row] = fold_parts([JobStatus.from_wire(row) for row in rows])
     assert (row.node, row.reason) == ("n1", "p0 on n1, p1 on n1; p1 cannot move: holds a GPU")
+
+
+@pytest.mark.parametrize(
+    ("end", "of_driver", "lines"),
+    [
+        ({"signal": 15}, False, [("exit 0", "(p0 on n0, p1 on n1)")]),
+        ({"code": 4}, False, [("exit 0", "true"), ("exit 4", "(part p1 of job j0)")]),
+        ({"signal": 9, "reason": "memory limit"}, False, [("exit 0", "true"), ("kill", "(part p1 of job j0; memory limit)")]),
+        ({"signal": 15}, True, [("exit 0", "true")]),
+    ],
+)
+def test_an_ended_parallel_job_is_one_entry_unless_a_part_has_failed_by_itself(end, of_driver, lines):
+    starter = {"started_by": "driver"} if of_driver else {}
+    rows = [
+        JobStatus(job=f"j{at}", node=f"n{at}", state="exited", command="true", part=at, part_of="j0", exit=record | starter)
+        for at, record in enumerate(({"code": 0}, end))
+    ]
+    rows += [JobStatus(job="driver", state="ended", command="true", parts=2, exit={"code": 0})] * of_driver
+    for line, (state, note) in zip(ps_table(fold_parts(rows), None).splitlines()[1:], lines, strict=True):
+        assert f" {state} " in line
+        assert line.endswith(note)

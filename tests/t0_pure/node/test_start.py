@@ -137,7 +137,7 @@ def test_mounts_are_written_back_before_their_processes_are_replaced_and_stay_wh
     monkeypatch.setattr(renewing, "_write_back", write_back)
     renewing.renew_files(paths, load_node(paths))
     servers = [(kind, signal.SIGTERM) for kind in ("mrc", "osd", "standby")]
-    assert done == [*servers, *([["demo"], ("mount", signal.SIGHUP)] if hands_over else [])]
+    assert done == [*servers, *([["demo"], ("mount", signal.SIGHUP), ("images", signal.SIGTERM)] if hands_over else [])]
 
 
 def test_a_restart_does_not_wait_for_the_file_servers_of_a_vo_that_cannot_be_served(monkeypatch, paths):

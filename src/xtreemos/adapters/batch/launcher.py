@@ -37,6 +37,10 @@ while len(data) < size:
     data += os.read(0, size - len(data)) or sys.exit(1)
 argv, env, cwd, pid_file = json.loads(data)
 env.update((name, os.environ[name]) for name in ("XOS_JOB", "XOS_NODE", "XOS_PART", "PET_NODE_RANK") if name in os.environ)
+cards = "CUDA_VISIBLE_DEVICES"
+if "GPU-" in env.get(cards, "GPU-"):  # UUIDs mean cards of the host of srun; indices are the user's own choice
+    env.pop(cards, None)
+    env.update({cards: os.environ[cards]} if cards in os.environ else {})
 with open(pid_file, "w") as file:
     file.write(str(os.getpid()))
 signal.signal(signal.SIGPIPE, signal.SIG_DFL)

@@ -11,6 +11,7 @@ from xtreemos.adapters.batch.options import Chosen, number
 from xtreemos.adapters.batch.words import NO_GRID, Grid, among, both, cores_of, host_name, node_count, size_bytes
 from xtreemos.aem.jobspec import PARTS_MAX
 from xtreemos.errors import UsageError
+from xtreemos.foundation.gpus import reported
 from xtreemos.names import is_reservation
 
 _TOLD: Final = ("--gpus", "--gpus-per-node", "--gpus-per-task", "--cpus-per-gpu")
@@ -32,7 +33,7 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
     named = list(dict.fromkeys(hostlists.expand(chosen.get("--nodelist"))))
     conditions = _conditions(chosen)
     tasks = _tasks(chosen, named, both([*conditions, *([among(named)] if named else [])]), grid)
-    gpus = _gpus(chosen, tasks)
+    gpus, types = _gpus(chosen, tasks)
     if per_gpu := chosen.count("--ntasks-per-gpu") if gpus and not chosen.has("--ntasks") else 0:
         tasks = [gpus * per_gpu] * len(tasks)
     per_task, least = chosen.count("--cpus-per-task"), chosen.count("--mincpus")
@@ -61,6 +62,7 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
         "wall_s": slurm_options.time_s(chosen.get("--time", "0")),
         "node": named[0] if len(named) == 1 else None,
         "where": both(conditions),
+        "gpu_query": _gpu_query(chosen, types, grid) if gpus else "",
         "reservation": _reservation(chosen),
     }
     return Resources(tasks, cpus, fields, variables)
@@ -101,13 +103,14 @@ def _tasks(chosen: Chosen, named: list[str], where: str | None, grid: Grid) -> l
     return slurm_options.spread(total or nodes * (per_node or 1), nodes)
 
 
-def _gpus(chosen: Chosen, tasks: list[int]) -> int:
-    """Return how many GPUs each node needs, by values such as `2`, `a100:2` and `gpu:a100:2`."""
+def _gpus(chosen: Chosen, tasks: list[int]) -> tuple[int, set[str]]:
+    """Return how many GPUs each node needs and their types, by values such as `2`, `a100:2` and `gpu:a100:2`."""
+    types = set()
 
     def count(text: str) -> int:
         kind, _, last = text.rpartition(":")
         if kind or not last[:1].isdigit():
-            chosen.ignore(f"the GPU type {kind or last}", "select nodes by their tags with --constraint")
+            types.add(kind or last)
         return number(last, "a count of GPUs") if last[:1].isdigit() else 1
 
     def total(key: str) -> int:
@@ -121,7 +124,22 @@ def _gpus(chosen: Chosen, tasks: list[int]) -> int:
         elif name not in ("gpu", "none"):
             raise UsageError(f"--gres={one[:80]}: the grid knows GPUs only", "say which nodes with --constraint=TAG")
         in_gres += count(rest or "1") if name == "gpu" else 0
-    return max(in_gres, -(-total("--gpus") // len(tasks)), total("--gpus-per-node"), total("--gpus-per-task") * tasks[0])
+    return max(in_gres, -(-total("--gpus") // len(tasks)), total("--gpus-per-node"), total("--gpus-per-task") * tasks[0]), types
+
+
+def _gpu_query(chosen: Chosen, types: set[str], grid: Grid) -> str:
+    """Return the condition on cards for a type. Each cluster invents its own types, so one that no card here has is ignored."""
+    if not types:
+        return ""
+    names = ", ".join(sorted(types))[:80]
+    wanted = f"model=='{re.sub(r'[^a-z0-9.]', '', names.lower())}'"
+    if len(types) > 1:
+        chosen.ignore(f"the GPU types {names}", "all GPUs of a job have the same type")
+    elif any(card.matches(wanted) for row in grid.nodes("gpus>=1") for card in reported(row)):
+        return wanted
+    else:
+        chosen.ignore(f"the GPU type {names}", "no node that is up has such a model; `xos nodes --json` lists their gpu_cards")
+    return ""
 
 
 def _whole_nodes(chosen: Chosen, cpus: list[int], conditions: list[str], named: list[str], grid: Grid) -> list[int]:

@@ -179,6 +179,7 @@ def _allocation(chosen: Chosen, name: str, folder: str, caller: Mapping[str, str
         cwd=chosen.get("--chdir") or None,
         setup=prologue.commands("slurm") + hosts + _signal(chosen, need.fields["wall_s"]),
         notes=words.recorded(chosen, words.limits(need.fields, sum(need.cpus)) | more | labels),
+        image=chosen.get("--container-image").replace("#", "/") or None,  # pyxis writes REGISTRY#IMAGE
         **need.fields,
     )
 

@@ -78,6 +78,8 @@ def step_of(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> Step:
         raise UsageError("--jobid names another job", "enter a job with `xos run --into JOB -- COMMAND`")
     if chosen.has("--test-only"):
         raise UsageError("--test-only is for new jobs, not for steps")
+    if chosen.has("--container-image"):
+        raise UsageError("a step runs with the software of its job", "give --container-image to sbatch or salloc instead")
     for given in chosen.uses(*_OF_JOB):
         chosen.ignore(given.name, "all steps share the memory and the GPUs of the job")
     candidates, counts = _layout(chosen, job, env)

@@ -18,28 +18,36 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.aem.agent.api import JobsApi
+from xtreemos.aem.agent.auditing import search_audit
 from xtreemos.aem.agent.commands import dispatch
 from xtreemos.aem.agent.ghost.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
+from xtreemos.aem.agent.hints.learner import Learner
+from xtreemos.aem.agent.hints.locality import Locality
+from xtreemos.aem.agent.hints.shipped import Catalogues
 from xtreemos.aem.agent.login import whereabouts
 from xtreemos.aem.agent.login.default import KINDS, default_vo, leave_default, logged_in, set_default
 from xtreemos.aem.agent.login.ending import Ending, relieve
+from xtreemos.aem.agent.login.leftovers import forget_dissolved
 from xtreemos.aem.agent.login.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
+from xtreemos.aem.agent.replaying import node_facts, replay_jobs
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
+from xtreemos.aem.agent.temporary import Holder
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, NodePool, candidate, gather
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate, gather
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning
 from xtreemos.aem.shell.view import View
+from xtreemos.aem.usage import asking
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.connection import Fabric
@@ -53,9 +61,10 @@ from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
 from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
+from xtreemos.names import ISOLATION_FACT
 from xtreemos.vo.client import client_for
-from xtreemos.vo.errors import Revoked
-from xtreemos.vo.grid import load_grid
+from xtreemos.vo.errors import Revoked, VoDissolved
+from xtreemos.vo.grid import VoEntry, load_grid
 from xtreemos.vo.topics import TopicTokens
 from xtreemos.xtreemfs.errors import NoFilesHere
 
@@ -82,15 +91,22 @@ class Agent:
         self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested)
         self.tickets = Tickets(session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json")
         self.local = local
+        catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.cda.call("settings", {}))
+        self.learner = Learner(
+            Path.home() / ".config/xtreemos" / f"needs-{session.credentials.name}@{session.entry.vo}.json", catalogues
+        )
+        self.locality = Locality(self.registry.attested_to_show)
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
-            carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry,
+            carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
+            locality=self.locality,
         )  # fmt: skip
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
         self._named = True
         self.home_problem = ""
         self.ssh = SshAgent(session, directory, self._before_ssh)
+        self._ending = Ending(session, self.ghosts, is_cut=self._is_cut, say=self._say, leave=self._leave_vo, end=self._end)
         self._stop = asyncio.Event()
         self._beside = Tasks(self._failed)
 
@@ -105,20 +121,28 @@ class Agent:
 
     async def _serve(self) -> None:
         vo = self.session.entry.vo
-        detached = Detached(self.fabric, self.session, self.tickets, self.registry)
+        detached = Detached(self.fabric, self.session, self.tickets, self.registry, self.learner, self.locality)
+        self.core.queueing.use(detached.turn)
         services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
         finder = JobFinder(self.core, detached)
         self.api = JobsApi(self.core, detached, finder, whoami=self.whoami, ssh_config=self.ssh_config, services=services)
         dispatch.load_commands()
         handlers = {
+            "audit": lambda call: search_audit(self.pool, self.session.cda, call.params),
+            "budgets": lambda _call: asking.ask_core(self.session.cda, "usage.budgets", {}),
             "cda": self._cda,
             "files": self._files,
             "logout": self._logout,
+            "node_facts": lambda _call: node_facts(self.pool),
             "prolong": self._prolong,
+            "replay": lambda call: replay_jobs(self.pool, self.session.cda, call.params),
             "sit": self._sit,
+            "usage": self._usage,
             "whoami": self._whoami,
         }
         handlers |= {"shell": lambda call: self.shells.open(call.params.get("env")), "ssh": self._ssh_door}
+        holder = Holder(self.api, self.pool, lambda method, params: self.session.cda.call(method, params), self._beside)  # noqa: PLW0108  # the client changes with each renewal
+        handlers |= {"temporary": holder.create, "temporary.end": holder.end}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")
@@ -128,14 +152,14 @@ class Agent:
         self.session.tell(self._renewed)
         self.session.keep(self.core.grid)
         self._beside.start(self.session.renew_for_ever(), "renew")
-        ending = Ending(self.session, self.ghosts, is_void=self._is_void, say=self._say, leave=self._leave_vo, end=self._end)
-        self._beside.start(ending.wait_revoked(), "revoked")
-        self._beside.start(ending.wait_over(), "over")
+        self._beside.start(self._ending.wait_revoked(), "revoked")
+        self._beside.start(self._ending.wait_over(), "over")
         if self.local.name:  # the home is mounted here before the first command
             self.pool.know(self.local.name, "127.0.0.1", RPC_PORT)
             self.home_problem = await self._mount_home(self.local.name)
             self._beside.start(self._keep_home(self.local.name), "home")
             self._beside.start(self.tickets.serve_roots(), "mounts as root")
+        await self.learner.start(detached.statuses_of)  # the file may be in the home that has just been mounted
         self._beside.start(self.tickets.renew_for_ever(self.core.needs), "tickets")
         self._beside.start(self._warm(), "warm")
         self._beside.start(self.shells.take_over(), "open shells")
@@ -188,6 +212,7 @@ class Agent:
         loop.add_signal_handler(signal.SIGHUP, lambda: None)  # the terminal that logged in may go away
         await self._stop.wait()
         await self.ghosts.close()
+        await self.learner.close()
         await self.server.close()
         await self.ssh.close()
         await self.pool.close()
@@ -195,6 +220,8 @@ class Agent:
         self.local.close()
         await self.fabric.close()
         self._leave_sockets()
+        if self._ending.is_dissolved:
+            _forget(self.session.entry, self.core.grid, self.directory)
 
     def _leave_sockets(self) -> None:
         if self._named:
@@ -251,6 +278,9 @@ class Agent:
     def _is_refused(self) -> bool:
         return not self.fabric.state.connected and REFUSED in self.fabric.state.reason
 
+    def _is_cut(self) -> bool:
+        return self.session.is_over or not self.fabric.state.connected
+
     def _is_void(self) -> bool:
         """Whether the VO takes this session no more: it is over, or was revoked."""
         return self.session.is_over or self._is_refused()
@@ -298,11 +328,23 @@ class Agent:
         params = call.params.get("params") or {}
         if method == "set_storage" and params.get("home_disks", "") not in ("", ANY_DISK):
             await self.registry.check_home_disks_obeyed()
+        if method == "set_isolation" and params.get("isolated"):
+            return await self._isolate()
         try:
             return await self.session.cda.call(method, params)
         finally:
-            if method in ("attest_node", "set_standing_on"):
+            if method in ("attest_node", "set_standing_on", "offer_image", "set_default_image"):
                 self.registry.forget()
+
+    async def _isolate(self) -> Any:
+        """Isolate the VO, unless a core node would not obey. The answer also names the `old_nodes` that are up."""
+        await self.registry.check_cores_know("cda.isolation", "go on sharing volumes and topics")
+        old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S) if ISOLATION_FACT not in one.facts)
+        return {**await self.session.cda.call("set_isolation", {"isolated": True}), "old_nodes": old}
+
+    async def _usage(self, call: ServerCall) -> Any:
+        """Ask a core node for `usage.summary`; the answer also names the `vo`."""
+        return {"vo": self.session.entry.vo, **await asking.ask_core(self.session.cda, "usage.summary", call.params)}
 
     async def _files(self, call: ServerCall) -> Any:
         """Ask {method, params} of the mount process of this machine's node, else of a core node. An administrator's ticket for the volume `name` goes along."""
@@ -345,6 +387,7 @@ class Agent:
 
     async def _leave_vo(self) -> bool:
         """Log out; tell whether the VO takes the session no more, for which it may have had reasons of its own before."""
+        await self.learner.flush()
         if not self._is_refused():
             await self.pool.tell_all(self.tickets.leave)
         try:
@@ -372,6 +415,18 @@ def prepare_directory() -> Path:
     if directory.is_symlink() or status.st_uid != os.getuid() or status.st_mode & 0o077:
         raise PermissionRefused(f"{directory} is not a private folder of yours", "remove it, or set XOS_AGENT_DIR")
     return directory
+
+
+def _forget(entry: VoEntry, grid: Path, directory: Path) -> None:
+    forget_dissolved(entry, grid=grid, directory=directory, settings=Path.home() / ".config/xtreemos")
+
+
+async def _log_in(entry: VoEntry, args: argparse.Namespace, password: str, directory: Path) -> Session:
+    try:
+        return Session(entry, await client_for(entry).login(args.user, password))
+    except VoDissolved:
+        _forget(entry, args.grid, directory)
+        raise
 
 
 def _answer(body: dict[str, Any]) -> None:
@@ -416,7 +471,7 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         elif args.given:
             session = shared_session(entry, secret)
         else:
-            session = Session(entry, await client_for(entry).login(args.user, password))
+            session = await _log_in(entry, args, password, directory)
         agent = Agent(session, directory, args.grid.absolute(), LocalNode(grid.node, args.grid), resumed=args.resume)
         try:
             await agent.start()

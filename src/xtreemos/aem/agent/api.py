@@ -18,6 +18,7 @@ from typing import Any, Final, TypedDict
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Owned, Run
+from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
 from xtreemos.aem.agent.runs.attaching import Attacher
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -38,7 +39,7 @@ from xtreemos.aem.manager.model import JobUnknown
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.explanation import Explanation
 from xtreemos.aem.status import ExitRecord, JobStatus
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation import attested, query
 from xtreemos.names import check_reservation, task_index
 
@@ -107,9 +108,9 @@ class JobsApi:
         """Begin to place and start a foreground job. The run's events report what happens next."""
         return await self._core.run(options, caller)
 
-    async def explain_run(self, options: RunOptions, caller: Hello) -> Explanation:
-        """Return where `run` would start a job now, and why. Nothing is started."""
-        return await explaining.of_command(self._core, options, caller)
+    async def explain_run(self, options: RunOptions, caller: Hello, *, would: str | None = None) -> Explanation:
+        """Return where `run` would start a job now, and why. Nothing is started. An administrator may name the user who `would` run it."""
+        return await explaining.of_command(self._core, options, caller, would)
 
     async def attach(self, job: str, caller: Hello) -> Run:
         """Take over a running foreground job from its previous ghost."""
@@ -146,16 +147,18 @@ class JobsApi:
         if options.name:
             spec = await self.services.claim(spec, options)
         await self._detached.submit(spec)
-        for line in filter(
-            None,
-            (await startable.why_no_node(spec, self._core.pool, self._core.registry), submitting.output_warning(options, spec)),
-        ):
+        of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
+        for line in filter(None, (*of_nodes, submitting.output_warning(options, spec), options.remark)):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
 
     def describe(self, options: RunOptions, caller: Hello) -> JobSpec:
         """Return the specification of a plain detached job, for `check` and `submit_specs`."""
         return describe(options, caller, self.vo, self.user, detached=True)
+
+    async def with_image(self, options: RunOptions, caller: Hello, *, wrapper: str = "") -> RunOptions:
+        """Return the options with their image resolved, if they have one. `wrapper` names what needs a shell in that image."""
+        return await self._core.imaging.resolved(options, caller, self.own_job, wrapper=wrapper)
 
     async def job_of(self, options: RunOptions, caller: Hello) -> JobSpec:
         """Return the specification that `submit` would make; unlike `describe`, also of a parallel job."""
@@ -197,7 +200,7 @@ class JobsApi:
             label: list only the jobs with this label, and their descendants.
             attendance: collects which nodes have answered, for `absent`.
         """
-        all_users = all_users and "admin" in self.whoami()["roles"]
+        all_users = all_users and self._is_admin()
         found = await self._finder.statuses(
             all_users=all_users, ended_since=ended_since, movability=movability, attendance=attendance
         )
@@ -207,9 +210,23 @@ class JobsApi:
         """Return the named jobs, live or ended, with one status for each task of an array. Raises JobUnknown."""
         return await self._finder.named(names, attendance)
 
-    async def get_one(self, name: str) -> JobStatus:
-        """Return one job, live or ended. Raises JobUnknown, or UsageError for an array."""
-        status, *more = await self.get([name])
+    def _is_admin(self) -> bool:
+        return "admin" in self.whoami().get("roles", ())
+
+    async def get_visible(self, names: Sequence[str], *, attendance: Attendance | None = None) -> Sequence[JobStatus]:
+        """As `get`, but an administrator may also name the detached jobs of other users."""
+        try:
+            return await self.get(names, attendance=attendance)
+        except NotFound:
+            theirs = {name: await self._finder.of_others(name) for name in names} if self._is_admin() else {}
+            if not any(theirs.values()):
+                raise
+        own = [name for name, found in theirs.items() if not found]
+        return [*(await self.get(own, attendance=attendance) if own else ()), *(one for found in theirs.values() for one in found)]
+
+    async def get_one(self, name: str, *, all_users: bool = False) -> JobStatus:
+        """Return one job, live or ended; with `all_users` as `get_visible`. Raises JobUnknown, or UsageError for an array."""
+        status, *more = await (self.get_visible if all_users else self.get)([name])
         if more:
             raise finding.is_an_array(name)
         return status
@@ -224,6 +241,8 @@ class JobsApi:
 
     async def details(self, status: JobStatus, *, trail: bool = True) -> JobDetails:
         """Return the end of a job's standard error, and with `trail` its usage over time and its events."""
+        if status.user not in ("", self._core.user):
+            return JobDetails(unknown=f"only {status.user} sees them")
         return await details_of(self._core.pool, status, trail=trail)
 
     async def explain(self, status: JobStatus) -> Explanation:
@@ -300,9 +319,14 @@ class JobsApi:
 
     # -- signals: with `all_processes` to every process of a job, otherwise to its program -------------------------------
 
-    def signal(self, names: Sequence[str], number: int, *, all_processes: bool = False) -> AsyncIterator[Signalled]:
-        """Send a signal to the named jobs while the caller iterates over the results. A queued job is cancelled."""
-        return self._signaller.to_named(names, number, all_processes=all_processes)
+    def signal(
+        self, names: Sequence[str], number: int, *, all_processes: bool = False, all_users: bool = False
+    ) -> AsyncIterator[Signalled]:
+        """Send a signal to the named jobs while the caller iterates over the results. A queued job is cancelled.
+
+        With `all_users`, an administrator may also name the detached jobs of other users, to end them.
+        """
+        return self._signaller.to_named(names, number, all_processes=all_processes, all_users=all_users and self._is_admin())
 
     async def survivors(self, results: Iterable[Signalled], timeout_s: float) -> Sequence[str]:
         """Return the names of the signalled jobs that have not ended within `timeout_s`."""
@@ -401,6 +425,13 @@ class JobsApi:
         if self._services is None:
             raise UsageError("services are not offered here", "do that in your own log-in")
         return self._services
+
+    @property
+    def learner(self) -> Learner:
+        """The needs that are booked for the user's programs. Raises UsageError in a job."""
+        if self._core.learner is None:
+            raise UsageError("needs are not learned here", "do that in your own log-in")
+        return self._core.learner
 
     async def ssh_config(self) -> str:
         """Return the OpenSSH configuration for this session. Raises UsageError in a job."""

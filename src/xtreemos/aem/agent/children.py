@@ -27,9 +27,10 @@ from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs import noticing, submitting
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
-from xtreemos.aem.agent.runs.parallel import Driver
+from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool, gather
@@ -118,6 +119,7 @@ class _Core(AgentCore):
         )
         self._kin = kin
         self.own_job = spec
+        self.queueing.use(detached.turn)
         self._tickets = tickets
         if spec.course is not None and spec.course.parts is not None:
             line = bounds_of(Caller("user", roles=frozenset(session.credentials.roles))).line
@@ -131,7 +133,7 @@ class _Core(AgentCore):
         return msgspec.structs.replace(spec, files=self._tickets.for_job(self._kin.parent.spec.job, spec.volumes))
 
     def own(self, wish: JobSpec) -> JobSpec:
-        return self._kin.child(wish)
+        return self._kin.child(charged(wish, of_driver=self.driver is not None))
 
     async def run(self, chosen: RunOptions, hello: Hello) -> Run:
         if chosen.display:  # this process would connect to whatever DISPLAY names
@@ -208,6 +210,8 @@ class _Api(JobsApi):
             raise NotInJobs("a job with --time cannot start one that lives for ever")
         if line := family.cut_line(options.cpus, options.memory_bytes, self.own_job):
             await warn(line)
+        if self.own_job.gpu_count and gpus_of(options):
+            await warn(f"job {self.own_job.job} lends no GPU to its children, so it must not wait for one that needs its cards")
         return await super().submit(options, caller, stdin=stdin, warn=warn)
 
 

@@ -25,7 +25,16 @@ import msgspec
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
-from xtreemos.aem.scheduling.rank import Verdict, by_name, fewest_jobs_per_core, rank
+from xtreemos.aem.scheduling.rank import (
+    Verdict,
+    at_the_site_of_its_data,
+    books_its_gpus,
+    by_name,
+    fewest_jobs_per_core,
+    most_room_for_expected_needs,
+    rank,
+    stores_its_data,
+)
 from xtreemos.aem.scheduling.wire import Amount, Count, ReportedLedger
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc, subjects
@@ -56,7 +65,14 @@ PING_EVERY_S = 1.0
 PING_LOST_S = 3.0
 CONNECT_S = 3.0
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
-SCORERS: tuple[Scorer, ...] = (fewest_jobs_per_core, by_name)
+SCORERS: tuple[Scorer, ...] = (
+    books_its_gpus,
+    most_room_for_expected_needs,
+    at_the_site_of_its_data,
+    fewest_jobs_per_core,
+    stores_its_data,
+    by_name,
+)
 FAILED_S = 60.0
 """A node to which no connection came about is tried last for so long: each try may cost CONNECT_S."""
 
@@ -216,17 +232,12 @@ def plausible(data: bytes, asked: Query) -> dict[str, Any] | None:
         json.dumps(one.facts, allow_nan=False)  # `xos nodes --json` prints them
         if not _ADDRESS.fullmatch(one.address):  # it is written into the user's ssh configuration
             raise ValueError(f"{one.address[:64]!r} is no address")
-        if attested.judge(asked, {**_with_programs(asked, one.facts), "node": one.node}):
+        if attested.may_match(asked, {**one.facts, "node": one.node}):
             return answer
         log.info("node %s has answered a query that it does not match", one.node)
     except (ValueError, TypeError, RecursionError, XosError) as error:
         log.info("a node's answer cannot be read: %s", error)
     return None
-
-
-def _with_programs(asked: Query, facts: Mapping[str, Any]) -> dict[str, Any]:
-    """Nodes judge `programs` without listing them, so an answer stands for those that the query names."""
-    return {"programs": [test.value for test in attributes.tests(asked) if test.name == "programs"], **facts}
 
 
 def with_attested(found: list[Candidate], registry: Mapping[str, Attested]) -> list[Candidate]:
@@ -383,7 +394,7 @@ class NodePool:
     async def _believed(self, where: str | None, answers: list[dict[str, Any]]) -> list[Candidate]:
         found = [candidate(answer) for answer in answers]
         if attested.named(asked := parse(where)):
-            found = [one for one in await self._attest(found, asked) if attested.judge(asked, _with_programs(asked, one.facts))]
+            found = [one for one in await self._attest(found, asked) if attested.may_match(asked, one.facts)]
         for one in found:
             self._addresses[one.node] = one
             self._attributes.update(one.facts)

@@ -23,6 +23,7 @@ from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
 from xtreemos.vo.client import CdaClient, Line
+from xtreemos.vo.model import OfferedImage, TemporaryVo
 
 log = logging.getLogger(__name__)
 
@@ -107,6 +108,9 @@ class RegistryView:
         self._turn = asyncio.Lock()
         self._nodes = Cached(self._fetch_nodes, clock_s)
         self._standing = Cached(self._fetch_standing, clock_s)
+        self._images = Cached(self._fetch_images, clock_s)
+        self._default_image = ""
+        self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
     async def attested(self) -> Mapping[str, Attested]:
         """Return the current site, owner and labels of all nodes. Raises NoConnection: old values may be void, so none stand in."""
@@ -135,13 +139,39 @@ class RegistryView:
         """Return the same for a listing, which does not wait for core nodes that are down."""
         return await self._standing.fresh_or_last() or ""
 
+    async def temporary_vo(self, name: str) -> TemporaryVo:
+        """Return the record of a temporary VO that the user is a member of. Raises XosError."""
+        return msgspec.convert(await self._cda.call("temporary_vo", {"name": name}), TemporaryVo)
+
+    async def standing_on_of(self, user: str) -> str:
+        """Return another member's standing `--on`. Raises NotAllowed unless this is an administrator's log-in, and NoSuchMember."""
+        return str((await self._cda.call("standing_on_of", {"user": user}))["where"])
+
+    async def default_image(self) -> str:
+        """Return the name of the VO's default image, "" for none. It comes with the standing `--on`, and raises as that does."""
+        await self.standing_on()
+        return self._default_image
+
+    async def images(self) -> Mapping[str, OfferedImage]:
+        """Return the VO's images by name; the last known ones while no core node answers. Raises NoConnection if none are known."""
+        known = await self._images.fresh_or_last()
+        return await self._images.fresh() if known is None else known
+
+    async def has_rules(self) -> bool:
+        """Tell whether the VO has rules, as far as that is known."""
+        return bool(await self._has_rules.fresh_or_last())
+
     async def check_home_disks_obeyed(self) -> None:
         """Raise OldCoreNode if a core node that answers knows no default for the disks of homes: its metadata server would ignore it."""
+        await self.check_cores_know("cda.storage", "store homes on any disk")
+
+    async def check_cores_know(self, method: str, harm: str) -> None:
+        """Raise OldCoreNode if a core node that answers lacks a method. `harm` completes "they would"."""
 
         async def is_old(endpoint: str) -> bool:
             try:
                 with contextlib.closing(await self._cda.connect(endpoint)) as line:
-                    await line.call("cda.storage", {}, timeout_s=CALL_S)
+                    await line.call(method, {}, timeout_s=CALL_S)
             except XosError as error:
                 log.info("core node at %s: %s", endpoint, error)
                 return _is_not_offered(error)
@@ -149,13 +179,15 @@ class RegistryView:
 
         endpoints = list(self._cda.endpoints)
         if old := list(itertools.compress(endpoints, await asyncio.gather(*map(is_old, endpoints)))):
-            why = f"core nodes of an earlier version would store homes on any disk: {', '.join(old)}"
+            why = f"core nodes of an earlier version would {harm}: {', '.join(old)}"
             raise OldCoreNode(why, "upgrade them first; `xos status` names them")
 
     def forget(self) -> None:
         """Ask again at the next use: this log-in has just changed the registry."""
         self._nodes.forget()
         self._standing.forget()
+        self._images.forget()
+        self._has_rules.forget()
 
     def close(self) -> None:
         """End the connection."""
@@ -169,7 +201,18 @@ class RegistryView:
 
     async def _fetch_standing(self) -> str:
         answer = await self._call("cda.standing_on")
-        return (self._standing.last or "") if answer is None else str(answer["where"])
+        if answer is None:
+            return self._standing.last or ""
+        self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
+        return str(answer["where"])
+
+    async def _fetch_images(self) -> Mapping[str, OfferedImage]:
+        answer = await self._call("cda.images") or {"images": {}}
+        return msgspec.convert(answer["images"], dict[str, OfferedImage])
+
+    async def _fetch_has_rules(self) -> bool:
+        answer = await self._call("cda.rules")
+        return bool(answer and answer["text"].strip())
 
     async def _call(self, method: str) -> Any:
         """Call the core nodes until one answers; None if all are of an earlier version, which does not offer the method to this caller."""

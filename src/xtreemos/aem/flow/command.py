@@ -63,6 +63,11 @@ class FlowCommand:
         self._settings: dict[str, survey.Setting] = {}
         self._home = f"/home/{unix_name(api.user, api.vo)}"
 
+    async def _with_image(self, step: file.Step) -> file.Step:
+        """Resolve a step's image before its digest is made: a step runs again when its image has changed."""
+        with self._blaming(step):
+            return dataclasses.replace(step, chosen=await self._api.with_image(step.chosen, self._caller, wrapper="a step"))
+
     async def run(self, chosen: argparse.Namespace) -> int:
         """Carry it out; the exit code is 1 if it was waited for and not all steps are done."""
         hello = self._call.hello
@@ -73,6 +78,9 @@ class FlowCommand:
             return await self._stop()
         self._caller = dataclasses.replace(hello, cwd=os.path.dirname(path))  # steps run there, wherever the command was typed
         self._as_read = await asyncio.to_thread(lambda: file.read(documents.read(path, self._name), self._name))
+        self._as_read = dataclasses.replace(
+            self._as_read, steps=tuple([await self._with_image(one) for one in self._as_read.steps])
+        )
         for step in self._as_read.steps:
             with self._blaming(step):
                 spec = self._api.describe(step.chosen, self._caller)
@@ -165,6 +173,8 @@ class FlowCommand:
             with self._blaming(step):
                 argv = await asyncio.to_thread(seen.argv[step.name])
                 spec = await self._api.job_of(dataclasses.replace(step.chosen, argv=argv), self._caller)
+            if step.chosen.remark:
+                await self._call.warn(f"step {step.name}: {step.chosen.remark}")
             indexes, files = due[step.name], seen.files[step.name]
             await self._check(step, spec, files, indexes, tasks[step.name])
             for name in script.only_appended(step.run, [name for name in step.makes if name not in step.reads])[:1]:

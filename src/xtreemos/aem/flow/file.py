@@ -28,7 +28,7 @@ KEY_PARTS_MAX = 8
 """tomllib needs time and memory by the square of the parts of a dotted key."""
 RETRY = 3
 """A flow outlives its nodes unless it says otherwise."""
-OPTIONS = ("cpus", "memory", "gpus", "time", "on", "node", "nodes", "cwd", "retry", "keep", "count")
+OPTIONS = ("cpus", "memory", "gpus", "time", "on", "node", "nodes", "cwd", "retry", "keep", "count", "image")
 """Keys that are the options of `xos sub`."""
 _OF_STEP = ("run", "shell", "needs", "reads", "makes", "env", *OPTIONS)
 _OF_FLOW = ("notify", "shell", "env", *OPTIONS)

@@ -140,7 +140,8 @@ class Plan:
         if (step.name, None) not in self._digests:
             needs = sorted((need, self._counts[need]) for need in step.named)
             does = [step.run, step.shell, chosen.env, chosen.cwd, chosen.nodes, needs, files.variables, files.common.sources]
-            self._digests[step.name, None] = _hashed(does)
+            image = chosen.image_ref  # a machine's software is no input of a step, whether it is captured or not
+            self._digests[step.name, None] = _hashed([*does, image.digest] if image and not image.stamp else does)
         if (step.name, indexes) not in self._digests:
             own = [(index, files.own[index].sources) for index in indexes if files.own and files.own[index].sources]
             size = f":{len(indexes)}" if own and len(indexes) > 1 else ""

@@ -21,7 +21,9 @@ from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Gra
 TIME_FACTOR: Final = 1.1
 """`--time` does not count the pauses of moves, and the manager's clock does."""
 START_S_MAX: Final = 24 * 3600.0
-"""A job may wait on its node for room. If the node has reported no start after this, `--time` counts from then."""
+"""A job may wait on its node for room. If the node has reported no start after this, `--time` counts from then.
+
+The time for which a job is frozen is taken from the same allowance, so a node gains nothing by lying about that."""
 MOVE_S_MAX: Final = 3600.0
 OLD_NODE_S: Final = 3600.0
 """An older node counts as part of the VO for so long after its last report."""
@@ -34,6 +36,10 @@ class _Access:
     node: str
     volumes: filescope.Scope | None
     ends_s: float = math.inf
+    latest_s: float = math.inf
+    """No report of the node puts the end later than this."""
+    due_s: float = math.inf
+    """The end by `--time`, if the job is never frozen."""
 
 
 class FileAccess:
@@ -55,26 +61,31 @@ class FileAccess:
     def placed(self, job: Job, now_s: float) -> None:
         """A job was given to the node of its row."""
         if job.has_files:
-            access = _Access(job.row.node, filescope.for_node(job.row.user, job.volumes), _time_over_s(job, now_s + START_S_MAX))
+            latest_s = _time_over_s(job, now_s + START_S_MAX)
+            access = _Access(job.row.node, filescope.for_node(job.row.user, job.volumes), latest_s, latest_s)
             self._hold(job, self._placed, access)
 
     def lasts(self, job: Job, now_s: float) -> bool:
         """Tell whether the node of a job may act for it now. It never may for a job that brings no ticket."""
         return (access := self._placed.get(job.row.job)) is not None and now_s < access.ends_s
 
-    def started(self, job: Job, now_s: float) -> None:
-        """The node says that the job runs. Only the first report counts."""
-        self._end(job, _time_over_s(job, now_s))
+    def started(self, job: Job, now_s: float, frozen_s: float = 0.0) -> None:
+        """The node says that the job runs, and for how long it has been frozen. `--time` counts from the first report."""
+        for access in self._of(job):
+            access.due_s = min(access.due_s, _time_over_s(job, now_s))
+            access.ends_s = min(access.latest_s, access.due_s + max(0.0, frozen_s))
 
     def killed(self, job: Job, now_s: float) -> None:
         """The job's user has sent SIGKILL."""
-        self._end(job, now_s)
+        for access in self._of(job):
+            access.ends_s, access.latest_s = min(access.ends_s, now_s), min(access.latest_s, now_s)
 
     def moves(self, job: Job, target: str, now_s: float) -> None:
         """The job is about to move to `target`, which needs its files to restore it; "": that move was given up."""
         self._release(job, self._targets, now_s)
         if target and target != job.row.node and (access := self._placed.get(job.row.job)) is not None:
-            self._hold(job, self._targets, replace(access, node=target, ends_s=min(access.ends_s, now_s + MOVE_S_MAX)))
+            latest_s = min(access.latest_s, now_s + MOVE_S_MAX)
+            self._hold(job, self._targets, replace(access, node=target, ends_s=min(access.ends_s, latest_s), latest_s=latest_s))
 
     def left(self, job: Job, now_s: float, *, moved_to: str = "") -> None:
         """The job is no longer on its node. After a move it keeps the end that it had."""
@@ -87,10 +98,8 @@ class FileAccess:
             self._ended_s.pop(job.row.job, None)
             self._ended_s[job.row.job] = min(access.ends_s, now_s)
 
-    def _end(self, job: Job, at_s: float) -> None:
-        for table in (self._placed, self._targets):
-            if (access := table.get(job.row.job)) is not None:
-                access.ends_s = min(access.ends_s, at_s)
+    def _of(self, job: Job) -> list[_Access]:
+        return [table[job.row.job] for table in (self._placed, self._targets) if job.row.job in table]
 
     def _hold(self, job: Job, table: dict[str, _Access], access: _Access) -> None:
         table[job.row.job] = self._held.setdefault((job.row.user, access.node), {})[job.row.job] = access

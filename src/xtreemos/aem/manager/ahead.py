@@ -42,7 +42,7 @@ class Ahead:
         return job.row.seq in self._arrays
 
     def slots(self, job: Job, node: NodeView) -> int:
-        """Return how many slots beyond its own a node has for a job."""
-        if node.name not in self._nodes or job.parts is not None:
+        """Return how many slots beyond its own a node has for a job. A job in the node's line would take the room of a part."""
+        if node.name not in self._nodes or job.parts is not None or node.parts:
             return 0
         return node.capacity.ahead if self.is_short(job) else min(node.capacity.ahead, node.short_count)

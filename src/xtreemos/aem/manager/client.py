@@ -22,6 +22,8 @@ from xtreemos.aem.manager.model import (
     Query,
     QueryReply,
     TooManyWaiting,
+    Turn,
+    TurnWish,
     decode,
     encode,
     why_too_many,
@@ -36,6 +38,7 @@ SUBMIT_S_MAX = 20.0
 ASK_S_MAX = 10.0
 ASK_ONCE_S = 3.0
 ROOM_ASK_S = 1.0
+TURN_ASK_S = 2.0
 UNASKED_JOBS_MAX = 1000
 """A session submits this many jobs between two questions for its user's room in the queue."""
 WAIT_S = 15.0
@@ -191,6 +194,14 @@ class JobsClient:
     async def report_parts(self, end: PartsEnd) -> None:
         """Tell the manager how the parts of a detached parallel job have ended. Safe to repeat."""
         await self._ask("parts", msgspec.to_builtins(end))
+
+    async def turn(self, wish: TurnWish) -> Turn:
+        """Ask once whether it is a foreground job's turn. Raises Unreachable; RemoteError if the manager is of an earlier release."""
+        question = encode(Query(method="turn", params=msgspec.to_builtins(wish)))
+        reply = decode(await self._port.ask_manager(subjects.question(self._user, "turn"), question, TURN_ASK_S), QueryReply)
+        if reply.error is not None:
+            raise RemoteError(reply.error)
+        return decode(msgspec.msgpack.encode(reply.result), Turn)
 
     async def service(self, name: str) -> list[str] | None:
         """Return the nodes on which one's own jobs of a service are placed; None if the manager is too old to say."""

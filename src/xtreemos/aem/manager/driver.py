@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from typing import Any
 
 import msgspec
@@ -23,6 +23,7 @@ from xtreemos.aem.manager.events import (
     AnswerNode,
     AnswerUser,
     Asked,
+    AuditKill,
     Effect,
     Event,
     ReadSubmission,
@@ -130,6 +131,8 @@ class _Leader:
             now_s=self._owner.clock_s(),
             now_at=self._owner.wall_at,
             share=self._owner.share,
+            is_member=self._owner.is_member,
+            erased=self._owner.erased,
             usage=self._usage,
         )
         for job, reason in rejected.items():
@@ -349,8 +352,16 @@ class _Leader:
                 return self._signal(effect)
             case ReadSubmission():
                 return self._submission(effect)
+            case AuditKill():
+                return self._audit(effect)
             case StepDown():
                 return _step_down(effect.reason)
+
+    async def _audit(self, effect: AuditKill) -> None:
+        try:
+            await self._owner.audit(effect)
+        except XosError as error:  # a full disk must not end the manager's term
+            logger.warning("%s is not in the audit log: %s", effect, error)
 
     async def _order(self, effect: SendOrders) -> None:
         try:
@@ -397,6 +408,10 @@ async def _answer(incoming: Incoming, data: bytes) -> None:
             await incoming.answer(encode(QueryReply(error=TooLarge(error.message, "name fewer jobs at once").to_wire())))
 
 
+async def _log_kill(kill: AuditKill) -> None:
+    logger.info("%s", kill)
+
+
 async def _step_down(reason: str) -> None:
     raise Deposed(reason)
 
@@ -418,6 +433,9 @@ class ManagerDriver:
         lost_after_s: Callable[[], float] = lambda: model.GONE_S,
         allows: Callable[[str, str], bool] = lambda _node, _where: True,
         share: Callable[[str], Share] = Share,
+        is_member: Callable[[str], bool] = lambda _user: True,
+        erased: Collection[str] = (),
+        audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,
     ) -> None:
@@ -435,6 +453,9 @@ class ManagerDriver:
             lost_after_s: how long a node may be silent before its jobs are lost, if their users do not say.
             allows: whether a node's name and attested values permit a query.
             share: the share under which a user is served.
+            is_member: whether the VO has a user of that name.
+            erased: the users whose ended jobs are forgotten at once; it only grows.
+            audit: records that an administrator has signalled another user's job.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
         """
@@ -448,6 +469,9 @@ class ManagerDriver:
         self.is_removed = is_removed
         self.allows = allows
         self.share = share
+        self.is_member = is_member
+        self.erased = erased
+        self.audit = audit
         self.lost_after_s = lost_after_s
         self.clock_s = clock_s
         self.wall_at = wall_at

@@ -106,7 +106,17 @@ class ReadSubmission:
     """The place of that submission in the log."""
 
 
-Effect = SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | StepDown
+@dataclass(frozen=True, slots=True)
+class AuditKill:
+    """Record in the audit log that the administrator `admin` has sent `signal` to a job of `user`."""
+
+    admin: str
+    user: str
+    job: str
+    signal: int
+
+
+Effect = SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | StepDown | AuditKill
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,7 +21,7 @@ LISTEN_MAX = 20_000
 async def ensure_job_streams(fabric: Fabric, *, copies: int) -> None:
     """Make the two logs of detached jobs, or bring them to `copies` replicas. For a service of the VO."""
     submissions = {"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER]}
-    bytes_max = SUBMISSIONS_BYTES_MAX
+    bytes_max = await _submissions_bytes(fabric) if copies > 1 else SUBMISSIONS_BYTES_MAX
     while True:
         try:
             await stream.ensure_stream(fabric, {**submissions, "max_bytes": bytes_max}, copies=copies)
@@ -31,6 +31,16 @@ async def ensure_job_streams(fabric: Fabric, *, copies: int) -> None:
                 raise
             bytes_max //= 4  # a server sets all of it aside, and its disk is small
     await stream.ensure_stream(fabric, {"name": LOG_STREAM, "subjects": [LOG_SUBJECT]}, copies=copies)
+
+
+async def _submissions_bytes(fabric: Fabric) -> int:
+    """Return the size for a cluster. A log that exists keeps its size: a cluster enlarges it without checking that every server has room."""
+    try:
+        return int((await stream.stream_info(fabric, subjects.SUBMIT_STREAM, timeout_s=20))["config"]["max_bytes"])
+    except ApiError as error:
+        if error.err_code not in stream.NOT_FOUND:
+            raise
+        return SUBMISSIONS_BYTES_MAX
 
 
 class FabricListening:

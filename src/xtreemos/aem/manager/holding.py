@@ -12,22 +12,24 @@ import itertools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from xtreemos.aem.manager.model import State
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.starting import PARTS_START_S
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import NAMES_SHOWN, fits
 from xtreemos.aem.scheduling.holds import ASSUMED_S
-from xtreemos.aem.scheduling.model import NOTHING, Obstacle
+from xtreemos.aem.scheduling.model import NOTHING, ONE_SLOT, Obstacle, Resources
+from xtreemos.aem.scheduling.tenants import is_within
 
 REVIEW_S: Final = 60.0
 """A hold moves to other nodes after this time if they are expected to have room in less than half the time."""
 RETRY_S: Final = 5.0
 """A job for which no nodes could be held is not considered again before this."""
-PARTS_START_S: Final = 10.0
-"""A parallel job keeps its hold this long after its driver was placed, because the driver has yet to start the parts."""
+REST_S: Final = 10.0
+"""A parallel job whose parts found no room keeps its hold during a rest that is shorter than this. Each rest is twice as long."""
 CANDIDATES_MAX: Final = 8
 """A pass considers this many blocked jobs of one user for a hold, because each of them is judged again for every later placement."""
 WIDE_S: Final = 2 * 3600.0
@@ -45,6 +47,20 @@ class _Claim:
     nodes: list[str]
     until_s: float
     """When it is looked at again."""
+    passed: dict[str, Resources] = field(default_factory=dict)
+    """By node, the cores and memory of all foreground jobs that have started there during the hold."""
+    starting_until_s: float = -math.inf
+    """The hold of a parallel job lasts until then although the job is out of the queue."""
+
+    def has_parents(self, nodes: Nodes) -> bool:
+        """Tell whether jobs start jobs on any of the held nodes."""
+        return any(any(nodes[name].capacity.drivers) for name in self.nodes if name in nodes)
+
+    def lets_pass(self, job: Job, large: Job, node: NodeView) -> bool:
+        """Tell whether a foreground job leaves the large job a slot now, and its cores and memory once the earlier jobs have ended."""
+        if not job.is_foreground or job.parts is not None or node.verdict(job.request, extra=ONE_SLOT).refusal is not None:
+            return False
+        return is_within(self.passed.get(node.name, NOTHING) + job.request.resources + node.booking(large.part), node.size())
 
 
 @dataclass(slots=True)
@@ -77,9 +93,15 @@ def _wait(job: Job, node: NodeView, now_s: float) -> _Wait | None:
     refusal = node.verdict(request).refusal
     if node.name in job.refused_by or (refusal is not None and refusal.obstacle is not Obstacle.FULL):
         return None
-    ending = [(_left_s(one, now_s), one.request.resources) for one in node.jobs.values() if not (one.always or one.request.service)]
-    if node.capacity.ledger is not None:
-        ending.append((FOREIGN_S, node.capacity.ledger.used))
+    has_guess = request.expected is not NOTHING  # else the expected needs of others are not in its way, and their end frees nothing
+    ending = [
+        (_left_s(one, now_s), one.booked if has_guess else one.request.resources)
+        for one in node.jobs.values()
+        if not (one.always or one.request.service)
+    ]
+    ending += [(ASSUMED_S, amount) for amount in node.parts.values()]
+    if (ledger := node.capacity.ledger) is not None:
+        ending.append((FOREIGN_S, ledger.used if has_guess else ledger.used - ledger.expected))
     ending.sort(key=lambda one: (one[0], -one[1].memory_bytes, -one[1].cpus))
     freed = list(itertools.accumulate((amount for _left, amount in ending), initial=NOTHING))
     count = bisect.bisect_left(freed, True, key=lambda amount: fits(request, node.state_with(NOTHING - amount)) is None)
@@ -103,7 +125,7 @@ def _competes(job: Job, node: NodeView, blocked: Job) -> bool:
     refusal = node.verdict(blocked.part).refusal
     if refusal is not None and refusal.obstacle is not Obstacle.FULL:
         return False
-    return node.verdict(job.request, extra=blocked.part.resources).refusal is not None
+    return node.verdict(job.request, extra=node.booking(blocked.part)).refusal is not None
 
 
 class Holding:
@@ -120,6 +142,10 @@ class Holding:
         """Return the queued jobs that hold nodes. They are tried before all others."""
         return [job for job in self._holds if job.row.state is State.QUEUED]
 
+    def held_for(self, node: str) -> Job | None:
+        """Return the queued job for which a node is held."""
+        return next((job for job in self.waiting() if node in self._holds[job].nodes), None)
+
     def why(self, job: Job) -> str:
         """Return what a job's reason for waiting gains by its hold; "" if it has none."""
         if (hold := self._holds.get(job)) is None:
@@ -132,7 +158,7 @@ class Holding:
         """Return the nodes on which a job must leave room, and for which job.
 
         A reservation is a promise, and a job that is kept alive gets its room back. A child passes a hold if jobs start jobs on any
-        of its nodes, because the hold may be waiting for the child's parent. A user who runs nothing and comes earlier in the order
+        of its nodes, because a queued job may be waiting for the child's parent. A user who runs nothing and comes earlier in the order
         of service passes, too, since a hold may last as long as the longest job.
         """
         if not self._holds or job.request.reservation or (job.always and job.row.restarts):
@@ -142,10 +168,11 @@ class Holding:
             name: other
             for other, hold in self._holds.items()
             if other is not job
-            and not (is_idle and other.row.state is State.QUEUED and accounts.priority(job.user) < accounts.priority(other.user))
-            and not (job.request.depth and any(any(nodes[name].capacity.drivers) for name in hold.nodes if name in nodes))
+            and other.row.state is State.QUEUED  # else its parts are booked
+            and not (is_idle and accounts.priority(job.user) < accounts.priority(other.user))
+            and not (job.request.depth and hold.has_parents(nodes))
             for name in hold.nodes
-            if name in nodes
+            if name in nodes and not hold.lets_pass(job, other, nodes[name])
         }
 
     def protect(self, blocked: Iterable[Job], job: Job, node: NodeView, nodes: Nodes, now_s: float) -> bool:
@@ -171,19 +198,38 @@ class Holding:
         chosen = [name for name in names if name not in taken][: _width(job)]
         return chosen if len(chosen) == _width(job) else []
 
+    def granted(self, job: Job, node: NodeView) -> None:
+        """Note that a foreground job has got its turn on a node."""
+        self.started(job)
+        for hold in self._holds.values():
+            if node.name in hold.nodes:
+                hold.passed[node.name] = hold.passed.get(node.name, NOTHING) + job.request.resources - ONE_SLOT
+
     def placed(self, job: Job) -> None:
-        """End the hold of a job that got its node."""
-        if _width(job) > 1 and job in self._holds:
-            self._allowances.pop(job.user, None)
-        if job.parts is None and self._holds.pop(job, None) is not None:
+        """End the hold of a job that got its node. A parallel job keeps it, because it returns if its parts find no room."""
+        if job.parts is None:
+            self.started(job)
+        elif (hold := self._holds.get(job)) is not None:
+            hold.starting_until_s = job.placed_s + PARTS_START_S
+
+    def started(self, job: Job) -> None:
+        """End the hold of a job that has got all its room."""
+        if self._holds.pop(job, None) is not None:
             self._denied.clear()
+            if _width(job) > 1:
+                self._allowances.pop(job.user, None)
+
+    def parts_found_no_room(self, job: Job, now_s: float) -> None:
+        """Keep the hold of a parallel job that is about to rest for `job.rest_s`, or smaller jobs would fill its nodes meanwhile."""
+        if (hold := self._holds.get(job)) is not None:
+            hold.starting_until_s = now_s + REST_S if job.rest_s < REST_S else now_s
 
     def review(self, nodes: Nodes, is_queued: Callable[[Job], bool], now_s: float) -> None:
         """End the holds that serve no job any more or have lasted too long, and move those whose nodes are gone or slow to empty."""
         self._denied = {job: claim for job, claim in self._denied.items() if now_s < claim.until_s}
         passed_s, self._reviewed_s = now_s - self._reviewed_s, now_s
         for job, hold in list(self._holds.items()):
-            if job.row.state is State.PLACED and now_s < job.placed_s + PARTS_START_S:
+            if now_s < hold.starting_until_s and job.row.state is not State.ENDED and not is_queued(job):
                 continue
             if is_queued(job) and (now_s >= hold.until_s or not all(name in nodes for name in hold.nodes)):
                 hold.nodes, hold.until_s = self._better(job, hold.nodes, _waits(job, nodes, now_s)), now_s + REVIEW_S

@@ -21,8 +21,9 @@ A job that waits for others (`after`), or rests before it is started again, is `
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -39,6 +40,7 @@ from xtreemos.aem.manager.events import (
     AnswerNode,
     AnswerUser,
     Asked,
+    AuditKill,
     Effect,
     Event,
     ReadSubmission,
@@ -67,17 +69,24 @@ from xtreemos.aem.manager.model import (
     Said,
     Start,
     State,
+    Turn,
+    TurnWish,
     has_failed,
 )
-from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, why_nowhere
+from xtreemos.aem.manager.patience import Patience
+from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.spreading import Spreading
+from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.steps import Steps
 from xtreemos.aem.manager.throttle import Throttle
+from xtreemos.aem.manager.turns import Turns
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
 from xtreemos.aem.scheduling.model import ANY_JOB, NOTHING, Request
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
+from xtreemos.aem.scheduling.tenants import Wanted
+from xtreemos.aem.scheduling.wire import is_one_job
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import TryLater, UsageError, XosError
+from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
@@ -149,30 +158,32 @@ class Machine:
         now_at: Callable[[], float] = float,
         share: Callable[[str], Share] = Share,
         usage: model.Usage | None = None,
+        is_member: Callable[[str], bool] = lambda _user: True,
+        erased: Collection[str] = (),
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
         `is_removed` tells whether a node was taken out of the VO for good, `lost_after_s` how long a node of the VO
         may be silent before its jobs are lost, where their users say nothing of it. `allows` tells whether a node's name and
         attested values permit a query. `now_at` tells the time of day, for start times and for the age of `usage`, the
-        last one in the log. `share` returns the share under which a user is served.
+        last one in the log. `share` returns the share under which a user is served. Nodes can charge only who `is_member`.
+        The ended jobs of the users in `erased`, which only grows, are forgotten at once.
         """
-        self._allows = allows
-        self.epoch = epoch
-        self.seq = seq
+        self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
+        self._erased, self._erased_count = erased, 0
+        self.epoch, self.seq = epoch, seq
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
-        self._lost_after_s = lost_after_s
         self._revocations, self._revocations_seen = revocations, 0
-        self._now_s = now_s
+        self._now_s, self._now_at = now_s, now_at
         self._jobs: dict[str, Job] = {}
         self._nodes: dict[str, NodeView] = {}
-        self._now_at = now_at
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
         self._queue = FairQueue[Job](self._accounts.priority)
         self._is_pool_stale = True
-        self._ahead = Ahead()
-        self._holding = Holding(self._accounts)
+        self._ahead, self._starting = Ahead(), Starting()
+        self._holding, self._patience = Holding(self._accounts), Patience(self._accounts)
+        self._turns = Turns(self._queue, self._holding, self._starting)
         self._ended: deque[tuple[float, Job]] = deque()
         self._ended_steps: deque[tuple[float, Job]] = deque()
         self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives
@@ -203,7 +214,7 @@ class Machine:
 
     def _take_over(self, rows: Iterable[Row], records: Mapping[str, tuple[JobSpec, bytes]], usage: model.Usage | None) -> None:
         if usage is not None:
-            self._accounts.restore(usage.by_user, self._now_at() - usage.at)
+            self._accounts.restore(usage.by_user, self._now_at() - usage.at, usage.gpus_by_user)
         self._jobs.update((row.job, Job(row)) for row in sorted(rows, key=lambda row: row.seq))
         for job in self._jobs.values():  # all rows first: a job may wait for one that `--again` has submitted later
             self._restore(job, records.get(job.row.job))
@@ -267,7 +278,7 @@ class Machine:
 
     def usage(self) -> model.Usage:
         """Return the users' decayed use, as the log must hold it."""
-        return model.Usage(self._now_at(), self._accounts.snapshot())
+        return model.Usage(self._now_at(), self._accounts.snapshot(), self._accounts.snapshot_of_gpus())
 
     def oldest_needed_seq(self) -> int:
         """Return the first submission that is still needed: by a successor, who reads those of live jobs again, or to run a failed one once more."""
@@ -366,7 +377,13 @@ class Machine:
         job.record, job.excluded, job.course = b"", {}, None
         self._resting.pop(job.row.job, None)
         (self._ended_steps if job.row.step else self._ended).append((self._now_s, job))
+        if job.row.user in self._erased:
+            self._spared.append(job)
         job.ended_s = self._now_s
+        if job.row.ended_by:
+            asked = f"administrator {job.row.ended_by} asked to end it"
+            reason = f"{reason or 'killed'}, {asked}" if reason or not exit_ else asked
+            exit_ = exit_ and {**exit_, "reason": exit_.get("reason") or asked}
         self._write(job, state=State.ENDED, outcome=outcome, reason=reason, exit=exit_, skipped=skipped)
         self._gates.ended(job.row)
         self._throttle.ended(job.row)
@@ -379,6 +396,7 @@ class Machine:
         if job.row.node:
             self._access.left(job, self._now_s, moved_to=moved_to)
             self._node(job.row.node).remove(job)
+            self._starting.release(job)
             self._dirty = True
 
     # ------------------------------------------------------------------ nodes
@@ -404,8 +422,17 @@ class Machine:
         self._compare_live(node, report.live)
         node.changed()
         self._due[node.name] = None
-        message = ReportReply(self.epoch, acks, want_facts=node.facts_id != report.facts_id, ahead_s=self._most_ahead_s(), moves=True)
+        want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
+        message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
         self._send.append(AnswerNode(reply, message))
+
+    def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
+        """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one for which it is held."""
+        lines: Iterable[Sequence[Job]] = self._queue.lines_for_room()
+        if (large := self._holding.held_for(node.name)) is not None:
+            lines = sorted(lines, key=lambda line: line[0] is not large)
+        lines = itertools.chain(([job] for job in self._starting.bound_for(node)), lines)
+        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes))
 
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
@@ -428,6 +455,7 @@ class Machine:
         node.store, node.clock_id, node.clock_s = report.store, report.clock_id, report.clock_s
         node.last_s, node.reported = self._now_s, True
         node.capacity, node.draining, node.book = report.capacity, report.draining, report.book
+        node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
         if report.facts is not None:
             node.facts, node.facts_id, node.matched = report.facts, report.facts_id, {}
@@ -458,16 +486,40 @@ class Machine:
             self._end(job, Outcome.KILLED, end.reason)
         elif end.cause in (Cause.LOST, Cause.KILLED):
             self._lose(job, end.reason or f"node {node.name} lost it")
-        else:
-            code = (end.exit or {}).get("refused")
+        elif (code := (end.exit or {}).get("refused")) in tuple(model.NOT_EXECUTED) and not (job.row.losses or job.row.restarts):
+            self._note_unable(job, node.name, end.reason, model.NOT_EXECUTED[str(code)])
+            self._try_elsewhere(job, node, end.reason, None)
+        else:  # a job that has run before waits for a node that can run it
             if code == model.FOLDER_MISSING:
                 job.without_folder[node.name] = end.reason
+                self._without_folder[end.job] = None
+            elif code in model.IMAGE_UNUSABLE:
+                job.without_image[node.name] = end.reason
                 self._without_folder[end.job] = None
             elif code == model.NEVER_RESTORED:
                 job.cannot_restore[node.name] = end.reason
                 self._without_folder[end.job] = None
             backoff_s = {model.NODE_FULL: model.FULL_BACKOFF_S, model.NEVER_RESTORED: float("inf")}.get(str(code))
             self._try_elsewhere(job, node, end.reason, backoff_s or model.REFUSED_BACKOFF_S)
+
+    def _note_unable(self, job: Job, node: str, said: str, exit_code: int) -> None:
+        """A node cannot execute a job's program. That holds for all tasks of its array, so the node is not sent one after the other."""
+        if node in dict(job.request.unable):
+            return
+        reason = said.removeprefix(f"node {node} ").partition("; ")[0]
+        request = job.request._replace(unable=(*job.request.unable, (node, reason)))
+        for task in self._tasks_like(job):
+            task.cannot_run(request, exit_code)
+            self._without_folder[task.row.job] = None
+            if task in self._queue:
+                self._queue.remove(task)
+                self._queue.add(task)
+
+    def _tasks_like(self, job: Job) -> list[Job]:
+        """Return the live jobs of a job's submission."""
+        if not job.is_task:
+            return [job]
+        return [one for one in self._jobs.values() if one.row.seq == job.row.seq and one.row.state is not State.ENDED]
 
     def _follow(self, job: Job, to: model.MovedTo) -> None:
         """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
@@ -510,17 +562,17 @@ class Machine:
             self._queue.remove(job)
             self._resting[job.row.job] = self._now_s + rest_s
 
-    def _try_elsewhere(self, job: Job, node: NodeView, why: str, backoff_s: float) -> None:
-        """The node certainly did not start it."""
+    def _try_elsewhere(self, job: Job, node: NodeView, why: str, backoff_s: float | None) -> None:
+        """The node certainly did not start it. `backoff_s` is None if the job's request excludes the node by now."""
         if job.row.arrives:  # it has run before
             self._lose(job, f"it was lost on its way to node {node.name}: {why[: model.REASON_CHARS_MAX]}")
             return
         if job.row.cancelled:
             self._end(job, Outcome.KILLED, "killed before it started")
             return
-        if backoff_s > model.FULL_BACKOFF_S:
-            job.refused_by |= {node.name}
-        job.excluded[node.name] = (self._now_s + backoff_s, why[: model.REASON_CHARS_MAX] or "no reason given")
+        if backoff_s is not None:
+            job.refused_by |= {node.name} if backoff_s > model.FULL_BACKOFF_S else set()
+            job.excluded[node.name] = (self._now_s + backoff_s, why[: model.REASON_CHARS_MAX] or "no reason given")
         self._requeue(job)
 
     def _requeue(self, job: Job, **changes: Any) -> None:
@@ -537,7 +589,7 @@ class Machine:
             if job is not None:
                 job.confirmed, job.started_at = True, item.started_at
                 if item.started_at is not None:
-                    self._access.started(job, self._now_s)
+                    self._access.started(job, self._now_s, item.frozen_s)
                     self._gates.started(item.job)
                 continue
             known = self._jobs.get(item.job)
@@ -597,6 +649,7 @@ class Machine:
         if self._dirty and len(self._queue):
             self._place()
         self._dirty = False
+        self._send += self._turns.answers(self._now_s)
         due, self._due = self._due, {}
         for name in due:
             self._send_orders(self._nodes[name])
@@ -606,8 +659,12 @@ class Machine:
     def _look_at_clock(self) -> None:
         self._dirty = True  # back-offs end, nodes go away: at most one full look at the lines in half a second
         self._is_pool_stale = True
+        self._turns.expire(self._now_s)
+        self._starting.expire(self._now_s)
         for node in self._nodes.values():
-            if not node.jobs:
+            if not node.is_fresh(self._now_s):
+                node.charge_foreground({})
+            if not (node.jobs or node.has_foreground):
                 continue
             self._usage_due_s = self._usage_due_s or self._now_s + model.USAGE_SAVED_S
             removed = self._is_removed(node.name)
@@ -638,11 +695,12 @@ class Machine:
         self._forget_old()
         self._access.forget_old(self._now_s)
         self._ahead.forget_old(self._now_s)
+        self._patience.review(self._queue.lines(), self._nodes.values(), self._now_s)
         self._woken.extend(w for w in self._all_waiters if w.until_s <= self._now_s)
 
     def _withdrawn(self) -> list[Job]:
         """Return the waiting jobs that were submitted before their user's rights were withdrawn."""
-        lines = ((line, self._withdrawn_at(line[0].row.user)) for line in self._queue.lines())
+        lines = ((line, self._withdrawn_at(line[0].row.user)) for line in self._queue.lines() if not line[0].is_foreground)
         return [job for line, at in lines if at > 0 for job in line if job.row.submitted_at <= at]
 
     def _end_revoked(self) -> None:
@@ -655,7 +713,8 @@ class Machine:
             if job.row.seq not in judged:
                 judged[job.row.seq] = self._revocations.covers(job.record, job.row.submitted_at)
             if judged[job.row.seq] and job.row.state is State.QUEUED:
-                self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
+                why = self._revocations.why(job.record, job.row.submitted_at)
+                self._end(job, Outcome.REJECTED, why or f"the rights of {job.row.user} were withdrawn after it was submitted")
             elif judged[job.row.seq]:
                 self._cancel(job)
 
@@ -663,12 +722,14 @@ class Machine:
         """Who waits for a folder that no node has, or a checkpoint that none can restore, would wait for ever. A new manager first hears of all nodes."""
         if not self._without_folder or self._now_s - self._since_s < model.AWAY_S:
             return
-        nodes = self._live_nodes()
+        nodes, verdicts = self._live_nodes(), dict[Request, str]()
         for name in list(self._without_folder):
             job = self._jobs.get(name)
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
-            elif job.row.state is State.QUEUED and (why := why_nowhere(job, nodes)):
+            elif job.request.unable and job in self._queue and (why := why_not_executed(job, nodes, verdicts)):
+                self._end(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
+            elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, nodes)):
                 self._end(job, Outcome.REJECTED, why)
 
     def _patience_s(self, job: Job) -> float:
@@ -686,12 +747,15 @@ class Machine:
         return not node.reported or self._now_s - node.last_s >= model.AWAY_S
 
     def _forget_old(self) -> None:
+        if len(self._erased) != self._erased_count:
+            self._erased_count = len(self._erased)
+            self._spared.extend(job for _ended_s, job in (*self._ended, *self._ended_steps) if job.row.user in self._erased)
         old = [self._spared.popleft() for _ in range(min(len(self._spared), SPARED_LOOKS))]
         kept = (self._ended, model.KEEP_ENDED_MAX, model.KEEP_ENDED_S), (self._ended_steps, model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
         for ended, count_max, keep_s in kept:
             while ended and (len(ended) > count_max or self._now_s - ended[0][0] > keep_s):
                 old.append(ended.popleft()[1])
-        for job in [job for job in old if self._jobs.get(job.row.job) is job]:  # the others were revived
+        for job in (job for job in old if self._jobs.get(job.row.job) is job):  # the others were revived, or are listed twice
             if self._gates.needs(job.row.job):
                 self._spared.append(job)
             else:
@@ -705,9 +769,12 @@ class Machine:
         held = self._holding.against(job, nodes)
         if job.parts is not None and (waiting := parallel.too_few(job, job.parts, nodes, held)) is not None:
             return waiting
-        if job.parts is not None and job.parts.memory_bytes and self._now_s < self._booking_until_s:
+        if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
             return parallel.BOOKING
-        return choose(job, nodes, self._now_s, ahead=self._ahead.slots, held=held)
+        found = choose(job, nodes, self._now_s, ahead=self._ahead.slots, held=held)
+        if isinstance(found, Waiting) and self._patience.is_overdue(job):
+            return choose(job, nodes, self._now_s, held=held, is_overdue=True)
+        return found
 
     def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
         """Choose a node, unless it must first be held for one of the jobs that were `blocked` earlier in this pass."""
@@ -726,7 +793,7 @@ class Machine:
             self._accounts.set_pool(sum((node.size() for node in nodes.values()), NOTHING))
         self._holding.review(nodes, self._queue.__contains__, self._now_s)
         for job in self._holding.waiting():
-            if not isinstance(found := self._choose(job, nodes), Waiting):
+            if job in self._queue and not isinstance(found := self._choose(job, nodes), Waiting):  # else it rests
                 self._queue.serve(job)
                 self._put(job, *found)
         blocked: list[Job] = []
@@ -734,14 +801,22 @@ class Machine:
             self._put(job, node, among)
 
     def _put(self, job: Job, node: NodeView, among: int) -> None:
-        if job.parts is not None and job.parts.memory_bytes:
+        if job.parts is not None:
+            nodes = self._live_nodes()
+            self._starting.book(job, node, nodes, self._holding.against(job, nodes), self._now_s)
+        if job.is_foreground:
+            self._turns.grant(job, node)
+            self._holding.granted(job, node)
+            return
+        if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus):
             self._booking_until_s = self._now_s + parallel.BOOKING_S
         choice = 0 if job.request.node else among
-        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", among=choice)
+        self._write(job, state=State.PLACED, node=node.name, store=node.store, attempt=job.row.attempt + 1, reason="", among=choice, won_by=job.won_by)
         job.unsent, job.placed_s, job.is_short = True, self._now_s, self._ahead.is_short(job)
         job.excluded = {name: item for name, item in job.excluded.items() if item[0] > self._now_s}
         node.add(job)
         self._holding.placed(job)
+        self._patience.placed(job, self._now_s)
         self._access.placed(job, self._now_s)
         self._due[node.name] = None
 
@@ -818,6 +893,8 @@ class Machine:
                 return self._submission(event, check_job(str(params.get("job"))))
             case "parts":
                 return self._on_parts_end(event, params)
+            case "turn":
+                return self._on_turn(event, params)
             case "kill":
                 return self._kill(event, self._mine(event, params.get("job")), params.get("signal", model.SIGKILL), tree=params.get("tree") is True)
             case "placed" if event.user == model.SYSTEM:
@@ -838,7 +915,7 @@ class Machine:
         return None
 
     def _on_parts_end(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
-        """Take the report of a parallel job's agent. Unless the parts simply ended, the attempt is over now and its driver is killed."""
+        """Take the report of a parallel job's agent. Unless the parts simply started or ended, the attempt is over and its driver is killed."""
         job = self._mine(event, params.get("job"))
         try:
             end = msgspec.convert(params, PartsEnd)
@@ -847,7 +924,10 @@ class Machine:
         row, reason = job.row, verdict.plain(end.reason[:300])
         if job.parts is None or row.state is not State.PLACED or row.attempt != end.attempt or row.user != event.user:
             return {}  # it was reported twice, or the attempt was lost meanwhile
-        if end.how == "ended":
+        if end.how == "started":
+            self._holding.started(job)
+            self._starting.started(job, self._now_s)
+        elif end.how == "ended":
             job.parts_end = end
         elif end.how == "lost":
             self._lose(job, reason)
@@ -857,8 +937,26 @@ class Machine:
             self._end(job, Outcome.REJECTED, reason)
         else:
             self._requeue(job, reason=reason)
+            self._holding.parts_found_no_room(job, self._now_s)
             self._rest(job, max(1.0, job.rest_s))
         return {}
+
+    def _on_turn(self, event: Asked, params: dict[str, Any]) -> dict[str, Any] | None:
+        """Enter, renew or withdraw a foreground job of the asker's that waits for room."""
+        try:
+            wish = msgspec.convert(params, TurnWish)
+        except msgspec.ValidationError as error:
+            raise model.BadMessage(f"the question for a turn cannot be read: {error}") from error
+        if not is_one_job(wish.resources):
+            raise model.BadMessage("the question for a turn does not name the resources of one job")
+        for text in filter(None, (wish.where, wish.gpu_query)):
+            self._matches(text, {})  # placement must never meet a query that cannot be read
+        if wish.is_over:
+            self._turns.withdraw(event.user, wish.job)
+            self._dirty = True
+            return {}
+        self._dirty |= not self._turns.knows(event.user, wish)
+        return None if self._turns.ask(event.user, wish, event.reply, self._now_s) else dict(msgspec.to_builtins(Turn()))
 
     def _placed(self, params: dict[str, Any]) -> dict[str, Any]:
         """For core nodes: on which nodes the tickets of detached jobs count."""
@@ -988,11 +1086,16 @@ class Machine:
         if job.row.state is State.ENDED:
             return self.view(job)
         ends_it = signal in (model.STOPPING_SIGNALS if job.always else model.ENDING_SIGNALS)
+        if job.row.user != event.user:
+            if not ends_it:
+                raise PermissionRefused(f"job {job.row.job} is {job.row.user}'s: an administrator may only end it", "send TERM or KILL")
+            self._write(job, ended_by=event.user)
+            self._send.append(AuditKill(event.user, job.row.user, job.row.job, signal))
         if (job.row.state is State.QUEUED or job.unsent) and ends_it:
             self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
         elif signal == model.SIGKILL:
             self._cancel(job)
-        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job)) and ends_it:
+        elif ((not job.confirmed and not job.row.arrives) or self._is_away(job) or self._starting.is_starting(job)) and ends_it:
             self._cancel_gently(job, signal)
         elif job.row.state is State.QUEUED:
             raise TryLater(f"job {job.row.job} did not start yet, so it cannot be signalled")
@@ -1016,7 +1119,7 @@ class Machine:
         self._call_off(job, model.SIGKILL)
 
     def _cancel_gently(self, job: Job, signal: int) -> None:
-        """Call off a job whose start is on its way, or whose node is away: nobody can say whether it runs when the signal comes.
+        """Call off a job whose start or parts are on their way, or whose node is away: nobody can say whether it runs when the signal comes.
 
         So the signal is sent until the node says that it found the job, or the node called off what it had not started. If that
         takes GENTLE_S, or this manager ends before it knows, it is SIGKILL, which makes sure that the attempt never starts.
@@ -1044,7 +1147,7 @@ class Machine:
             "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
             "ancestors": row.ancestors, "has_rights": self._access.lasts(job, self._now_s),
             "skipped": row.skipped, "awaits_turn": self._awaits_turn(job), "label": row.label, "command": row.command,
-            "notes": row.notes, "first_seq": row.rank, "parts": row.parts,
+            "notes": row.notes, "first_seq": row.rank, "parts": row.parts, "won_by": row.won_by,
         }  # fmt: skip
 
     def _awaits_turn(self, job: Job) -> bool:
@@ -1059,11 +1162,12 @@ class Machine:
         return "running" if job.started_at is not None else "starting"
 
     def _shown_reason(self, job: Job) -> str:
-        if job.row.job in self._resting and job.row.reason:
-            return f"waiting: {job.row.reason}"
         if job.row.job in self._resting:
+            left = span(max(1.0, self._resting[job.row.job] - self._now_s))
+            if job.row.reason:
+                return f"waiting: it tries again in {left}; at its last try, {job.row.reason}{self._holding.why(job)}"
             where, what = job.row.before[-1]
-            return f"waiting: {what} on {where}; it starts again in {span(max(1.0, self._resting[job.row.job] - self._now_s))}"
+            return f"waiting: {what} on {where}; it starts again in {left}"
         if job.row.state is State.QUEUED:
             return self._queue.why(job) + self._holding.why(job) or self._gates.why(job.row) or self._throttle.why(job.row)
         if not self._is_away(job):

@@ -19,12 +19,17 @@ import msgspec
 
 from xtreemos.aem.course import FlowStep
 from xtreemos.aem.jobspec import Ancestor, JobSpec
-from xtreemos.aem.scheduling.fairshare import Use
+from xtreemos.aem.scheduling.fairshare import SavedUse
 from xtreemos.aem.scheduling.holds import Book
-from xtreemos.aem.scheduling.wire import DEPTHS, Amount, Count, ReportedLedger
+from xtreemos.aem.scheduling.model import ONE_SLOT, Resources
+from xtreemos.aem.scheduling.wire import DEPTHS, Amount, Count, Demand, ReportedLedger, is_one_job
 from xtreemos.aem.status import is_success
 from xtreemos.errors import NotFound, TryLater, XosError
+from xtreemos.foundation import gpus
 from xtreemos.foundation.words import readable
+from xtreemos.names import JOB_PATTERN
+
+_NodeName = Annotated[str, msgspec.Meta(max_length=255)]
 
 BEAT_S = 1.0
 """A node that holds attempts reports at least this often."""
@@ -40,10 +45,18 @@ GONE_S = 3600.0
 """After this the attempts of a silent node are reported lost, although they may still run there; a job may say otherwise (`lost_after_s`)."""
 RESEND_S = 2.0
 """An order that was not confirmed is sent again after this."""
+TURN_WAIT_S = 0.5
+"""The question `turn` is answered when it is the job's turn, or else soon after this time."""
+TURN_REFUSALS_MAX = 64
+CHARGED_USERS_MAX = 256
+"""A node reports the foreground jobs of this many users, those with the most."""
 FULL_BACKOFF_S = 1.0
 """A node that said «full» is not asked again for the same job before this."""
 REFUSED_BACKOFF_S = 30.0
 """The same for a node whose owner refused: his policy may change."""
+NOT_EXECUTED = {"cannot-execute": 126, "program-missing": 127}
+"""The refusals of a node that cannot execute a program, with the exit code of a job that all nodes refuse."""
+IMAGE_UNUSABLE = ("image-unknown", "bad-image")
 NEVER_RESTORED = "never-restored"
 """The code of a node that will never restore a job's checkpoint."""
 FOLDER_MISSING = "folder-missing"
@@ -103,6 +116,8 @@ class Revocations:
 
     changes: Callable[[], int] = int
     covers: Callable[[bytes, float], bool] = lambda _record, _submitted_at: False
+    why: Callable[[bytes, float], str] = lambda _record, _submitted_at: ""
+    """The reason for a covered submission, if it is not a revocation."""
 
 
 NO_REVOCATIONS = Revocations()
@@ -213,6 +228,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `label`, `command`, `notes`: see `JobSpec`; `name` is always the command line that runs. Earlier releases store none of them.
     `first_seq`, `attempts_before`: of a job that `--again` has revived, its first submission and its attempts before the latest; else 0.
     `parts`: how many a parallel job has; 0 for other jobs.
+    `won_by`: if `among` is above 1, the scorer that put its node first ("" if none did), and the second node.
+    `ended_by`: the administrator who has asked to end this job of another user.
     """
 
     job: str
@@ -245,6 +262,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     first_seq: int = 0
     attempts_before: int = 0
     parts: int = 0
+    won_by: tuple[str, str] | None = None
+    ended_by: str = ""
 
     @property
     def rank(self) -> int:
@@ -299,15 +318,15 @@ def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
 
 
 class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
-    """What the agent of a parallel job's driver reports when no part is left.
+    """What the agent of a parallel job's driver reports when all parts have started, and when no part is left.
 
-    `how`: the parts have `ended`; they found `no-room` or were `refused`, and none ran; or a part was `lost` with its node.
+    `how`: the parts have `started` or `ended`; they found `no-room` or were `refused`, and none ran; or a part was `lost` with its node.
     `where` lists the parts' nodes, and the usage is that of all parts.
     """
 
     job: str
     attempt: int
-    how: Literal["ended", "no-room", "refused", "lost"]
+    how: Literal["started", "ended", "no-room", "refused", "lost"]
     reason: str = ""
     where: str = ""
     user_s: _Seconds = 0.0
@@ -327,7 +346,8 @@ class Usage(msgspec.Struct, frozen=True, array_like=True):
     """The decayed use of each user at a time of day, from which the next manager continues the order of service."""
 
     at: float
-    by_user: dict[str, Use]
+    by_user: dict[str, SavedUse]
+    gpus_by_user: dict[str, float] = {}
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
@@ -351,6 +371,8 @@ class Live(msgspec.Struct, frozen=True, array_like=True):
     job: str
     attempt: int
     started_at: float | None = None
+    frozen_s: float = 0.0
+    """For how long the owners of machines have kept the job frozen."""
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True):
@@ -361,6 +383,34 @@ class Ended(msgspec.Struct, frozen=True, array_like=True):
     cause: Cause
     reason: str = ""
     exit: dict[str, Any] | None = None
+
+
+class TurnWish(msgspec.Struct, frozen=True, kw_only=True):
+    """The question `turn`: a foreground job waits for room (`turns.py`). `is_over`: it has started or given up, and needs no other field."""
+
+    job: Annotated[str, msgspec.Meta(max_length=64)]
+    is_over: bool = False
+    resources: Resources = ONE_SLOT
+    where: Annotated[str, msgspec.Meta(max_length=8192)] | None = None
+    node: _NodeName | None = None
+    depth: Annotated[int, msgspec.Meta(ge=0, le=DEPTHS)] = 0
+    wall_s: Amount | None = None
+    refused_by: Annotated[tuple[_NodeName, ...], msgspec.Meta(max_length=TURN_REFUSALS_MAX)] = ()
+    """Nodes that have refused it for another reason than lack of room."""
+    gpu_query: Annotated[str, msgspec.Meta(max_length=gpus.QUERY_CHARS_MAX)] = ""
+    parts: Count = 0
+    """A parallel job wants `resources` on this many nodes at once. A manager of an earlier release keeps room on one."""
+
+
+class Turn(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to `turn`."""
+
+    node: str = ""
+    """It is the job's turn, and room is kept for it on this node."""
+    is_queued: bool = True
+    """False: the manager knows no node that the job could wait for, so it will give it no turn."""
+    why: str = ""
+    """Whose turn it is, as the end of a reason for waiting."""
 
 
 class Capacity(msgspec.Struct, frozen=True, array_like=True):
@@ -375,6 +425,8 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """The sums over all other jobs of the node. A node of an earlier version sends none; a manager of one reads only the fields above."""
     ahead: Count = 0
     """How many of `slots` are only places in the node's own line (`manager.ahead`). A node of an earlier version does not tell."""
+    foreground: Annotated[dict[str, Resources], msgspec.Meta(max_length=CHARGED_USERS_MAX)] = {}
+    """What the foreground jobs of the VO's users hold there, for their accounts."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -409,6 +461,21 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     now_at: float = 0.0
     ahead_s: float | None = None
     moves: bool = False
+    wanted: Demand = ()
+    """The waiting jobs that the node could run, for its choice between VOs (`scheduling.tenants`)."""
+    credits_freezes: bool = False
+    """It adds `Live.frozen_s` to the time for which a job with `--time` has its files."""
+    knows_programs: bool = False
+    """It understands the refusals of NOT_EXECUTED."""
+
+    def __post_init__(self) -> None:
+        if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):
+            raise ValueError("a wanted amount is not that of a job")
+
+
+_JobId = Annotated[str, msgspec.Meta(pattern=rf"\A{JOB_PATTERN}\Z")]
+"""A node stores this id and makes a path of it. Orders with a malformed id or number cannot be decoded, so nothing of them is stored."""
+_Attempt = Annotated[int, msgspec.Meta(ge=1, lt=1 << 31)]
 
 
 class Start(msgspec.Struct, frozen=True, array_like=True):
@@ -417,8 +484,8 @@ class Start(msgspec.Struct, frozen=True, array_like=True):
     `ends`: for a job whose course has `told`. `restarts`: how often a job with a `requeue_signal` was queued again after it had run.
     """
 
-    job: str
-    attempt: int
+    job: _JobId
+    attempt: _Attempt
     record: bytes
     arrives: str = ""
     ends: str = ""
@@ -428,9 +495,9 @@ class Start(msgspec.Struct, frozen=True, array_like=True):
 class Kill(msgspec.Struct, frozen=True, array_like=True):
     """Send `signal` to an attempt's program, or with `tree` to all its processes, as SIGKILL always is; SIGKILL for one that the node does not know makes sure that it never starts there."""
 
-    job: str
-    attempt: int
-    signal: int = SIGKILL
+    job: _JobId
+    attempt: _Attempt
+    signal: Annotated[int, msgspec.Meta(ge=1, le=64)] = SIGKILL
     tree: bool = False
 
 
@@ -441,7 +508,7 @@ class Orders(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     does not start what meanwhile runs elsewhere.
     """
 
-    fence: int
+    fence: Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
     store: str
     clock_id: str
     seen_s: float

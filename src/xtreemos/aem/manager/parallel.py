@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from xtreemos.aem.course import Parts
 from xtreemos.aem.manager.model import NAME_CHARS_MAX, PartsEnd
-from xtreemos.aem.manager.placement import Job, NodeView, count_full, with_holds
+from xtreemos.aem.manager.placement import Job, NodeView, full_nodes, with_holds
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.aem.scheduling.model import Obstacle
 from xtreemos.aem.scheduling.queue import Waiting
@@ -25,13 +25,23 @@ BOOKING_S: Final = 3.0
 BOOKING: Final = Waiting(lambda: "waiting: another parallel job is taking its nodes")
 
 
+def part_verdicts(job: Job, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> list[Verdict]:
+    """Return whether each node can start a part now, without the nodes that have refused a foreground job. `held`: see `choose`."""
+    request, refusing = job.part, job.refused_by if job.is_foreground else ()
+    return with_holds(request, [node.verdict(request) for name, node in nodes.items() if name not in refusing], nodes, held)
+
+
 def too_few(job: Job, parts: Parts, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Waiting | None:
     """Return why a parallel job has to wait, or None if enough of the live `nodes` can start a part now. `held`: see `choose`."""
-    request = job.part
-    verdicts = with_holds(request, [node.verdict(request) for node in nodes.values()], nodes, held)
+    verdicts = part_verdicts(job, nodes, held)
     if (missing := parts.count - sum(one.refusal is None for one in verdicts)) <= 0:
         return None
-    return Waiting(functools.partial(_why, parts.count, verdicts), lambda: count_full(verdicts) >= missing)
+    return Waiting(functools.partial(_why, parts.count, verdicts), functools.partial(_awaited, missing, verdicts))
+
+
+def _awaited(missing: int, verdicts: list[Verdict]) -> frozenset[str]:
+    full = full_nodes(verdicts)
+    return full if len(full) >= missing else frozenset()
 
 
 def _why(count: int, verdicts: list[Verdict]) -> str:

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
@@ -34,12 +35,32 @@ from xtreemos.aem.scheduling.model import (
     Scorer,
 )
 from xtreemos.aem.scheduling.queue import Waiting
-from xtreemos.aem.scheduling.rank import Verdict, best, judge, most_free_cores, most_free_slots
+from xtreemos.aem.scheduling.rank import (
+    Verdict,
+    at_the_site_of_its_data,
+    best,
+    books_its_gpus,
+    deciding_scorer,
+    judge,
+    most_free_cores,
+    most_free_slots,
+    most_room_for_expected_needs,
+    stores_its_data,
+)
+from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted, clipped
+from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
 from xtreemos.foundation.filescope import Scope
 
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
-SCORERS: Final[tuple[Scorer, ...]] = (most_free_slots, most_free_cores)
+SCORERS: Final[tuple[Scorer, ...]] = (
+    books_its_gpus,
+    most_room_for_expected_needs,
+    at_the_site_of_its_data,
+    most_free_slots,
+    most_free_cores,
+    stores_its_data,
+)
 
 
 @functools.lru_cache(maxsize=4096)
@@ -84,12 +105,24 @@ class Job:
     """Nodes that have refused it for another reason than lack of room. They are not held for it."""
     without_folder: dict[str, str] = field(default_factory=dict)
     """Nodes that do not have its working folder, and what they said."""
+    without_image: dict[str, str] = field(default_factory=dict)
+    """The nodes that have found its image removed or damaged, with their words."""
     cannot_restore: dict[str, str] = field(default_factory=dict)
     """Nodes that will never restore its checkpoint, and why."""
+    is_task: bool = False
+    """It is one of several tasks of an array."""
+    unable_code: int = 0
+    """The exit code that it gets if no node can execute its program."""
     parts_end: PartsEnd | None = None
     """What the agent of a parallel job has reported of the present attempt."""
     ended_s: float | None = None
     """When this manager saw it end."""
+    expected: Resources = NOTHING
+    """What it books on its node beyond `request.resources`."""
+    won_by: tuple[str, str] | None = None
+    """Of the latest result of `choose`: see `Row.won_by`."""
+    is_foreground: bool = False
+    """It only stands in the queue for a foreground job, and its row is never written (`turns.py`)."""
 
     @property
     def user(self) -> str:
@@ -101,18 +134,24 @@ class Job:
         """The request of one part of a parallel job; of any other job, its own."""
         if (parts := self.parts) is None:
             return self.request
-        return self.request._replace(resources=Resources(parts.cpus or 0.0, parts.memory_bytes or 0, 1))
+        resources = Resources(parts.cpus or 0.0, parts.memory_bytes or 0, 1, parts.gpus)
+        return self.request._replace(resources=resources, gpu_query=parts.gpu_query)
 
     @property
     def is_large(self) -> bool:
         """Whether it needs more than one slot, so that other jobs may fit where it does not."""
-        return self.parts is not None or self.request.resources != ONE_SLOT
+        return self.parts is not None or self.request.resources != ONE_SLOT or self.request.expected is not NOTHING
+
+    @property
+    def booked(self) -> Resources:
+        """What it books on its node while it is placed."""
+        return self.request.resources if self.expected is NOTHING else self.request.resources + self.expected
 
     @property
     def charge(self) -> Resources:
         """What it counts for in its user's account while it is placed: a parallel job counts with all its parts."""
         one, count = self.part.resources, 1 if self.parts is None else self.parts.count
-        return one if count == 1 else Resources(one.cpus * count, one.memory_bytes * count, count)
+        return one + self.expected if count == 1 else Resources(one.cpus * count, one.memory_bytes * count, count, one.gpus * count)
 
     @property
     def parts(self) -> Parts | None:
@@ -128,11 +167,23 @@ class Job:
         """Note what the manager needs of the job's signed submission. The tasks of an array share one `request`."""
         self.request, self.record, self.lost_after_s, self.course = request, record, spec.lost_after_s, spec.course
         self.has_files, self.volumes, self.requeue_signal = bool(spec.files), spec.volumes, spec.requeue_signal
+        self.is_task = spec.count > 1
 
-    def line(self) -> tuple[str, Request, Parts | None, str]:
-        """Return the key of its line in the queue. The time limit is left out: children each have their own, and would each get a line."""
-        request = self.request if self.request.wall_s is None else self.request._replace(wall_s=None)
-        return self.row.user, request, self.parts, self.row.job if self.excluded else ""
+    def cannot_run(self, request: Request, exit_code: int) -> None:
+        """Take the request that names one more node which cannot execute the program."""
+        self.request, self.unable_code = request, exit_code
+
+    @property
+    def has_refusals(self) -> bool:
+        """Whether `why_nowhere` may find a reason."""
+        return bool(self.without_folder or self.without_image or self.cannot_restore)
+
+    def line(self) -> tuple[str, Request, Parts | None, str, bool]:
+        """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
+        request = self.request
+        if request.wall_s is not None or request.data is not None:
+            request = request._replace(wall_s=None, data=None)
+        return self.row.user, request, self.parts, self.row.job if self.excluded else "", self.is_foreground
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,8 +242,17 @@ class NodeView:
     """Where the users of `jobs` are charged."""
     short_count: int = 0
     """How many of `jobs` are short."""
+    parts: dict[Job, Resources] = field(default_factory=dict)
+    """The room that is kept for the parts of parallel jobs (`starting.py`)."""
     _placed: Resources = NOTHING
-    """The sum of the requests of `jobs`."""
+    """The sum of the requests of `jobs`, of `parts`, and of the foreground jobs for which room is kept."""
+    _ending: Resources = NOTHING
+    """The same without services and other jobs that are kept alive."""
+    _expected: Resources = NOTHING
+    """The part of `_placed` that is only expected."""
+    _ending_jobs: dict[str, Resources] = field(default_factory=dict)
+    _foreground: Mapping[str, Resources] = field(default_factory=dict)
+    """What users are charged for their foreground jobs there."""
     _state: NodeState | None = None
     _verdicts: dict[object, Verdict] = field(default_factory=dict)
     """By `_token`. Kept until the node changes: one placement changes one node, so the others need no second look."""
@@ -207,7 +267,17 @@ class NodeView:
 
     def add(self, job: Job) -> None:
         self.jobs[job.row.job] = job
-        self._placed += job.request.resources
+        self.keep(job)
+
+    def keep(self, job: Job) -> None:
+        """Book room for a job, and charge its user."""
+        job.expected = self._expected_here(job.request)
+        self._placed += job.booked
+        if job.expected is not NOTHING:
+            self._expected += job.expected
+        if job.is_large and not (job.always or job.request.service):
+            self._ending_jobs[job.row.job] = job.booked
+            self._ending += job.booked
         self.short_count += job.is_short
         if self.accounts is not None:
             self.accounts.take(job.user, job.charge)
@@ -215,11 +285,58 @@ class NodeView:
 
     def remove(self, job: Job) -> None:
         if self.jobs.pop(job.row.job, None) is not None:
-            self._placed -= job.request.resources
-            self.short_count -= job.is_short
-            if self.accounts is not None:
-                self.accounts.give_back(job.user, job.charge)
-            self.changed()
+            self.release(job)
+
+    def release(self, job: Job) -> None:
+        """Undo `keep`."""
+        self._placed -= job.booked
+        if job.expected is not NOTHING:
+            self._expected -= job.expected
+        if (booked := self._ending_jobs.pop(job.row.job, None)) is not None:
+            self._ending -= booked
+        self.short_count -= job.is_short
+        if self.accounts is not None:
+            self.accounts.give_back(job.user, job.charge)
+        self.changed()
+
+    def book_part(self, job: Job, amount: Resources) -> None:
+        """Keep room for a part. Its user is charged with the job."""
+        self.parts[job] = amount
+        self._placed += amount
+        self.changed()
+
+    def release_part(self, job: Job) -> None:
+        """Undo `book_part`."""
+        self._placed -= self.parts.pop(job)
+        self.changed()
+
+    @property
+    def has_foreground(self) -> bool:
+        """Whether users are charged for foreground jobs there."""
+        return bool(self._foreground)
+
+    def charge_foreground(self, held: Mapping[str, Resources]) -> None:
+        """Charge users what the node says that their foreground jobs hold, instead of what it said before; in all, its size at most."""
+        if self.accounts is None or not (held or self._foreground):
+            return
+        for user, amount in self._foreground.items():
+            self.accounts.give_back(user, amount)
+        left, charged = self.size(), {}
+        for user, amount in held.items():
+            if is_bounded(amount) and (amount := clipped(amount, left)).slots:
+                self.accounts.take(user, amount)
+                left, charged[user] = left - amount, amount
+        self._foreground = charged
+
+    def _expected_here(self, request: Request) -> Resources:
+        if request.expected is NOTHING or not self.reported:  # after a failover the node's size is not known yet
+            return request.expected
+        state = self.state()
+        return request.expected_on(state.cores, state.capacity.memory_bytes)
+
+    def booking(self, request: Request) -> Resources:
+        """Return all that a request would book here."""
+        return request.resources + self._expected_here(request)
 
     def _matches_by_facts(self, where: str) -> bool:
         if where not in self.matched:
@@ -242,7 +359,10 @@ class NodeView:
                     self._placed,
                 )
             else:
-                cores, capacity = ledger.cores, Resources(ledger.capacity.cpus, ledger.capacity.memory_bytes, slots)
+                cores, capacity = (
+                    ledger.cores,
+                    Resources(ledger.capacity.cpus, ledger.capacity.memory_bytes, slots, ledger.capacity.gpus),
+                )
                 used = self._placed + ledger.used - Resources(slots=ledger.used.slots)
             reservations = None if self.book is None else _Reservations(self.book, self.jobs)
             self._state = NodeState(
@@ -256,6 +376,8 @@ class NodeView:
                 matches=self._matches_by_facts,
                 reservations=reservations,
                 lent_by_user={} if ledger is None else ledger.lent_by_user,
+                ending=self._ending,
+                expected=self._expected if ledger is None else self._expected + ledger.expected,
             )
         return self._state
 
@@ -288,10 +410,14 @@ class NodeView:
         """Keep the replicas of a service apart, or they would all fail with one machine."""
         return sum(job.request.service == request.service and not job.row.cancelled for job in self.jobs.values())
 
+    def scorers(self, request: Request) -> Sequence[Scorer]:
+        """Return the scorers behind `verdict`."""
+        return (self._fewest_replicas, *SCORERS) if request.service else SCORERS
+
     def state_with(self, extra: Resources) -> NodeState:
-        """Return the node's state if `extra` were booked, too. It may be negative."""
+        """Return the node's state if `extra` were booked, too, by jobs that will end. It may be negative."""
         state = self.state()
-        return state if extra is NOTHING else state._replace(used=state.used + extra)
+        return state if extra is NOTHING else state._replace(used=state.used + extra, ending=state.ending + extra)
 
     def verdict(self, request: Request, token: object = None, extra: Resources = NOTHING) -> Verdict:
         """Return the scheduler's judgement. The registry and the count of replicas change without a report, so they are never cached.
@@ -301,7 +427,7 @@ class NodeView:
         if request.where is not None and not self.allows(request.where):
             return Verdict(self.name, not_matching(request.where), [Obstacle.NOT_MATCHING])
         if request.service or token is None:
-            return judge(request, self.state_with(extra), (self._fewest_replicas, *SCORERS) if request.service else SCORERS)
+            return judge(request, self.state_with(extra), self.scorers(request))
         if (verdict := self._verdicts.get(token)) is None:
             verdict = self._verdicts[token] = judge(request, self.state_with(extra), SCORERS)
         return verdict
@@ -318,7 +444,8 @@ def with_holds(request: Request, verdicts: list[Verdict], nodes: Mapping[str, No
     """Return the verdicts with a refusal for each node on which the request does not fit beside the job that it is `held` for."""
 
     def beside(verdict: Verdict, other: Job) -> Verdict:
-        if verdict.refusal is not None or nodes[verdict.node].verdict(request, extra=other.part.resources).refusal is None:
+        node = nodes[verdict.node]
+        if verdict.refusal is not None or node.verdict(request, extra=node.booking(other.part)).refusal is None:
             return verdict
         kind = "large" if other.parts is None else "parallel"
         return Verdict(verdict.node, Refusal(Obstacle.FULL, f"is held for a {kind} job of {other.user}"), [Obstacle.FULL])
@@ -333,13 +460,15 @@ def choose(
     *,
     ahead: Callable[[Job, NodeView], int] = lambda _job, _node: 0,
     held: Mapping[str, Job] = MappingProxyType({}),
+    is_overdue: bool = False,
 ) -> tuple[NodeView, int] | Waiting:
     """Return the best of the live `nodes` for a job and how many fit, or why none does now.
 
     `ahead` tells how many places in a node's own line are open to the job. They count only if no node has a free slot.
-    `held` names the nodes on which the job must leave room for another.
+    `held` names the nodes on which the job must leave room for another. For `is_overdue` see `Request`.
     """
-    request, token = job.request, _token(job.request)
+    request = job.request._replace(is_overdue=True) if is_overdue else job.request
+    token = _token(request)
     retry = request._replace(job=job.row.job) if job.row.attempt else None  # a node's reservations may still count its lost attempt
     verdicts = [node.verdict(retry) if retry and node.book else node.verdict(request, token) for node in _wanted(job, nodes)]
     verdicts = with_holds(request, verdicts, nodes, held)
@@ -350,8 +479,12 @@ def choose(
         queued = (node.verdict(request, (token, slots), _places(slots)) for node, slots in lines if slots)
         fitting = [one for one in queued if one.refusal is None]
     if fitting:
-        return nodes[best(fitting).node], len(fitting)
-    return Waiting(functools.partial(_why_waiting, request, verdicts, answers), lambda: count_full(verdicts) > 0)
+        first, job.won_by = best(fitting), None
+        if len(fitting) > 1:
+            second = best([one for one in fitting if one is not first])
+            job.won_by = (deciding_scorer(first, second, nodes[first.node].scorers(request)) or "").lstrip("_"), second.node
+        return nodes[first.node], len(fitting)
+    return Waiting(functools.partial(_why_waiting, request, verdicts, answers), functools.partial(full_nodes, verdicts))
 
 
 @functools.lru_cache(maxsize=256)
@@ -359,9 +492,30 @@ def _places(slots: int) -> Resources:
     return Resources(slots=-slots)
 
 
-def count_full(verdicts: Iterable[Verdict]) -> int:
-    """Return how many nodes will take a job once other jobs have ended."""
-    return sum(one.refusal is not None and one.refusal.obstacle is Obstacle.FULL for one in verdicts)
+def demand_on(node: NodeView, lines: Iterable[Sequence[Job]], against: Callable[[Job], Mapping[str, Job]]) -> tuple[Wanted, ...]:
+    """Return the first few sizes of waiting jobs that a node could run if it had room, with their numbers.
+
+    The node keeps room from other VOs for these jobs. So those are left out that a hold keeps from free room (`against`), and of a
+    line of parallel jobs only the first counts, because the others may wait long for their other nodes.
+    """
+    counts = Counter[Resources]()
+    for line in lines:
+        request = line[0].part
+        verdict = node.verdict(request, _token(request))
+        if verdict.refusal is None:
+            could_run = with_holds(request, [verdict], {node.name: node}, against(line[0]))[0].refusal is None
+        else:
+            could_run = verdict.refusal.obstacle is Obstacle.FULL
+        if could_run and node.name not in line[0].refused_by and is_one_job(booking := node.booking(request)):
+            counts[booking] += len(line) if line[0].parts is None else 1
+            if len(counts) == WANTED_MAX:
+                break
+    return tuple(Wanted(*one) for one in counts.items())
+
+
+def full_nodes(verdicts: Iterable[Verdict]) -> frozenset[str]:
+    """Return the nodes that will take a job once other jobs have ended."""
+    return frozenset(one.node for one in verdicts if one.refusal is not None and one.refusal.obstacle is Obstacle.FULL)
 
 
 def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, str]) -> str:
@@ -380,6 +534,8 @@ def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, s
         return f"waiting: refused by {reasons}"
     elif request.node is not None and Obstacle.CLOSED in obstacles:
         return f"waiting: node {request.node} {misfits[request.node].reason}; see `xos nodes`"
+    elif Obstacle.CLOSED in obstacles:
+        summary = "no node that matches takes jobs now"
     elif request.reservation:
         summary = f"no node that fits has reservation {request.reservation}; it may have ended"
     elif request.node is not None:
@@ -389,12 +545,29 @@ def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, s
     return f"waiting: {summary} ({reasons})" if reasons else f"waiting: {summary}"
 
 
-def why_nowhere(job: Job, nodes: Mapping[str, NodeView]) -> str:
-    """Return why a job cannot start anywhere: every live node that fits, busy or not, lacks its working folder or cannot restore it; else ""."""
-    verdicts = (node.verdict(job.request) for node in _wanted(job, nodes))
-    fitting = {one.node for one in verdicts if one.refusal is None or one.refusal.is_busy}
-    if not fitting or not fitting <= job.without_folder.keys() | job.cannot_restore.keys():
+def why_not_executed(job: Job, nodes: Mapping[str, NodeView], known: dict[Request, str]) -> str:
+    """Return why a job cannot start anywhere if every live node that suits it cannot execute its program; else "".
+
+    A job that has run before waits, since its node may return. `known` keeps the answers for the other tasks of an array.
+    """
+    if job.row.losses or job.row.restarts:
         return ""
+    if (request := job.request) not in known:
+        refusals = (node.verdict(request, _token(request)).refusal for node in _wanted(job, nodes))
+        is_nowhere = any(node in nodes for node, _why in request.unable) and all(one and one.is_permanent for one in refusals)
+        reasons = explain((node, f"it {why}") for node, why in sorted(request.unable))
+        known[request] = f"no node can run the program ({reasons})" if is_nowhere else ""
+    return known[request]
+
+
+def why_nowhere(job: Job, nodes: Mapping[str, NodeView]) -> str:
+    """Return why a job cannot start anywhere: every live node that fits, busy or not, lacks its working folder or its image, or cannot restore it; else ""."""
+    verdicts = (node.verdict(job.request) for node in _wanted(job, nodes))
+    fitting = {one.node for one in verdicts if one.refusal is None or not one.refusal.is_permanent}
+    if not fitting or not fitting <= job.without_folder.keys() | job.cannot_restore.keys() | job.without_image.keys():
+        return ""
+    if refusing := fitting & job.without_image.keys():
+        return job.without_image[min(refusing)]
     if refusing := fitting & job.cannot_restore.keys():
         return f"no node can restore its checkpoint: {job.cannot_restore[min(refusing)]}"
     said = job.without_folder[min(fitting)]

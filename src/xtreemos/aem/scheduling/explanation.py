@@ -1,4 +1,4 @@
-"""Puts the scheduler's verdicts into words, for `xos run --why`, `xos ps --why` and `far --why`. Pure.
+"""Puts the scheduler's verdicts into words, for `xos why`, `xos run --why`, `xos ps --why` and `far --why`. Pure.
 
 This module decides nothing: it reports what `rank` has returned.
 """
@@ -14,6 +14,7 @@ from xtreemos.aem.scheduling.model import Scorer
 from xtreemos.aem.scheduling.rank import Verdict, by_name, deciding_scorer
 
 GROUPS_SHOWN: Final = 8
+PROBLEMS_SHOWN: Final = 3
 LABEL_WIDTH: Final = 8
 AVOIDED: Final = "no_recent_failure"
 """Stands for a scorer if a better node was put last because it has failed lately."""
@@ -27,9 +28,11 @@ class Need:
     value: str | None
     """None if the job has no such limit."""
     source: str
-    """option, catalogue, shell, parent, standing-on, submission or default."""
+    """option, catalogue, learned, files, shell, parent, standing-on, document, workflow, submission or default."""
     said_by: str
     """The source in words."""
+    is_limit: bool = True
+    """False for an expected need, which is only booked, and for the place of the job's data."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,6 +43,19 @@ class Group:
     """fits, refused, silent, or the name of an `Obstacle` in lower case."""
     reason: str
     nodes: tuple[str, ...]
+    who: tuple[str, ...] = ()
+    """Those who refuse the job, as far as that is known: user, vo, owner or budget."""
+    remedy: str = ""
+    """What would help."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refused:
+    """A node's answer that it would refuse a job; the fields are those of `Group`."""
+
+    reason: str
+    who: tuple[str, ...] = ()
+    remedy: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,23 +65,35 @@ class Explanation:
     job: str | None = None
     """None, like `state`, for a job that has only been described."""
     state: str | None = None
+    frozen: bool = False
+    """Whether the job is stopped because its node is not lent now."""
+    remark: str = ""
+    """The note of `xos ps` on a job that has a node, such as why the job is frozen or away."""
     needs: Sequence[Need] = ()
+    problems: Sequence[str] = ()
+    """The bad lines of catalogues, and other sources of expected needs that cannot be read."""
     nodes: Sequence[str] = ()
     """The nodes that have won: one, several for a parallel job, or none."""
     scorer: str | None = None
     """The scorer that has put them before the best other node that fits; None if there is no such node, or if it is not known."""
     reason: str = ""
     others: Sequence[Group] = ()
+    unasked: Sequence[str] = ()
+    """The nodes that fit, but have not said whether rules or budgets refuse the job."""
 
     def text(self) -> str:
         """Return the explanation as the commands print it."""
         wishes = [f"{need.option} {need.value or 'none'}" for need in self.needs]
         width = min(max(map(len, wishes), default=0), 40)
+        state = ("frozen" if self.frozen else self.state or "?") + (f": {self.remark}" if self.remark else "")
+        more = len(self.problems) - PROBLEMS_SHOWN
         sections = {
-            "job": [f"{self.job}, {self.state}"] if self.job else [],
+            "job": [f"{self.job}, {state}"] if self.job else [],
             "needs": [f"{wish:<{width}}  ({need.said_by})" for wish, need in zip(wishes, self.needs, strict=True)],
+            "ignored": [*self.problems[:PROBLEMS_SHOWN], *[f"and {more} more; see `xos needs`"] * (more > 0)],
             "node": [(", ".join(self.nodes) or "none") + (f": {self.reason}" if self.reason else "")],
             "others" if self.nodes else "why not": _group_lines(self.others),
+            "unknown": [f"whether rules refuse the job on {names_text(self.unasked)}"] if self.unasked else [],
         }
         return "".join(
             f"{'' if at else label:<{LABEL_WIDTH}} {line}\n" for label, lines in sections.items() for at, line in enumerate(lines)
@@ -73,10 +101,14 @@ class Explanation:
 
 
 def _group_lines(groups: Sequence[Group]) -> list[str]:
-    rows = [(group.nodes, group.reason) for group in groups[:GROUPS_SHOWN]]
+    rows = [(group.nodes, group.reason, group.remedy) for group in groups[:GROUPS_SHOWN]]
     if rest := tuple(node for group in groups[GROUPS_SHOWN:] for node in group.nodes):
-        rows.append((rest, "other reasons, which --json lists"))
-    return [f"{len(nodes)} {'node' if len(nodes) == 1 else 'nodes'} ({names_text(nodes)}): {reason}" for nodes, reason in rows]
+        rows.append((rest, "other reasons, which --json lists", ""))
+    lines = []
+    for nodes, reason, remedy in rows:
+        lines.append(f"{len(nodes)} {'node' if len(nodes) == 1 else 'nodes'} ({names_text(nodes)}): {reason}")
+        lines += [f"  would help: {remedy}"] if remedy else []
+    return lines
 
 
 def why_won(
@@ -93,32 +125,49 @@ def why_won(
     scorer = deciding_scorer(won[-1], rival, scorers)
     if scorer is None:
         return AVOIDED, f"{rival.node} has failed lately"
-    if scorer == by_name.__name__:
-        return scorer, f"as good as {rival.node}, and first by name"
-    return scorer, f"{scorer.replace('_', ' ')}, ahead of {rival.node}"
+    return scorer, ahead_of(rival.node, scorer)
+
+
+def ahead_of(rival: str, scorer: str) -> str:
+    """Say that a scorer has put a node before another; "" stands for a tie."""
+    if scorer in ("", by_name.__name__):
+        return f"as good as {rival}" + ", and first by name" * bool(scorer)
+    return f"{scorer.replace('_', ' ')}, ahead of {rival}"
 
 
 def group_others(
-    verdicts: Sequence[Verdict], winners: Collection[str], refused: Mapping[str, str], silent: Collection[str] = ()
+    verdicts: Sequence[Verdict],
+    winners: Collection[str],
+    refused: Mapping[str, str | Refused],
+    silent: Collection[str] = (),
+    *,
+    waits: bool = False,
 ) -> list[Group]:
-    """Group the nodes that have not won by their reason, in the order of `verdicts`. A node's own refusal replaces its verdict."""
-    reasons: dict[str, tuple[str, str]] = {}
+    """Group the nodes that have not won by their reason, in the order of `verdicts`. A node's own refusal replaces its verdict.
+
+    `waits`: the job is queued. Nodes do not know what room the manager keeps, and a parallel job needs several of them at once.
+    """
+    unused = "it has room at this moment, which the job has not been given" if waits else "it fits and has room now"
+    reasons: dict[str, tuple[str, str | Refused]] = {}
     for one in verdicts:
         if one.refusal is not None:
             reasons[one.node] = one.refusal.obstacle.name.lower(), f"it {one.refusal.reason}"
         else:
-            reasons[one.node] = "fits", "it fits, but ranks lower" if winners else "it fits and has room now"
+            reasons[one.node] = "fits", "it fits, but ranks lower" if winners else unused
     reasons |= {node: ("refused", reason) for node, reason in refused.items()}
     reasons |= dict.fromkeys(silent, ("silent", "it does not answer"))
-    groups: dict[tuple[str, str], list[str]] = {}
+    groups: dict[tuple[str, str | Refused], list[str]] = {}
     for node, key in reasons.items():
         if node not in winners:
             groups.setdefault(key, []).append(node)
-    return [Group(kind, reason, tuple(sorted(nodes))) for (kind, reason), nodes in groups.items()]
+    said = [(kind, Refused(why) if isinstance(why, str) else why, nodes) for (kind, why), nodes in groups.items()]
+    return [Group(kind, why.reason, tuple(sorted(nodes)), why.who, why.remedy) for kind, why, nodes in said]
 
 
 def why_none(verdicts: Sequence[Verdict]) -> str:
     """Say what would become of a foreground job that no node fits."""
     if any(one.refusal is not None and one.refusal.is_busy for one in verdicts):
         return "the job would wait until a node has room"
+    if any(one.refusal is not None and not one.refusal.is_permanent for one in verdicts):
+        return "no node that matches takes jobs now"
     return "no node that is up can take the job"

@@ -1,6 +1,6 @@
 """Whose turn it is: the user with the least (held now + decayed use) / share. Pure: the time comes in with `advance`.
 
-Both terms are fractions of the VO's nodes, and of each the largest fraction counts: that of cores, of memory or of job slots
+Both terms are fractions of the VO's nodes, and of each the largest fraction counts: that of cores, of memory, of GPUs or of job slots
 (dominant resource fairness). Decayed use is the moving average of what was held, so the two terms have the same unit. Past use
 alone would give nothing for many hours to a user who had the grid alone; present holdings alone would forget everything.
 """
@@ -22,8 +22,10 @@ FORGOTTEN_SLOTS: Final = 1e-6
 SAVED_MAX: Final = 2000
 """A snapshot has the accounts of this many users, those with the most use. It must fit into one message."""
 
-Use = tuple[float, float, float]
-"""Cores, bytes and slots. They are kept apart and unscaled, so that they stay true when nodes come and go."""
+SavedUse = tuple[float, float, float]
+"""`Use` without GPUs, as managers of all releases read it."""
+Use = tuple[float, float, float, float]
+"""Cores, bytes, slots and GPUs. They are kept apart and unscaled, so that they stay true when nodes come and go."""
 
 
 class Share(NamedTuple):
@@ -43,11 +45,11 @@ def share_of(user: str, groups: Iterable[str], shares: Mapping[str, float]) -> S
 class _Account:
     share: Share
     held: Resources = NOTHING
-    past: Use = (0.0, 0.0, 0.0)
+    past: Use = (0.0, 0.0, 0.0, 0.0)
 
 
 def _use(amount: Resources) -> Use:
-    return amount.cpus, amount.memory_bytes, amount.slots
+    return amount.cpus, amount.memory_bytes, amount.slots, amount.gpus
 
 
 class Accounts:
@@ -58,7 +60,7 @@ class Accounts:
         self._share = share
         self._accounts: dict[str, _Account] = {}
         self._members: dict[str, list[_Account]] = {}
-        self._pool: Use = (0.0, 0.0, 0.0)
+        self._pool: Use = (0.0, 0.0, 0.0, 0.0)
 
     def _account(self, user: str) -> _Account:
         if (account := self._accounts.get(user)) is None:
@@ -90,13 +92,13 @@ class Accounts:
         kept, self._at_s = 0.5 ** ((now_s - self._at_s) / HALF_LIFE_S), now_s
         self._members = {}
         for user, account in list(self._accounts.items()):
-            cpus, memory_bytes, slots = (
+            cpus, memory_bytes, slots, gpus = (
                 past * kept + held * (1 - kept) for past, held in zip(account.past, _use(account.held), strict=True)
             )
             if not account.held.slots and slots < FORGOTTEN_SLOTS:
                 del self._accounts[user]
                 continue
-            account.past, account.share = (cpus, memory_bytes, slots), self._share(user)
+            account.past, account.share = (cpus, memory_bytes, slots, gpus), self._share(user)
             self._members.setdefault(account.share.holder, []).append(account)
 
     def _fraction(self, use: Use) -> float:
@@ -110,16 +112,20 @@ class Accounts:
         account = self._account(user)
         return sum(map(self._load, self._members[account.share.holder])) / account.share.weight, self._load(account)
 
-    def snapshot(self) -> dict[str, Use]:
+    def snapshot(self) -> dict[str, SavedUse]:
         """Return the decayed use by user, for `restore`."""
         ranked = sorted(self._accounts.items(), key=lambda item: -self._fraction(item[1].past))
-        return {user: account.past for user, account in ranked[:SAVED_MAX]}
+        return {user: account.past[:3] for user, account in ranked[:SAVED_MAX]}
 
-    def restore(self, snapshot: Mapping[str, Use], age_s: float) -> None:
+    def snapshot_of_gpus(self) -> dict[str, float]:
+        """Return the decayed use of GPUs by user, for `restore`."""
+        return {user: gpus for user in self.snapshot() if (gpus := self._accounts[user].past[3])}
+
+    def restore(self, snapshot: Mapping[str, SavedUse], age_s: float, gpus: Mapping[str, float] | None = None) -> None:
         """Continue from a snapshot that was taken `age_s` ago."""
         kept = 0.5 ** (max(0.0, age_s) / HALF_LIFE_S)
         for user, (cpus, memory_bytes, slots) in snapshot.items():
-            self._account(user).past = cpus * kept, memory_bytes * kept, slots * kept
+            self._account(user).past = cpus * kept, memory_bytes * kept, slots * kept, (gpus or {}).get(user, 0.0) * kept
 
 
 def next_on_node(waiting: Sequence[str], running: Iterable[str], count: int) -> list[int]:

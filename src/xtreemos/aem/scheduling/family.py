@@ -56,8 +56,11 @@ def inherit(wish: JobSpec, parent: Parent, now_at: float) -> JobSpec:
     volumes = own.volumes if wish.volumes is None else wish.volumes
     if not filescope.is_within(volumes, own.volumes):
         raise BadSpec(f"job {own.job} has --files {filescope.text_of(own.volumes or {})}, and its child cannot have more")
+    if own.within and wish.within not in ("", own.within):
+        raise BadSpec(f"job {own.job} runs within {own.within.partition('.')[0]}, and so do its children")
     return msgspec.structs.replace(
         wish,
+        within=wish.within or own.within,
         ancestors=parent.line,
         volumes=volumes,
         cpus=_least(wish.cpus, own.cpus),
@@ -80,6 +83,7 @@ def limits_for(spec: JobSpec, started_at: float) -> Limits:
         memory_bytes=spec.memory_bytes,
         wall_s=spec.wall_s,
         started_at=started_at,
+        within=spec.within,
     )
 
 

@@ -10,7 +10,18 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
-from xtreemos.aem.scheduling.model import NOTHING, Check, NodeState, Obstacle, Refusal, Request, Resources, memory_text
+from xtreemos.aem.scheduling.cards import check_free_cards, check_has_cards
+from xtreemos.aem.scheduling.model import (
+    NOTHING,
+    Check,
+    NodeState,
+    Obstacle,
+    Refusal,
+    Request,
+    Resources,
+    memory_text,
+    why_withheld,
+)
 
 BESIDE_SPARE: Final = 4
 """Extra slots for programs beside a job: a full node is exactly when somebody wants to look into a job."""
@@ -34,20 +45,42 @@ def not_matching(where: str) -> Refusal:
     return Refusal(Obstacle.NOT_MATCHING, f"does not match {where!r}")
 
 
+def memory_remark(node: str, wanted_bytes: int | None, usable_bytes: int) -> str:
+    """Return the remark on a `--memory` that the machine has, but that is more than its jobs get; "" otherwise."""
+    if not wanted_bytes or not 0 < usable_bytes < wanted_bytes:
+        return ""
+    return (
+        f"the job can use only about {memory_text(usable_bytes)} on node {node}, which keeps the rest of its memory for its owner"
+    )
+
+
+def _machine_bytes(node: NodeState) -> int:
+    """Return a node's memory including the owner's reserve, which `capacity` leaves out."""
+    return max(node.capacity.memory_bytes, int(node.facts.get("memory", 0)))
+
+
 def _check_size(request: Request, node: NodeState) -> Refusal | None:
     wanted = request.resources
     if wanted.cpus > node.cores:
         return Refusal(Obstacle.UNSUITABLE, f"has {node.cores:g} cores, {wanted.cpus:g} are wanted")
-    if wanted.memory_bytes > node.capacity.memory_bytes:
-        has, wants = memory_text(node.capacity.memory_bytes), memory_text(wanted.memory_bytes)
+    if wanted.memory_bytes > node.capacity.memory_bytes and wanted.memory_bytes > (size_bytes := _machine_bytes(node)):
+        has, wants = memory_text(size_bytes), memory_text(wanted.memory_bytes)
         if has == wants:  # `xos nodes` rounds, and a user may have copied its figure
-            has = f"{node.capacity.memory_bytes >> 20}M"
+            has = f"{size_bytes >> 20}M"
         return Refusal(Obstacle.UNSUITABLE, f"has {has} of memory, {wants} are wanted")
     return None
 
 
+def _check_program(request: Request, node: NodeState) -> Refusal | None:
+    if not request.unable:
+        return None
+    return next((Refusal(Obstacle.UNSUITABLE, reason) for name, reason in request.unable if name == node.name), None)
+
+
 def _check_open(_request: Request, node: NodeState) -> Refusal | None:
-    return None if node.is_open else _CLOSED
+    if node.is_open:
+        return None
+    return Refusal(Obstacle.CLOSED, withheld) if (withheld := why_withheld(node.facts)) else _CLOSED
 
 
 def _borrowable(request: Request, node: NodeState) -> Resources:
@@ -67,17 +100,30 @@ def _check_ledger(request: Request, node: NodeState) -> Refusal | None:
         return _NO_SLOT if used.slots >= capacity.slots + BESIDE_SPARE else None
     if request.depth and node.lent:
         used -= _borrowable(request, node)
+    if wanted.cpus or wanted.memory_bytes:
+        used -= node.expected
     if wanted.slots and used.slots + wanted.slots > capacity.slots:
         return _NO_SLOT
     if wanted.cpus and used.cpus + wanted.cpus > capacity.cpus + _ROUNDING and not request.reservation:
-        reason = f"has booked {used.cpus:g} cores of {capacity.cpus:g} with overbooking, {wanted.cpus:g} more are wanted"
-        return Refusal(Obstacle.FULL, reason)
-    if wanted.memory_bytes and used.memory_bytes + wanted.memory_bytes > capacity.memory_bytes:
+        of = f"cores of {capacity.cpus:g} with overbooking" if capacity.cpus > node.cores else f"of its {capacity.cpus:g} cores"
+        return Refusal(Obstacle.FULL, f"has booked {used.cpus:g} {of}, {wanted.cpus:g} more are wanted")
+    # A job that asks for the whole machine, as `xos nodes` shows it, books all that is not the owner's reserve.
+    if wanted.memory_bytes and used.memory_bytes + min(wanted.memory_bytes, capacity.memory_bytes) > capacity.memory_bytes:
         if node.reservations is not None and node.reservations.has_memory_for(request):
             return None  # the reservation is a promise, also if an earlier job has lasted longer than expected
         booked = f"{memory_text(used.memory_bytes)} of its {memory_text(capacity.memory_bytes)} of memory"
         return Refusal(Obstacle.FULL, f"has booked {booked}, {memory_text(wanted.memory_bytes)} more are wanted")
     return None
+
+
+def _check_expected(request: Request, node: NodeState) -> Refusal | None:
+    """An expected need is a guess, so it makes a job wait only for bookings that will end, never for a service or a foreground job."""
+    if request.expected is NOTHING or request.is_overdue:
+        return None
+    need = request.expected_on(node.cores, node.capacity.memory_bytes)
+    need = Resources(need.cpus if node.ending.cpus > _ROUNDING else 0.0, need.memory_bytes if node.ending.memory_bytes > 0 else 0)
+    refusal = _check_ledger(request._replace(resources=need), node._replace(expected=NOTHING))
+    return refusal and refusal._replace(reason=refusal.reason.replace("are wanted", "are expected"))
 
 
 def _check_resident(request: Request, node: NodeState) -> Refusal | None:
@@ -97,9 +143,13 @@ def _check_reservations(request: Request, node: NodeState) -> Refusal | None:
 CHECKS: Final[tuple[Check, ...]] = (
     _check_wanted,
     _check_size,
+    check_has_cards,
+    _check_program,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
     _check_open,
+    check_free_cards,
     _check_ledger,
+    _check_expected,
     _check_resident,
     _check_reservations,
 )

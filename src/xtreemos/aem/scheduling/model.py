@@ -11,12 +11,15 @@ from enum import IntEnum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 if TYPE_CHECKING:
-    from xtreemos.aem.jobspec import JobSpec
+    from xtreemos.aem.jobspec import Data, JobSpec
 
 OVERBOOKING: Final = 16
-"""The jobs of a node may book each core this many times. Nodes of all versions report their cores multiplied by it."""
+"""A node without a ledger lets jobs book each core this many times. All nodes report their cores multiplied by it to managers."""
 UNKNOWN_BYTES: Final = 1 << 62
 """Stands for the memory of a node that has not reported any. Such a node decides by itself."""
+WITHHELD: Final = "withheld"
+"""The fact in which a node says why its owner does not lend it now, and until when. It is empty while the node is lent."""
+WITHHELD_CHARS_MAX: Final = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,12 +29,17 @@ class Resources:
     cpus: float = 0.0
     memory_bytes: int = 0
     slots: int = 0
+    gpus: int = 0
 
     def __add__(self, other: Resources) -> Resources:
-        return Resources(self.cpus + other.cpus, self.memory_bytes + other.memory_bytes, self.slots + other.slots)
+        return Resources(
+            self.cpus + other.cpus, self.memory_bytes + other.memory_bytes, self.slots + other.slots, self.gpus + other.gpus
+        )
 
     def __sub__(self, other: Resources) -> Resources:
-        return Resources(self.cpus - other.cpus, self.memory_bytes - other.memory_bytes, self.slots - other.slots)
+        return Resources(
+            self.cpus - other.cpus, self.memory_bytes - other.memory_bytes, self.slots - other.slots, self.gpus - other.gpus
+        )
 
     @classmethod
     def from_json(cls, row: Mapping[str, Any]) -> Resources:
@@ -50,8 +58,15 @@ def memory_text(count_bytes: int) -> str:
 
 
 def capacity_of(cores: float, memory_bytes: int, slots: int) -> Resources:
-    """Return how much the jobs of a node may book together. Only cores are overbooked: each slot can hold a job of one core."""
+    """Return how much jobs may book on a node of an earlier version, which sends no ledger: each slot can hold a job of one core."""
     return Resources(max(cores * OVERBOOKING, slots), memory_bytes, slots)
+
+
+def _expected_of(spec: JobSpec) -> Resources:
+    if spec.expected is None or spec.into or spec.reservation:
+        return NOTHING
+    found = Resources(0.0 if spec.cpus else spec.expected.cpus, 0 if spec.memory_bytes else spec.expected.memory_bytes)
+    return NOTHING if found == NOTHING else found
 
 
 class Request(NamedTuple):
@@ -74,12 +89,22 @@ class Request(NamedTuple):
     """Whose job it is. A caller that does not know counts on the cores and memory that any user's jobs lend."""
     job: str = ""
     """The job's id, where an earlier attempt may still occupy a reservation. Otherwise it is empty, so that equal jobs share verdicts."""
+    expected: Resources = NOTHING
+    """The cores and memory that the job will probably use, where it has no limit. See `expected_on`."""
+    data: Data | None = None
+    """Only scorers read it, so jobs that differ in it fit the same nodes."""
+    is_overdue: bool = False
+    """The job has waited so long that `expected` only ranks the nodes (`manager/patience.py`)."""
+    gpu_query: str = ""
+    """What each of its GPUs must match."""
+    unable: tuple[tuple[str, str], ...] = ()
+    """Rows of (node, reason): the nodes that have said that they cannot execute the job's program."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:
         """Return the demands of a job."""
         return cls(
-            resources=Resources(spec.cpus or 0.0, spec.memory_bytes or 0, 1),
+            resources=Resources(spec.cpus or 0.0, spec.memory_bytes or 0, 1, spec.gpu_count),
             where=spec.where,
             node=spec.node,
             depth=len(spec.ancestors),
@@ -88,13 +113,23 @@ class Request(NamedTuple):
             wall_s=spec.wall_s,
             is_beside=bool(spec.into),
             user=spec.user,
+            expected=_expected_of(spec),
+            data=spec.data,
+            gpu_query=spec.gpu_query,
         )
+
+    def expected_on(self, cores: float, memory_bytes: int) -> Resources:
+        """Return what the job books beyond `resources` on a node of this size, which is never too small for it."""
+        if self.expected is NOTHING:
+            return NOTHING
+        return Resources(min(self.expected.cpus, cores), min(self.expected.memory_bytes, memory_bytes))
 
     def describe(self) -> str:
         """Return the demands as a user would write them in a query."""
         parts = [self.where] if self.where else []
         parts += [f"cpus>={self.resources.cpus:g}"] if self.resources.cpus else []
         parts += [f"memory>={memory_text(self.resources.memory_bytes)}"] if self.resources.memory_bytes else []
+        parts += [f"GPUs with {self.gpu_query}"] if self.gpu_query else []
         return " and ".join(parts) or "the job"
 
 
@@ -110,12 +145,14 @@ class LedgerSummary:
     used: Resources = NOTHING
     lent: tuple[Resources, ...] = ()
     lent_by_user: Mapping[str, tuple[Resources, ...]] = field(default_factory=dict)
+    expected: Resources = NOTHING
 
     @classmethod
     def from_json(cls, row: Mapping[str, Any]) -> LedgerSummary:
         """Read the field `ledger` of `xos nodes --json`."""
         lent = tuple(Resources.from_json(one) for one in row["lent"])
-        return cls(row["cores"], Resources.from_json(row["capacity"]), Resources.from_json(row["used"]), lent)
+        expected = Resources.from_json(row.get("expected", {}))
+        return cls(row["cores"], Resources.from_json(row["capacity"]), Resources.from_json(row["used"]), lent, expected=expected)
 
 
 class Reservations(Protocol):
@@ -143,13 +180,23 @@ class NodeState(NamedTuple):
     lent: tuple[Resources, ...] = ()
     """The part of `used` that jobs which start jobs lend to deeper jobs, indexed by the depth of the lender."""
     is_open: bool = True
-    """False for a node that is paused, leaves the VO, or cannot be reached."""
+    """False for a node that is paused, is not lent now, leaves the VO, or cannot be reached."""
     facts: Mapping[str, Any] = {}
     matches: Callable[[str], bool] = _matched_before
     """Judges a query about the node. The default is for nodes that were found by that very query."""
     reservations: Reservations | None = None
     lent_by_user: Mapping[str, tuple[Resources, ...]] = {}
     """The part of `lent` whose cores and memory only the jobs of the same user may borrow."""
+    ending: Resources = NOTHING
+    """The part of `used` that is booked by detached jobs which will end. Only the manager knows it; see `fit._check_expected`."""
+    expected: Resources = NOTHING
+    """The part of `used` that jobs are only expected to need. It is in the way of other expected needs, never of a limit, and is not lent."""
+
+
+def why_withheld(facts: Mapping[str, Any]) -> str:
+    """Return a node's fact WITHHELD, fit for a user's terminal: the words that follow the node's name."""
+    said = facts.get(WITHHELD)
+    return "".join(filter(str.isprintable, said[:WITHHELD_CHARS_MAX])) if isinstance(said, str) else ""
 
 
 def _number(value: object, default: float) -> float:
@@ -168,8 +215,9 @@ def state_of_answer(name: str, facts: Mapping[str, Any], free: int, running: int
     if not free and running < capacity.slots:
         capacity = Resources(capacity.cpus, capacity.memory_bytes, running)
         lent = tuple(Resources(one.cpus, one.memory_bytes) for one in lent)
+    is_open = bool(free or running) and not facts.get(WITHHELD)
     return NodeState(
-        name, ledger.cores, capacity, ledger.used, lent, bool(free or running), facts, lent_by_user=ledger.lent_by_user
+        name, ledger.cores, capacity, ledger.used, lent, is_open, facts, lent_by_user=ledger.lent_by_user, expected=ledger.expected
     )
 
 

@@ -28,14 +28,19 @@ class Queued(Protocol):
 class Waiting:
     """Why a job has to wait. A pass runs after every report of a node, so the text is made only when somebody reads it."""
 
-    def __init__(self, explain: Callable[[], str], is_for_room: Callable[[], bool] = bool) -> None:
+    def __init__(self, explain: Callable[[], str], nodes: Callable[[], frozenset[str]] = frozenset) -> None:
         self._explain = explain
-        self._is_for_room = is_for_room
+        self._nodes = nodes
 
     @functools.cached_property
+    def nodes(self) -> frozenset[str]:
+        """The nodes for whose room the job waits; none if the end of other jobs would not be enough."""
+        return self._nodes()
+
+    @property
     def is_for_room(self) -> bool:
         """Whether the job waits only until other jobs end, and so competes with the jobs of other users."""
-        return self._is_for_room()
+        return bool(self.nodes)
 
     @functools.cached_property
     def text(self) -> str:
@@ -55,7 +60,7 @@ class FairQueue(Generic[Job]):
         self._priority = priority
         self._lines: dict[Hashable, deque[Job]] = {}
         self._users: dict[str, dict[Hashable, None]] = {}  # users and their lines, both with the last one served at the end
-        self._places: dict[str, int] | None = None
+        self._awaited: dict[str, frozenset[str]] | None = None
         self._line_of: dict[Job, Hashable] = {}
         self._why: dict[Hashable, Waiting] = {}
 
@@ -86,19 +91,36 @@ class FairQueue(Generic[Job]):
             return ""
         if (waiting := self._why.get(key)) is None:
             return "waiting: just submitted"
-        return waiting.text + (self._whose_turn(job.user) if waiting.is_for_room else "")
+        return waiting.text + self.whose_turn(job)
 
-    def _whose_turn(self, user: str) -> str:
-        if self._places is None:
-            rivals = (
-                name for name, keys in self._users.items() if any(key in self._why and self._why[key].is_for_room for key in keys)
-            )
-            self._places = {name: place for place, name in enumerate(sorted(rivals, key=self._priority), 1)}
-        place, count = self._places.get(user), len(self._places)
-        if place is None or count == 1:
+    def _is_for_room(self, key: Hashable) -> bool:
+        return key in self._why and self._why[key].is_for_room
+
+    def _rivals(self) -> dict[str, frozenset[str]]:
+        """Return the users who wait for room in the order of service, each with the nodes for which they wait."""
+        if self._awaited is None:
+            users = sorted(self._users, key=self._priority)
+            found = ((user, [self._why[key].nodes for key in self._users[user] if self._is_for_room(key)]) for user in users)
+            self._awaited = {user: frozenset[str]().union(*nodes) for user, nodes in found if nodes}
+        return self._awaited
+
+    def lines_for_room(self) -> Iterator[Sequence[Job]]:
+        """Yield the lines that wait only until other jobs end, in the order of service."""
+        return (self._lines[key] for user in self._rivals() for key in self._users[user] if self._is_for_room(key))
+
+    def waits_for_room(self, job: Job) -> bool:
+        """Tell whether a job waits only until other jobs end, as of the last pass."""
+        return self._is_for_room(self._line_of.get(job))
+
+    def whose_turn(self, job: Job) -> str:
+        """Return what a waiting job's reason gains by the order of service; "" if nobody else waits for any of its nodes."""
+        if (waiting := self._why.get(self._line_of.get(job))) is None:
             return ""
-        turn = f"; it is the turn of {next(iter(self._places))}"
-        return turn if place == 1 else f"{turn}, and {user} is number {place} of {count} waiting users"
+        users = [user for user, nodes in self._rivals().items() if not nodes.isdisjoint(waiting.nodes)]
+        if job.user not in users or len(users) == 1:
+            return ""
+        turn, place = f"; it is the turn of {users[0]}", users.index(job.user) + 1
+        return turn if place == 1 else f"{turn}, and {job.user} is number {place} of {len(users)} waiting users"
 
     def is_blocked(self, job: Job) -> bool:
         """Tell whether the last pass found no node for a waiting job."""
@@ -110,7 +132,7 @@ class FairQueue(Generic[Job]):
 
     def place(self, choose_node: Callable[[Job], Choice | Waiting]) -> Iterator[tuple[Job, Choice]]:
         """Yield (job, choice) for each job that fits; the caller must book each before it asks for the next."""
-        self._places = None
+        self._awaited = None
         priority = self._priority if len(self._users) > 1 else lambda _user: ()
         turns = itertools.count()
         heap = [(priority(user), next(turns), user, deque(keys)) for user, keys in self._users.items()]
@@ -143,6 +165,6 @@ class FairQueue(Generic[Job]):
         if not self._lines[key]:
             del self._lines[key], self._users[user][key]
             self._why.pop(key, None)
-            self._places = None
+            self._awaited = None
             if not self._users[user]:
                 del self._users[user]

@@ -12,7 +12,8 @@ from typing import Final, NamedTuple
 
 from xtreemos.aem.scheduling.attributes import ATTRIBUTES
 from xtreemos.aem.scheduling.fit import fits
-from xtreemos.aem.scheduling.model import NodeState, Refusal, Request, Scorer
+from xtreemos.aem.scheduling.model import NOTHING, NodeState, Refusal, Request, Scorer
+from xtreemos.foundation import gpus
 
 _SCORE: Final = attrgetter("score")
 _OF_ATTRIBUTES: Final = tuple(attribute.score for attribute in ATTRIBUTES if attribute.score is not None)
@@ -53,6 +54,36 @@ def deciding_scorer(first: Verdict, second: Verdict, scorers: Sequence[Scorer]) 
     if min(second, first, key=_SCORE) is second:
         return None
     return next((name for name, ours, theirs in zip(names, first.score[1:], second.score[1:], strict=True) if ours != theirs), None)
+
+
+def books_its_gpus(request: Request, node: NodeState) -> float:
+    """Prefer the nodes that give a job cards of its own. One of an earlier release shows all its cards to every job."""
+    return request.resources.gpus > 0 and gpus.CARDS not in node.facts
+
+
+def most_room_for_expected_needs(request: Request, node: NodeState) -> float:
+    """Prefer the nodes that have the expected memory and cores free, and of the others the one that lacks least. Memory counts first.
+
+    A job's limits fit beside the expected needs of others in any case, so they count here, too.
+    """
+    need = request.expected
+    if node.expected.memory_bytes or node.expected.cpus:
+        need += request.resources
+    if need is NOTHING:
+        return 0
+    memory_bytes = need.memory_bytes and max(0, node.used.memory_bytes + need.memory_bytes - node.capacity.memory_bytes)
+    cpus = need.cpus and max(0.0, node.used.cpus + need.cpus - node.cores)
+    return memory_bytes + cpus
+
+
+def at_the_site_of_its_data(request: Request, node: NodeState) -> float:
+    """Prefer the sites that store the job's large files."""
+    return request.data is not None and bool(request.data.sites) and node.facts.get("site") not in request.data.sites
+
+
+def stores_its_data(request: Request, node: NodeState) -> float:
+    """Prefer the nodes that store the job's large files. It comes after the load, because reading within a site is cheap."""
+    return request.data is not None and node.name not in request.data.nodes
 
 
 def fewest_jobs_per_core(_request: Request, node: NodeState) -> float:

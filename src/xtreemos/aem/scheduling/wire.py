@@ -8,6 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, LedgerSummary, Resources
+from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted
 from xtreemos.names import DEPTH_MAX
 
 DEPTHS: Final = DEPTH_MAX + 1
@@ -17,6 +18,17 @@ LENDERS_MAX: Final = 64
 Count = Annotated[int, Meta(ge=0, le=UNKNOWN_BYTES)]
 Amount = Annotated[float, Meta(ge=0, le=UNKNOWN_BYTES)]
 ByDepth = Annotated[tuple[Resources, ...], Meta(max_length=DEPTHS)]
+Demand = Annotated[tuple[Wanted, ...], Meta(max_length=WANTED_MAX)]
+
+
+def is_bounded(amount: Resources) -> bool:
+    """Tell whether all numbers of an amount are finite and not negative."""
+    return all(0 <= number <= UNKNOWN_BYTES for number in (amount.cpus, amount.memory_bytes, amount.slots, amount.gpus))
+
+
+def is_one_job(amount: Resources) -> bool:
+    """Tell whether an amount can be the request of one job."""
+    return is_bounded(amount) and amount.slots == 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,7 +39,13 @@ class ReportedLedger(LedgerSummary):
     lent_by_user: Annotated[dict[str, ByDepth], Meta(max_length=LENDERS_MAX)] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        amounts = [self.capacity, self.used, *self.lent, *(one for lent in self.lent_by_user.values() for one in lent)]
-        numbers = [self.cores, *(number for one in amounts for number in (one.cpus, one.memory_bytes, one.slots))]
+        amounts = [
+            self.capacity,
+            self.used,
+            self.expected,
+            *self.lent,
+            *(one for lent in self.lent_by_user.values() for one in lent),
+        ]
+        numbers = [self.cores, *(number for one in amounts for number in (one.cpus, one.memory_bytes, one.slots, one.gpus))]
         if not all(0 <= number <= UNKNOWN_BYTES for number in numbers):
             raise ValueError("a number in the ledger is negative, too large or not finite")

@@ -29,6 +29,8 @@ from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.words import bytes_of, readable, text_of
+from xtreemos.images.model import MINE, NODE, VARIABLE
+from xtreemos.images.scanning import is_captured
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +39,8 @@ QUESTION_S = 5.0
 CAUGHT_WORDS = 4  # xos caught FOLDER PATH
 FILES_S = 10.0  # a program whose files cannot be looked at in this time runs near
 SCRIPTS_MAX = 1000
+SENT_MAX = 1000
+WITH_MINE = "; it takes this machine's software along"
 CRASHES = frozenset({signal.SIGSEGV, signal.SIGILL, signal.SIGBUS, signal.SIGABRT, signal.SIGFPE})
 
 
@@ -56,6 +60,8 @@ class Desk:
         self._read_s = 0.0
         self._scripts: dict[int, tuple[str, float]] = {}
         """For the latest interpreters that run near: PID -> `rules.taught_as`, and when it was asked, by the boot clock."""
+        self._sent: dict[int, rules.Far] = {}
+        """By PID, the verdicts of `choose` that `launch` has not taken yet."""
         self._beside = Tasks()
 
     async def open(self, env: Mapping[str, str] | None = None) -> dict[str, object]:
@@ -69,6 +75,8 @@ class Desk:
             notes.append("the grid's files are not on this machine, so programs stay here unless you write `far PROGRAM`")
         elif why := rules.tied_variable(env or {}, self._learning.home, self._learning.known.is_shared):
             notes.append(f"{why}, so programs stay here; unset the variable, or name it in {rules.IGNORED}")
+        if problem := self._core.imaging.mine.problem:
+            notes.append(f"programs go only to nodes with this machine's system: {problem}")
         return {"folder": str(self._folder.path), "notes": notes}
 
     async def take_over(self) -> None:
@@ -109,7 +117,11 @@ class Desk:
         return NotMine() if len(hello.argv) <= CAUGHT_WORDS else self._choose(_caught(hello), hello.pid)
 
     async def _choose(self, command: rules.Command, pid: int) -> NotMine | None:
-        if isinstance(await self._decide(command), rules.Far):
+        self._sent.pop(pid, None)
+        if isinstance(verdict := await self._decide(command), rules.Far):
+            self._sent[pid] = verdict
+            if len(self._sent) > SENT_MAX:
+                del self._sent[next(iter(self._sent))]
             return None
         if (script := rules.script_of(command)) and self._learning.known.is_shared(script):
             self._scripts.pop(pid, None)
@@ -120,14 +132,30 @@ class Desk:
 
     async def _decide(self, command: rules.Command) -> rules.Near | rules.Far:
         known = self._learning.known
-        verdict = rules.decide(command, known) if self._is_up() else rules.Near("the VO cannot be reached")
+        verdict = rules.decide(command, known, may_capture=True) if self._is_up() else rules.Near("the VO cannot be reached")
         if isinstance(verdict, rules.Near) or posixpath.dirname(command.path) == known.links:
             return verdict
         try:
             why = await asyncio.wait_for(asyncio.to_thread(ties.tie, command, known.is_shared), FILES_S)
         except TimeoutError:
             why = "its files do not answer"
-        return rules.Near(why) if why else verdict
+        if why:
+            return rules.Near(why)
+        return rules.decide(command, known) if verdict.in_mine and not await self._is_captured(command) else verdict
+
+    async def _is_captured(self, command: rules.Command) -> bool:
+        """Tell whether a current capture of this machine can run a command. If there is none, start it: no command waits for one."""
+        mine = self._core.imaging.mine
+        try:
+            async with asyncio.timeout(FILES_S):
+                if not (self._learning.known.is_shared(command.path) or await asyncio.to_thread(is_captured, command.path)):
+                    return False
+                if await mine.current() is not None:
+                    return True
+        except (TimeoutError, XosError) as error:
+            log.info("the capture of this machine's software is not used: %r", error)
+        mine.start()
+        return False
 
     async def launch(self, hello: Hello) -> Run | Done:
         """Carry out the shell's own command lines, and pass all others to the agent's commands."""
@@ -137,7 +165,7 @@ class Desk:
             if hello.argv[1] == b"far":
                 return await self._far(hello.words[2:], hello)
             command = _caught(hello)
-            far = rules.decide(command, self._learning.known)
+            far = self._sent.pop(hello.pid, None) or rules.decide(command, self._learning.known)
             if isinstance(far, rules.Near):
                 raise UsageError(f"the catalogue has just changed for {command.argv[0]}", "try again")
             return await self._run(far, command, hello)
@@ -150,7 +178,8 @@ class Desk:
         """Return the options of `xos run` with which a caught program goes."""
         chosen = options.parse("run", [*far.options, "--", far.program, *command.argv[1:]])
         reads_nothing = chosen.no_stdin and hello.isatty[0] and len(command.argv) > 1 and not {"-", "/dev/stdin"} & set(command.argv)
-        chosen = dataclasses.replace(chosen, env=list(rules.PASSED), cwd=command.cwd, no_stdin=reads_nothing, needs=far.where, catalogue=far.catalogue)
+        chosen = dataclasses.replace(chosen, image=chosen.image or (MINE if far.in_mine else NODE))  # it must equal the local program
+        chosen = dataclasses.replace(chosen, env=list(rules.PASSED) if chosen.image in (NODE, MINE) else [], cwd=command.cwd, no_stdin=reads_nothing, needs=far.where, catalogue=far.catalogue)
         if not self._learning.known.is_shared(command.cwd):
             chosen = dataclasses.replace(chosen, cwd=None)  # as `xos run` has it
         return chosen
@@ -178,7 +207,8 @@ class Desk:
         if words[:1] == ["--why"] and words[1:] and not words[1].startswith("-"):
             return await self._why(words[1:], hello)
         chosen = options.parse("run", words)
-        if chosen.argv[0] in self._learning.anywhere:
+        has_image = (chosen.image or hello.environment.get(VARIABLE) or NODE) != NODE  # then the image supplies the program
+        if chosen.argv and chosen.argv[0] in self._learning.anywhere and not has_image:
             chosen = dataclasses.replace(chosen, needs=rules.having(chosen.argv[0]))
         if chosen.why:
             return Done(0, await self._explained(chosen, hello))
@@ -195,7 +225,7 @@ class Desk:
         command = rules.Command(posixpath.normpath(posixpath.join(cwd, path)), argv, cwd, hello.environment)
         if isinstance(verdict := await self._decide(command), rules.Near):
             return Done(0, bytes_of(f"near: {verdict.why}\n"))
-        said = bytes_of(f"far: {verdict.why}\n")
+        said = bytes_of(f"far: {verdict.why}{WITH_MINE if verdict.in_mine else ''}\n")
         if not hello.isatty[1]:  # scripts read exactly one line
             return Done(0, said)
         try:

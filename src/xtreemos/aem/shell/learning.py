@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import platform
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import documents, programs
 from xtreemos.foundation.facts import os_name
 from xtreemos.foundation.mountinfo import uppermost
+from xtreemos.images.model import FACT
 from xtreemos.names import unix_name
 
 log = logging.getLogger(__name__)
@@ -43,7 +45,10 @@ class Learning:
         self._of_vo: dict[str, catalogue.Entry] = {}
         self._of_user: dict[str, catalogue.Entry] = {}
         self._taught: dict[str, None] = {}
-        self._alike: set[str] = set()
+        self._alike = Counter[str]()
+        """How many nodes with this machine's system have each program; under "", how many there are."""
+        self._imaging = 0
+        """How many nodes can run an image of this machine."""
         self._lacking: set[str] = set()
         self.anywhere: set[str] = set()
         """Programs of any node."""
@@ -69,11 +74,12 @@ class Learning:
         self._of_user = catalogue.parse(documents.text_of(data, OWN_CATALOGUE, comment="#"), OWN_CATALOGUE)
 
     async def _read_vo(self) -> None:
-        self._of_vo = catalogue.parse((await self._settings()).get("catalogue") or "", f"the catalogue of VO {self._vo}")
+        self._of_vo = catalogue.parse_of_vo((await self._settings()).get("catalogue") or "", f"the catalogue of VO {self._vo}")
 
     async def _read_nodes(self) -> None:
         theirs = [(one.facts, {str(name) for name in one.facts.get("programs", ())}) for one in await self._survey("programs")]
-        self._alike = {name for facts, names in theirs if (facts.get("os"), facts.get("arch")) == self._system for name in names}
+        self._alike = Counter(name for facts, names in theirs if (facts.get("os"), facts.get("arch")) == self._system for name in {"", *names})
+        self._imaging = sum(bool(facts.get(FACT)) and facts.get("arch") == self._system[1] for facts, _names in theirs)
         self.anywhere = {name for _facts, names in theirs for name in names if catalogue.NAME.fullmatch(name)}
         self._lacking = set(sorted(self.anywhere.difference(programs.installed(), ("near", "far")))[:LINKS_MAX])
 
@@ -85,13 +91,16 @@ class Learning:
             "os=='{}' and arch=='{}'".format(*self._system),
             str(self._folder.links),
             lambda path: self.has_files and is_everywhere(path, self._user, self._vo),
+            lambda name: self._imaging > self._alike[name],
         )
 
     def _show(self) -> None:
         self.known = self._put_together()
         far = [name for name, entry in self.known.catalogue.items() if entry.is_far]
         taught = filter(catalogue.NAME.fullmatch, self._taught)
-        self._folder.show({name[: rules.NAME_BYTES] for name in (*far, *taught, *self._lacking, *catalogue.INTERPRETERS)}, self._lacking)
+        in_images = {name for name, entry in self.known.catalogue.items() if entry.has_image}
+        linked = self._lacking | (in_images and in_images.difference(programs.installed()))
+        self._folder.show({name[: rules.NAME_BYTES] for name in (*far, *taught, *linked, *catalogue.INTERPRETERS)}, linked)
 
     async def teach(self, name: str, *, goes: bool) -> None:
         """Remember, also for later log-ins, that a program is worth its way, or is not."""

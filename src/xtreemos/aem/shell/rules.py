@@ -9,13 +9,14 @@ from __future__ import annotations
 import itertools
 import posixpath
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from urllib.parse import quote
 
 from xtreemos.aem.jobspec import carried_env
 from xtreemos.aem.shell.catalogue import INTERPRETERS, NAME, USUAL_SOURCE, Entry
 from xtreemos.foundation import programs
+from xtreemos.images.model import FACT, NODE, VARIABLE
 
 NAME_BYTES = 15  # of a process, in the kernel
 TAUGHT_BUSY = 0.5  # a program that slept for longer than it computed or waited for a core may talk to a person, or to this machine
@@ -61,6 +62,8 @@ class Knowledge:
     """The query for those nodes."""
     links: str
     is_shared: Callable[[str], bool]
+    mine_reaches_more: Callable[[str], bool] = lambda _name: False
+    """Whether more nodes can run this machine's capture than have its system and a program of this name ("": of any name)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +84,8 @@ class Far:
     is_taught: bool = False
     catalogue: str = ""
     """The source of `options`."""
+    in_mine: bool = False
+    """It takes this machine's software along, as with `--image mine`."""
 
 
 def having(name: str) -> str:
@@ -102,6 +107,13 @@ def tied_word(words: Iterable[str], cwd: str, is_shared: Callable[[str], bool]) 
         if word.startswith("-") and word.endswith("=native"):
             return f"{word} means this machine's processor"
     return ""
+
+
+def named_paths(words: Iterable[str], cwd: str) -> Iterator[str]:
+    """Yield each word, and each part of it, as a path."""
+    for word in words:
+        parts = (word, *(re.sub("^-[A-Za-z]", "", part) for part in re.split(r"""[=,:@\s"']+""", word)))
+        yield from (posixpath.join(cwd, part) for part in parts if part and "\0" not in part and not part.startswith("-"))
 
 
 def checked_variables(env: Mapping[str, str]) -> dict[str, str]:
@@ -147,15 +159,16 @@ def taught_as(command: Command) -> str:
     return SCRIPT + quote(script, errors="surrogatepass") if script else posixpath.basename(command.path)[:NAME_BYTES]
 
 
-def decide(command: Command, known: Knowledge) -> Near | Far:
-    """Say where a command runs, and why."""
+def decide(command: Command, known: Knowledge, *, may_capture: bool = False) -> Near | Far:
+    """Say where a command runs, and why. With `may_capture` it takes this machine's software along, if it then reaches more nodes."""
     folder, name = posixpath.split(command.path)
     entry, script = known.catalogue.get(name), script_of(command)
     if script and (entry is None or entry.source == USUAL_SOURCE):
         entry = known.catalogue.get(posixpath.basename(script))
     options, source = (entry.options, entry.source) if entry else ((), "")
+    in_image = entry is not None and entry.has_image
     if folder == known.links:
-        return Far("this machine does not have it", name, having(name), options, catalogue=source)
+        return Far("this machine does not have it", name, FACT if in_image else having(name), options, catalogue=source)
     if entry is not None and not entry.is_far:
         return Near(f"{entry.source} says so")
     if entry is None and taught_as(command) not in known.taught:
@@ -163,14 +176,19 @@ def decide(command: Command, known: Knowledge) -> Near | Far:
     if why := binding(command, known.is_shared):
         return Near(why)
     why = f"{entry.source} says so" if entry else "it has computed for long before"
+    if in_image and not known.is_shared(command.path):
+        return Far(why, name, FACT, options, catalogue=source)
+    names_image = any(word.partition("=")[0] == "--image" for word in options) or command.env.get(VARIABLE) == NODE
+    in_mine = may_capture and not names_image and known.mine_reaches_more("" if known.is_shared(command.path) else name)
     if known.is_shared(command.path):
         is_relative = "/" in command.argv[0] and posixpath.normpath(posixpath.join(command.cwd, command.argv[0])) == command.path
-        return Far(why, command.argv[0] if is_relative else command.path, known.system, options, entry is None, source)
-    if folder not in programs.FOLDERS or not NAME.fullmatch(name) or name not in known.alike:
+        return Far(why, command.argv[0] if is_relative else command.path, FACT if in_image or in_mine else known.system, options, entry is None, source, in_mine)
+    if folder not in programs.FOLDERS or not NAME.fullmatch(name) or not (in_mine or name in known.alike):
         return Near(f"no node with this machine's system has reported {command.path}")
     if entry is None and not script and not any("." in word and not word.startswith("-") for word in command.argv[1:]):
         return Near("it names no file, so it may be about this machine")
-    return Far(why, name if command.argv[0] == name else command.path, f"{known.system} and {having(name)}", options, entry is None, source)
+    where = FACT if in_mine else f"{known.system} and {having(name)}"
+    return Far(why, name if command.argv[0] == name else command.path, where, options, entry is None, source, in_mine)
 
 
 @dataclass(frozen=True, slots=True)

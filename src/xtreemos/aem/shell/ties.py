@@ -7,7 +7,7 @@ import posixpath
 import re
 import shlex
 import stat
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 
 from xtreemos.aem.shell import rules
 from xtreemos.foundation.words import bytes_of, text_of
@@ -40,7 +40,9 @@ def _ties(command: rules.Command, is_shared: Callable[[str], bool]) -> Iterator[
             if why := rules.tied_word(more, command.cwd, is_shared):
                 yield f"@{name}: {why}"
             words += more
-    for path in dict.fromkeys(_candidates([command.path, *words, *rules.checked_variables(command.env).values()], command.cwd)):
+    for path in dict.fromkeys(
+        rules.named_paths([command.path, *words, *rules.checked_variables(command.env).values()], command.cwd)
+    ):
         if is_shared(posixpath.normpath(path)) and rules.is_local(real := text_of(os.path.realpath(bytes_of(path))), is_shared):
             yield f"{posixpath.normpath(path)} leads to {real}, which is on this machine only"
     script = rules.script_of(command)
@@ -48,13 +50,6 @@ def _ties(command: rules.Command, is_shared: Callable[[str], bool]) -> Iterator[
     for top, rest in dict.fromkeys(_ABSOLUTE.findall(text)):
         if rules.is_local(posixpath.normpath(top + rest), is_shared) and os.path.isdir(bytes_of(top)):
             yield f"its script names {top}{rest}, which is on this machine only"
-
-
-def _candidates(words: Iterable[str], cwd: str) -> Iterator[str]:
-    """Yield each word, and each part of it, as a path."""
-    for word in words:
-        parts = (word, *(re.sub("^-[A-Za-z]", "", part) for part in re.split(r"""[=,:@\s"']+""", word)))
-        yield from (posixpath.join(cwd, part) for part in parts if part and "\0" not in part and not part.startswith("-"))
 
 
 def _words(text: str) -> list[str]:

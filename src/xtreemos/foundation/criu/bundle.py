@@ -6,12 +6,15 @@ the images are mounted below `RESTORE_FOLDER`, /proc/sys is not read-only, and t
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
+import re
+import shutil
 import sys
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +36,7 @@ from xtreemos.foundation.jobd.model import (
 )
 
 PRELOAD = "libxosrestore.so"
+PRELOADS = "runs in an image that has /etc/ld.so.preload"
 CAPABILITY = "CAP_CHECKPOINT_RESTORE"
 SMALL_IMAGE_BYTES = 256
 CRIU_OPTIONS = ("--unprivileged", "--restore-detached", "--manage-cgroups=ignore", "-v1", "--file-locks", "--tcp-established")
@@ -42,10 +46,14 @@ OWN_OFFSETS = Path("/proc/self/timens_offsets")
 
 @dataclass(frozen=True, slots=True)
 class Programs:
-    """What a restore runs: `mounts` are paths of this machine by their names below `RESTORE_FOLDER`; `python` is one of them."""
+    """What a restore runs: `mounts` are paths of this machine by their names below `RESTORE_FOLDER`; `python` is one of them.
+
+    `loader`: the words before a dynamically linked program, in a sandbox whose software is not this machine's.
+    """
 
     mounts: Mapping[str, Path]
     python: str
+    loader: tuple[str, ...] = ()
 
 
 def find_programs() -> Programs:
@@ -62,6 +70,19 @@ def find_programs() -> Programs:
     return Programs(mounts, f"python/{python.relative_to(home)}")
 
 
+def with_libraries(programs: Programs) -> Programs:
+    """Return the programs with this machine's loader, libraries, tar and gzip: an image may have other ones, or none. Raises ToolMissing."""
+    found = re.search(r"/\S*/ld-[^/\s]*\.so[.\d]*", Path("/proc/self/maps").read_text())
+    unpackers = {name: Path(path) for name in ("tar", "gzip") if (path := shutil.which(name, path=tools.SYSTEM_PATH))}
+    if found is None or len(unpackers) < 2:
+        raise tools.ToolMissing(
+            "restoring a job in an image needs tar, gzip and a dynamically linked Python", tools.remedy("tar gzip")
+        )
+    loader, here = Path(found[0]), RESTORE_FOLDER
+    words = (f"{here}/lib/{loader.name}", "--library-path", f"{here}/python/lib:{here}/lib")
+    return replace(programs, mounts={**programs.mounts, "lib": loader.parent, **unpackers}, loader=words)
+
+
 def restore_config(
     config: Mapping[str, Any],
     folder: Path,
@@ -75,7 +96,8 @@ def restore_config(
     process, linux, here = config["process"], config["linux"], RESTORE_FOLDER
     work, events = f"{here}/work", sandbox.INNER_FIFO_DIR
     fds = {STDERR: FDS_FROM if process["terminal"] else inside.STDERR_FD}
-    criu = [f"{here}/criu/bin/criu", "restore", f"--images-dir={work}", "--no-default-config", *CRIU_OPTIONS]
+    criu = [] if "criu" in programs.mounts else list(programs.loader)  # a private prefix has its own
+    criu += [f"{here}/criu/bin/criu", "restore", f"--images-dir={work}", "--no-default-config", *CRIU_OPTIONS]
     criu += [f"--inherit-fd=fd[{fds.get(stream, stream)}]:pipe:[{inode}]" for stream, inode in saved.pipes.items()]
     criu += ["--tcp-close"] * drop_connections + ["--shell-job"] * process["terminal"]
     env = {
@@ -85,6 +107,9 @@ def restore_config(
         "RESTORE_PRELOAD": f"{here}/{PRELOAD}",
         "RESTORE_SOCKET": f"{events}/{RESTORE_SOCKET}",
     } | ({"RESTORE_FOREGROUND": str(saved.foreground)} if process["terminal"] else {})
+    if programs.loader:  # these programs have a capability, so they get no plug-in, program or locale of the image
+        criu.append(f"--libdir={here}/modules")
+        env |= {inside.LOADER: " ".join((*programs.loader, here)), "PATH": f"{here}/modules", "LC_ALL": "C"}
     mounts = [
         sandbox.mount("tmpfs", here, "nosuid", "nodev", "mode=755", "size=1m"),
         sandbox.mount("tmpfs", work, "nosuid", "nodev", "noexec", "mode=700", "size=256m", f"uid={process['user']['uid']}"),
@@ -96,7 +121,7 @@ def restore_config(
         **config,
         "process": {
             **process,
-            "args": [*first, *criu],
+            "args": [*programs.loader, *first, *criu],
             "env": [f"{name}={value}" for name, value in env.items()],
             "capabilities": {kind: [CAPABILITY] for kind in process["capabilities"]},
         },
@@ -121,7 +146,17 @@ def _offsets_ns(folder: Path) -> dict[str, int]:
     return {name: saved[name] - time.clock_gettime_ns(clock) + own[name] for name, clock in CLOCKS.items()}
 
 
-def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool) -> None:
+def has_preload(bundle: Path) -> bool:
+    """Tell whether a sandbox has /etc/ld.so.preload. The loader has no option to ignore that file. Raises OSError."""
+    mounts = json.loads((bundle / "config.json").read_bytes())["mounts"]
+    for source in (mount["source"] for mount in mounts if mount["destination"] == "/etc"):
+        with contextlib.suppress(FileNotFoundError):
+            os.lstat(f"{source}/ld.so.preload")
+            return True
+    return False
+
+
+def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool, in_image: bool = False) -> None:
     """Add the configuration for the images in `folder` to a job's bundle, and let the job's user read them. Raises BadImage, ToolMissing, OSError."""
     try:
         with (folder / SAVED_NAME).open("rb") as file:
@@ -134,7 +169,10 @@ def write_restore_config(bundle: Path, folder: Path, *, drop_connections: bool) 
         os.chmod(path, 0o444)  # the job's folder around them is closed to all but root
     folder.chmod(0o755)
     config = json.loads((bundle / "config.json").read_bytes())
+    if in_image and has_preload(bundle):
+        raise BadImage(f"the job {PRELOADS}, and cannot be restored")
+    programs = with_libraries(find_programs()) if in_image else find_programs()
     config = restore_config(
-        config, folder, find_programs(), saved=saved, offsets_ns=_offsets_ns(folder), drop_connections=drop_connections
+        config, folder, programs, saved=saved, offsets_ns=_offsets_ns(folder), drop_connections=drop_connections
     )
     (bundle / RESTORE_CONFIG).write_bytes(msgspec.json.encode(config))

@@ -17,6 +17,8 @@ from xtreemos.foundation.criu import images, originals
 from xtreemos.foundation.criu.wire import BadImage
 
 STDERR_FD = 9
+LOADER = "RESTORE_LOADER"
+"""In an image, this variable has the command of the node's loader, and then the directory of the node's tar and gzip."""
 UNSIGNED = (1 << 64) - 1
 
 
@@ -76,16 +78,18 @@ def changed_images(folder: str, names: list[str], work: str) -> dict[str, bytes]
 
 def unpack(archive: str, place: str) -> None:
     """Unpack the content of a file system in memory. Mount points exist already, and stay root's."""
+    node = os.environ.get(LOADER)
     arguments = [
-        "tar",
+        *(f"{node}/tar".split() if node else ["tar"]),
         "--extract",
-        "--gzip",
+        f"--use-compress-program={node}/gzip" if node else "--gzip",
+        "--numeric-owner",  # a look-up of names would load the NSS modules of a software image
         "--preserve-permissions",
         "--skip-old-files",
         f"--file={archive}",
         f"--directory={place}",
     ]
-    if os.waitpid(os.posix_spawnp("tar", arguments, {"PATH": os.environ["PATH"]}), 0)[1]:
+    if os.waitpid(os.posix_spawnp(arguments[0], arguments, {"PATH": os.environ["PATH"]}), 0)[1]:
         raise BadImage(f"the job's files in {place} cannot be unpacked")
 
 

@@ -14,7 +14,7 @@ import contextlib
 import fcntl
 import os
 import socket
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -105,6 +105,20 @@ class Runtime:
         with os.scandir(self.state_dir) as entries:
             for entry in list(entries):
                 self.bury(entry.name)
+
+
+@contextlib.contextmanager
+def pinned(cores: Sequence[int]) -> Iterator[None]:
+    """Let the processes that are started meanwhile inherit this affinity. Cores that jobd has lost since xosd chose them are left out."""
+    own = os.sched_getaffinity(0)
+    if not (usable := own.intersection(cores)):
+        yield
+        return
+    os.sched_setaffinity(0, usable)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, own)
 
 
 def criu_complaint(log: Iterable[str]) -> str:

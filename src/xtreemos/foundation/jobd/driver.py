@@ -1,8 +1,9 @@
-"""jobd's socket and methods: `hello, spare, start, tasks, close, carry, attach, signal, hold, restore, go, list, watch, forget` (see README.md)."""
+"""jobd's socket and methods: `hello, spare, start, tasks, close, carry, attach, signal, suspend, hold, restore, go, list, watch, forget` (see README.md)."""
 
 from __future__ import annotations
 
 import os
+import signal
 import socket
 import sys
 import time
@@ -104,6 +105,7 @@ class Jobd:
             "carry": self._carry,
             "attach": self._attach,
             "signal": self._signal,
+            "suspend": self._suspend,
             "hold": self._hold,
             "restore": self._start,  # a name of its own: a jobd that does not know `restore` among the parameters would run the program anew
             "go": self._go,
@@ -151,7 +153,7 @@ class Jobd:
         return job
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
-        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True}
+        answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True, "suspends": True}
         connection.send(Kind.RESULT, frame.channel, answer)
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
@@ -245,6 +247,7 @@ class Jobd:
         """End the container of an array, and with it what still runs in it."""
         runner = self._find(params)
         if isinstance(runner, Job) and runner.tasks is not None:
+            runner.notice_signal(signal.SIGKILL)  # a frozen init would not see that its socket is closed
             runner.tasks.close()
         connection.send(Kind.RESULT, frame.channel, {})
 
@@ -284,8 +287,18 @@ class Jobd:
         number = params.get("signal")
         if not isinstance(number, int) or not 0 < number < 65:
             raise BadRequest("signal must be 1 to 64")
+        if isinstance(job, Task) and not job.ended and isinstance(runner := self._jobs.get(job.container), Job):
+            runner.notice_signal(number)
         job.signal(number, Reach.asked(params))
         connection.send(Kind.RESULT, frame.channel, {})
+
+    def _suspend(self, connection: Connection, frame: Frame, params: Any) -> None:
+        job = self._find(params)
+        if isinstance(job, Task) or not isinstance(params.get("on"), bool):
+            raise BadRequest("suspend: `on` must be true or false, and a task is suspended only with its container")
+        if isinstance(job, Job):
+            job.suspend(on=params["on"])
+        connection.send(Kind.RESULT, frame.channel, job.describe())
 
     def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:
         job = self._find(params)
@@ -305,7 +318,11 @@ class Jobd:
     def _list(self, connection: Connection, frame: Frame, _params: Any) -> None:
         connection.send(Kind.RESULT, frame.channel, [job.describe() for job in self._jobs.values()])
 
-    def _watch(self, connection: Connection, frame: Frame, _params: Any) -> None:
+    def _watch(self, connection: Connection, frame: Frame, params: Any) -> None:
+        if not (isinstance(params, dict) and params.get("suspends")):  # after a downgrade, xosd would never thaw a job
+            for job in self._jobs.values():
+                if isinstance(job, Job):
+                    job.suspend(on=False)
         watch = Watch(self, connection, frame.channel)
         connection.channels[frame.channel] = watch
         self.watches.add(watch)

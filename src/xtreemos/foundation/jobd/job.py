@@ -29,6 +29,7 @@ from xtreemos.foundation.jobd.container import (
     Runtime,
     complaint,
     job_folder,
+    pinned,
     plumbing,
     plumbing_of_spare,
     read_pid,
@@ -48,10 +49,14 @@ from xtreemos.foundation.jobd.machine import (
     OutputLost,
     Persist,
     Restored,
+    Resumed,
+    SetFreezer,
+    Signalled,
     SignalProgram,
     SignalTree,
     Started,
     StartRefused,
+    Suspended,
     TellLeft,
     Thawed,
 )
@@ -164,13 +169,14 @@ class Job:
             if self.request.stdio is Stdio.PTY:
                 console = Console(self._runtime.state_dir.parent / f"console-{os.getpid()}-{id(self):x}")
             if self.request.stdio is Stdio.TASKS:
-                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids)
+                self.tasks = Tasks(self._loop, self.folder, self.request.job, self._pids, lambda: self._cgroups.oom_kills(self.group))
                 inner = [self.tasks.inner]
             inner, outer = plumbing(self.request, inner)
             argv = self._runtime.argv(self.request, join=self._group.join_folders, console=console.path if console else None)
             if self.request.restore:
                 self._prepare_restore(self.request.restore, inner, outer)
-            child = self._runtime.spawn(argv, inner, is_new=True)
+            with pinned(self.request.limits.cores):
+                child = self._runtime.spawn(argv, inner, is_new=True)
         except (OSError, XosError, msgspec.MsgspecError) as cause:
             error = cause if isinstance(cause, XosError) else StartFailed(f"job {self.request.job}: {cause}")
             self._abort(outer, console)
@@ -331,7 +337,7 @@ class Job:
         """Let the job run here: one that was being saved, or one that is held."""
         if self.ended:
             return
-        self._cgroups.thaw(self.group)
+        self._set_freezer()
         if self._carried:
             self._carried.go_on()
         self._apply(Started() if self.machine.state is State.HELD else Thawed())
@@ -343,6 +349,24 @@ class Job:
             self._carried.cut_off()
         self._let_go_of_streams()
         self._cgroups.kill(self.group)
+
+    # --- suspension --------------------------------------------------------------------------------------------------------
+
+    def suspend(self, *, on: bool) -> None:
+        """Freeze the job, with its tasks, until further notice; or thaw it."""
+        self._apply(Suspended() if on else Resumed())
+        for task in self.tasks.running() if self.tasks else ():
+            task.suspend(on=self.machine.suspension.since_at is not None)
+
+    def notice_signal(self, number: int) -> None:
+        """Let a suspended job act on a signal that it or one of its tasks gets."""
+        self._apply(Signalled(number))
+
+    def _set_freezer(self) -> None:
+        if self.machine.stands_still:
+            self._cgroups.freeze(self.group)
+        else:
+            self._cgroups.thaw(self.group)
 
     # --- life --------------------------------------------------------------------------------------------------------------
 
@@ -371,6 +395,8 @@ class Job:
                 case TellLeft(left):
                     if self._attachment:
                         self._attachment.event(type="left", count=left.count, names=left.names, ended=left.ended)
+                case SetFreezer():
+                    self._set_freezer()
                 case CallOff():
                     self._call_off()
                 case Arm(after_s, later):
@@ -426,6 +452,7 @@ class Job:
             self._cgroups.kill(self.group)  # init, too: it stands still
         elif self._restorer and self.machine.state is State.STARTING and number == signals.SIGKILL:
             self._restorer.fail("it was killed during its restore")
+        self.notice_signal(number)
         self._apply(Ordered(number, reach))
 
     def _signal_program(self, number: int, *, group: bool) -> None:
@@ -582,6 +609,7 @@ class Job:
             "attached": self._attachment is not None,
             "exit": self.machine.exit.to_wire() if self.machine.exit else None,
             "left": self.machine.left,
+            "suspension": msgspec.to_builtins(self.machine.suspension),
             "meta": self.request.meta,
         }
 

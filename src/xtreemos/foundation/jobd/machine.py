@@ -12,6 +12,9 @@ whoever wanted the program to end wants that to end, too.
 
 While a job is being saved (`Frozen` until `Thawed`) a signal would reach only the processes here, not their image. So it calls the saving off, and
 is carried out afterwards.
+
+A job that is `Suspended` stays frozen until it is `Resumed`, also after it was saved, and its wall time stands still. A frozen process cannot
+act on a signal, and a frozen init cannot report an end. So a signal that asks the job to end thaws it for a moment (`Signalled`).
 """
 
 from __future__ import annotations
@@ -34,6 +37,7 @@ from xtreemos.foundation.jobd.model import (
     SaidStopped,
     SaidUnwell,
     State,
+    Suspension,
 )
 from xtreemos.foundation.jobd.reach import Reach
 from xtreemos.foundation.jobd.reasons import (
@@ -47,6 +51,8 @@ from xtreemos.foundation.jobd.reasons import (
 )
 
 TERM_GRACE_S = 5.0
+REPRIEVES_MAX = 3
+"""How often a suspended job is thawed for a signal that it may ignore."""
 REST_GRACE_S = 0.2  # as init gives it
 SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM, SIGCONT, SIGSTOP = 1, 2, 3, 9, 15, 18, 19
 ENDING = frozenset({SIGINT, SIGQUIT, SIGTERM})
@@ -76,7 +82,9 @@ class ContainerEnded:
 
 @dataclass(frozen=True, slots=True)
 class WallTimeOver:
-    """The job used up its wall time."""
+    """The job used up its wall time, unless it was suspended again after the timer was armed."""
+
+    suspensions: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +131,34 @@ class Moved:
     to: dict[str, Any]
 
 
+@dataclass(frozen=True, slots=True)
+class Suspended:
+    """The machine's owner wants the job frozen."""
+
+
+@dataclass(frozen=True, slots=True)
+class Resumed:
+    """The machine is lent again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Signalled:
+    """A process in the container gets a signal: the job itself, or one of its tasks."""
+
+    signal: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReprieveOver:
+    """A suspended job has had its time to act on a signal."""
+
+
 Event = (
     Ordered
+    | Suspended
+    | Resumed
+    | Signalled
+    | ReprieveOver
     | Restored
     | Frozen
     | Thawed
@@ -187,7 +221,7 @@ class Arm:
     """Bring `event` after `after_s` seconds."""
 
     after_s: float
-    event: WallTimeOver | GraceOver
+    event: WallTimeOver | GraceOver | ReprieveOver
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +229,12 @@ class CallOff:
     """Give up saving the job, and say `Thawed` when it can run again."""
 
 
-Effect = Announce | Persist | SignalTree | SignalProgram | TellLeft | Arm | CallOff
+@dataclass(frozen=True, slots=True)
+class SetFreezer:
+    """Freeze or thaw the container, as `stands_still` says."""
+
+
+Effect = Announce | Persist | SignalTree | SignalProgram | TellLeft | Arm | CallOff | SetFreezer
 Effects = tuple[Effect, ...]
 
 
@@ -220,6 +259,16 @@ class JobMachine:
         self._put_off: list[Event] | None = None
         """While it is being saved: what waits for the end of that."""
         self._moved: dict[str, Any] | None = None
+        self.suspension = Suspension()
+        self._suspensions = 0
+        self._reprieves_left = 0
+        self._reprieves_running = 0
+        self._is_killed = False
+
+    @property
+    def stands_still(self) -> bool:
+        """Whether the container is to be frozen, apart from any saving."""
+        return self.suspension.since_at is not None and not (self._reprieves_running or self._is_killed)
 
     @property
     def has_moved(self) -> bool:
@@ -233,8 +282,11 @@ class JobMachine:
 
     def past(self, now_s: float, user_s: float, system_s: float) -> Past:
         """Return all that it has behind it, if it has used so much of the processors here."""
-        before = self._past
-        return Past(now_s - self.started_at, before.user_s + user_s, before.system_s + system_s, self.stop_signal, self._said, self.left)
+        used = self._past.user_s + user_s, self._past.system_s + system_s
+        return Past(self._ran_s(now_s), *used, self.stop_signal, self._said, self.left, self.suspension.total_s(now_s))
+
+    def _ran_s(self, now_s: float) -> float:
+        return now_s - self.started_at - self.suspension.here_s(now_s)
 
     @property
     def program_is_over(self) -> bool:
@@ -243,7 +295,9 @@ class JobMachine:
 
     def on(self, event: Event, now_s: float) -> Effects:
         """Take what happened; return what to do. Events that mean nothing in this state change nothing."""
-        if self._put_off is not None and isinstance(event, Ordered | WallTimeOver | GraceOver):
+        if isinstance(event, WallTimeOver) and event.suspensions != self._suspensions:
+            return ()
+        if self._put_off is not None and isinstance(event, Signalled | Ordered | WallTimeOver | GraceOver):
             self._put_off.append(event)
             return (CallOff(),)
         handler = self._TABLE.get((self.state, type(event)))
@@ -259,6 +313,7 @@ class JobMachine:
         self.state = State.HELD
         past = msgspec.structs.replace(event.past, ran_s=max(0.0, event.past.ran_s))  # another node has written it
         self._past, self.stop_signal, self._said, self.left = past, event.past.stop_signal, event.past.ended, event.past.left
+        self.suspension = Suspension(earlier_s=max(0.0, past.suspended_s))
         return ()
 
     def _on_frozen(self, _event: Frozen, _now_s: float) -> Effects:
@@ -268,6 +323,38 @@ class JobMachine:
     def _on_thawed(self, _event: Thawed, now_s: float) -> Effects:
         waiting, self._put_off = self._put_off or [], None
         return tuple(effect for event in waiting for effect in self.on(event, now_s))
+
+    def _on_suspended(self, _event: Suspended, now_s: float) -> Effects:
+        if self.suspension.since_at is not None or self._out_of_time:
+            return ()
+        self.suspension = msgspec.structs.replace(self.suspension, since_at=now_s)
+        self._suspensions += 1
+        self._reprieves_left = REPRIEVES_MAX
+        return (*self._set_freezer(), Announce())
+
+    def _on_resumed(self, _event: Resumed, now_s: float) -> Effects:
+        if self.suspension.since_at is None:
+            return ()
+        self.suspension = msgspec.structs.replace(self.suspension, since_at=None, ended_s=self.suspension.here_s(now_s))
+        left_s = None if self._wall_s is None else max(0.0, self._wall_s - self._ran_s(now_s))
+        arm = () if left_s is None else (Arm(left_s, WallTimeOver(self._suspensions)),)
+        return (*self._set_freezer(), *arm, Announce())
+
+    def _on_signalled(self, event: Signalled, _now_s: float) -> Effects:
+        may_ignore = event.signal != SIGKILL
+        if self.suspension.since_at is None or (may_ignore and not (event.signal in {SIGHUP, *ENDING} and self._reprieves_left)):
+            return ()
+        self._reprieves_left -= may_ignore
+        self._reprieves_running += 1
+        return (*self._set_freezer(), Arm(TERM_GRACE_S, ReprieveOver()))
+
+    def _on_reprieve_over(self, _event: ReprieveOver, _now_s: float) -> Effects:
+        self._reprieves_running -= 1
+        return self._set_freezer()
+
+    def _set_freezer(self) -> Effects:
+        """While the job is being saved, CRIU has the freezer; the driver sets it afterwards."""
+        return (SetFreezer(),) if self._put_off is None else ()
 
     def _on_moved(self, event: Moved, _now_s: float) -> Effects:
         self._moved = event.to
@@ -315,6 +402,7 @@ class JobMachine:
 
     def _on_ordered(self, event: Ordered, now_s: float) -> Effects:
         number = event.signal
+        self._is_killed |= number == SIGKILL
         if self.program_is_over:
             return self._on_ordered_to_the_rest(number, now_s)
         self._is_to_end |= number in ENDING
@@ -341,7 +429,8 @@ class JobMachine:
         return (SignalTree(SIGTERM), SignalTree(SIGCONT), Arm(TERM_GRACE_S, GraceOver()))
 
     def _on_grace(self, _event: GraceOver, _now_s: float) -> Effects:
-        return (SignalTree(SIGKILL),)
+        was_still, self._is_killed = self.stands_still, True
+        return (SignalTree(SIGKILL), *(self._set_freezer() if was_still else ()))
 
     def _on_ended(self, event: ContainerEnded, now_s: float) -> Effects:
         said = self._said or _from_status(event.status)
@@ -390,6 +479,14 @@ class JobMachine:
         (State.STOPPED, Frozen): _on_frozen,
         (State.RUNNING, Thawed): _on_thawed,
         (State.STOPPED, Thawed): _on_thawed,
+        (State.RUNNING, Suspended): _on_suspended,
+        (State.STOPPED, Suspended): _on_suspended,
+        (State.RUNNING, Resumed): _on_resumed,
+        (State.STOPPED, Resumed): _on_resumed,
+        (State.RUNNING, Signalled): _on_signalled,
+        (State.STOPPED, Signalled): _on_signalled,
+        (State.RUNNING, ReprieveOver): _on_reprieve_over,
+        (State.STOPPED, ReprieveOver): _on_reprieve_over,
         (State.RUNNING, Moved): _on_moved,
         (State.STOPPED, Moved): _on_moved,
         (State.RUNNING, SaidStopped): _on_stopped,

@@ -18,6 +18,7 @@ JOB_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}")
 STDIN, STDOUT, STDERR = 0, 1, 2
 # What jobd and a bundle must agree on (sandbox.write_bundle makes these):
 FIFO_NAME = "events"  # in the folder `fifo` of the job's folder
+CORES_MAX = 1 << 16
 FDS_FROM = 3  # stdio=fds: the caller's descriptors come as 3, 4, 5; crun would change the owner of what it gets as 0, 1, 2
 PARK_NAME = "park"  # beside it: the socket at which the init of a spare sandbox waits
 SPARES = "spares"  # in RUN: their folders
@@ -233,7 +234,7 @@ class StartRequest:
             spool_dir=spool_dir,
             spool_bytes_max=max(0, _take(params, "spool_bytes_max", int, 64 * 1024 * 1024)),
             wall_s=wall_s,
-            limits=_limits(params.get("cgroup")),
+            limits=_limits(params.get("cgroup"), _cores(params.get("cores"))),
             account=_account(params.get("cgroup_path"), job),
             meta=params.get("meta"),
             restore=checked(params["restore"], Restore) if params.get("restore") is not None else None,
@@ -305,16 +306,24 @@ def _account(path: Any, job: str) -> Account | None:
     return parts.account
 
 
-def _limits(value: Any) -> Limits:
+def _cores(value: Any) -> tuple[int, ...]:
     if value is None:
-        return Limits()
+        return ()
+    if not isinstance(value, list | tuple) or not all(isinstance(core, int) and 0 <= core < CORES_MAX for core in value):
+        raise BadRequest(f"start: cores must be a list of numbers below {CORES_MAX}")
+    return tuple(value)
+
+
+def _limits(value: Any, cores: tuple[int, ...]) -> Limits:
+    if value is None:
+        return Limits(cores=cores)
     if not isinstance(value, dict) or set(value) - {"cpus", "memory_bytes", "pids_max"}:
         raise BadRequest("start: cgroup has only cpus, memory_bytes and pids_max")
     for name, number in value.items():
         if number is not None and (not isinstance(number, int | float) or not number > 0):
             raise BadRequest(f"start: {name} must be more than 0")
     whole = {name: None if value.get(name) is None else int(value[name]) for name in ("memory_bytes", "pids_max")}
-    return Limits(cpus=value.get("cpus"), **whole)
+    return Limits(cpus=value.get("cpus"), cores=cores, **whole)
 
 
 def check_name(params: Any) -> str:
@@ -407,6 +416,26 @@ class Past(msgspec.Struct, frozen=True):
     stop_signal: Annotated[int, msgspec.Meta(gt=0, lt=65)] | None = None
     ended: SaidEnded | None = None
     left: tuple[str, ...] = ()
+    suspended_s: _Seconds = 0.0
+
+
+class Suspension(msgspec.Struct, frozen=True):
+    """For how long the owners of machines have kept a job frozen."""
+
+    since_at: float | None = None
+    """When the present suspension began; None if there is none."""
+    ended_s: float = 0.0
+    """The sum of this attempt's suspensions that are over."""
+    earlier_s: float = 0.0
+    """The same for the attempts from which it was restored."""
+
+    def here_s(self, now_at: float) -> float:
+        """Return the time for which this attempt has been suspended."""
+        return self.ended_s + (0.0 if self.since_at is None else max(0.0, now_at - self.since_at))
+
+    def total_s(self, now_at: float) -> float:
+        """Return the time for which the job has been suspended, on any node."""
+        return self.earlier_s + self.here_s(now_at)
 
 
 class Saved(msgspec.Struct, frozen=True):

@@ -18,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from xtreemos.errors import XosError
 from xtreemos.foundation.jobd.loop import READ, Loop
 from xtreemos.foundation.jobd.machine import (
@@ -30,12 +32,15 @@ from xtreemos.foundation.jobd.machine import (
     Ordered,
     OutputLost,
     Persist,
+    Resumed,
     SignalProgram,
     SignalTree,
     Started,
+    Suspended,
 )
 from xtreemos.foundation.jobd.model import (
     BadRequest,
+    SaidEnded,
     SaidStarted,
     StartFailed,
     State,
@@ -125,11 +130,12 @@ def read_journal(path: Path) -> Iterator[Noted]:
 class Tasks:
     """The tasks of one container, and the socket to its init. `add` and `signal` send orders; init's words go to the tasks."""
 
-    def __init__(self, loop: Loop, folder: Path, name: str, pids: Callable[[], list[int]]) -> None:
-        """Make the socket; its end `inner` is for the container's init, and the caller's to close. `pids`: all processes of the container. Raises OSError."""
+    def __init__(self, loop: Loop, folder: Path, name: str, pids: Callable[[], list[int]], oom_kills: Callable[[], int]) -> None:
+        """Make the socket; its end `inner` is for the container's init, and the caller's to close. `pids`: all processes of the container; `oom_kills`: how many of them the kernel has killed for memory. Raises OSError."""
         self.name = name
         self.loop = loop
         self.pids = pids
+        self.oom_kills = oom_kills
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)  # the kernel tells who speaks, with its process id as it is here
         self.inner = theirs.detach()
@@ -156,6 +162,10 @@ class Tasks:
         self._count += 1
         self._running[self._count] = task
         return self._count
+
+    def running(self) -> list[Task]:
+        """Return the tasks that have not ended."""
+        return list(self._running.values())
 
     def drop(self, number: int) -> None:
         """A task is over, or was never started."""
@@ -230,6 +240,9 @@ class Task:
         """The process that init has forked for it: those below it are the task's. 0: it has not spoken yet."""
         self._number = 0
         self._settled = False
+        self._oom_kills_before = 0
+        self._is_killed = False
+        self._was_ordered_killed = False
         self._readers: list[Reader] = []
         self._when_started: Callable[[XosError | None], None] | None = None
 
@@ -240,6 +253,7 @@ class Task:
             self._tasks.journal.note(job=self.request.job, meta=self.request.meta, at=time.time())
             for name in OUTPUTS:
                 inner.append(self._open_output(name))  # noqa: PERF401  # what was opened before a failure must be closed
+            self._oom_kills_before = self._tasks.oom_kills()
             self._number = self._tasks.number(self)
             self._tasks.send(self._order(), tuple(inner))  # last: an error above means that it certainly does not run
         except (OSError, XosError) as cause:
@@ -278,6 +292,8 @@ class Task:
         if done:
             self._apply(Started())
             done(None)
+        if isinstance(said, SaidEnded):
+            self._is_killed = said.signal == SIGKILL or said.code == 128 + SIGKILL
         if not isinstance(said, SaidStarted):
             self._apply(said)
 
@@ -292,7 +308,9 @@ class Task:
             reader.force_end()  # whoever hears of the end finds the files whole
             if reader.stream.failure:
                 self._apply(OutputLost(reader.stream.failure))
-        self._apply(ContainerEnded(SIGKILL, 0))
+        # The kernel counts for the whole container, which has no memory limit of its own. So only a killed task is taken for a victim.
+        kills = self._tasks.oom_kills() - self._oom_kills_before if self._is_killed and not self._was_ordered_killed else 0
+        self._apply(ContainerEnded(SIGKILL, kills, is_node_full=True))
 
     def _apply(self, event: Event) -> None:
         self._carry_out(self.machine.on(event, time.time()))
@@ -318,7 +336,17 @@ class Task:
 
     def signal(self, number: int, reach: Reach) -> None:
         """Send a signal to as much of the task as `reach` says; to all that is left of one whose program has ended."""
+        self._was_ordered_killed |= number == SIGKILL
         self._apply(Ordered(number, reach))
+
+    @property
+    def container(self) -> str:
+        """The name of the job in whose container it runs."""
+        return self._tasks.name
+
+    def suspend(self, *, on: bool) -> None:
+        """Stop or continue its wall time, because its container is frozen or thawed."""
+        self._apply(Suspended() if on else Resumed())
 
     def _signal_program(self, number: int, *, group: bool) -> None:
         def is_over() -> bool:
@@ -349,6 +377,7 @@ class Task:
             "attached": False,
             "exit": settled.to_wire() if settled else None,
             "left": self.machine.left,
+            "suspension": msgspec.to_builtins(self.machine.suspension),
             "meta": self.request.meta,
         }
 

@@ -20,13 +20,16 @@ from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.node import start
 from xtreemos.node.address import moving
 from xtreemos.node.component import Component
+from xtreemos.node.config import usable_settings
 from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, growing, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.vo import authority, backups, joining
+from xtreemos.node.vo.other_vos import OtherVos
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
+from xtreemos.node.vo.web import Web
 from xtreemos.vo.founding import load_grid
 
 log = logging.getLogger(__name__)
@@ -36,8 +39,16 @@ CDA_METHODS = (
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
     "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
     "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
+    "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp",
+    "add_robot", "add_robot_token", "revoke_robot_token", "robots", "trust_vo", "login_by_vo", "vouch", "confirm_member",
     "services", "claim_service", "release_service",
+    "member_sessions", "end_dates", "set_end_date", "reminders",
+    "add_form", "forms", "remove_form", "set_manager", "read_form", "apply", "applications", "approve", "reject",
+    "create_temporary_vo", "temporary_vos", "temporary_vo", "renew_temporary_vo", "end_temporary_vo", "isolation", "set_isolation",
+    "close", "reopen", "erase",
+    "images", "offer_image", "set_default_image",
     "attest_node", "standing_on", "set_standing_on",
+    "standing_on_of", "rule_versions", "rule_version", "set_budget",
     "storage", "set_storage", "shares", "set_share",
 )  # fmt: skip
 
@@ -99,6 +110,14 @@ class CoreService(Component):
                 await asyncio.sleep(1.0)
         node.spawn(backups.back_up_for_ever(runtime.fabric, node.paths.backups(runtime.vo)), f"backups {runtime.vo}")
         runtime.manage(node.spawn)
+        node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
+
+    async def _serve_providers(self, runtime: VoRuntime) -> None:
+        cda = await runtime.wait_cda()
+        web = Web(lambda: usable_settings(self._node.paths).private_providers)
+        cda.desk.fetch_by(web.fetch)
+        cda.desk.ask_vos_by(OtherVos(web, self._node.vos).ask)
+        await cda.providers.checks.run(lambda: not runtime.is_out and not runtime.clock_off_s)  # a wrong clock must end no jobs
 
     async def _call_cda(self, name: str, call: ServerCall) -> Any:
         runtime = self._node.vos.get(call.caller.vo)

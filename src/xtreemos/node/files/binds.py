@@ -126,6 +126,6 @@ def unbind_all(vo: str) -> None:
                 unbind(HOMES / unix_name(user, vo))
     for place in HOMES.glob(f"*.{vo}"):
         found = place.lstat()
-        if found.st_uid == 0 and stat.S_IMODE(found.st_mode) == PLACE_MODE:
+        if found.st_uid == 0 and stat.S_IMODE(found.st_mode) & ~stat.S_ISGID == PLACE_MODE:  # /home may pass that bit on
             with contextlib.suppress(OSError):  # not empty: somebody's own
                 place.rmdir()

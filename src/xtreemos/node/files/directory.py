@@ -28,7 +28,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
-KINDS = ("user", "revoked", "accepted", "rules", "storage", "mrc", "osd", "volume")
+KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 QUIET_S = 30

@@ -381,6 +381,14 @@ def end_all(paths: NodePaths, say: Callable[[str], None]) -> None:
             _forget(paths, record)
 
 
+def abandon_all(paths: NodePaths, vo: str) -> None:
+    """Take away the mounts of a VO that has no servers to write to any more."""
+    for record in records(paths):
+        if record.vo == vo:
+            _detach(record)
+            _terminate(record)
+
+
 def _terminate(record: Record) -> None:
     if record.is_alive():
         with contextlib.suppress(ProcessLookupError):

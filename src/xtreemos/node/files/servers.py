@@ -85,7 +85,9 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
     if config.files != "grid":
         return rows
     host = listens_at(config)
-    for place, vo in enumerate(config.vos):
+    places = config.vo_places()
+    has_mrc = any(carries(paths, config, vo) or keeps_copies(paths, config, vo) for vo in places)  # all VOs share the state disk
+    for vo, place in places.items():
         ports = vo_ports(place)
         folder, run = paths.private / "fs" / vo, paths.run / "fs" / vo
         common = ["--vo", vo, "--node", config.name, "--directory", str(paths.admin_socket)]
@@ -99,13 +101,14 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
             words = ["--socket", str(run / "mrc.sock"), "--listen", f"{host}:{ports.mrc}"]
             rows.append(row("mrc", "mrc", "--folder", str(folder / "mrc"), *words, *_reached(config, host, ports.mrc)))
         if keeps_copies(paths, config, vo):
-            own = standby_ports(place, len(config.vos))
+            own = standby_ports(place, max(places.values()) + 1)
             words = ["--folder", str(folder / "standby"), "--sockets", str(run), "--host", host, "--address", config.address]
             words += ["--ports", f"{own[0]}-{own[-1]}" if own else ""]
             rows.append({**row("standby", "mrc.group", *words), "renews": True})
         if config.storage_for(vo):
             words = ["--socket", str(run / "osd.sock"), "--listen", f"{host}:{ports.osd}", *_reached(config, host, ports.osd)]
             words += ["--limit-bytes", str(max(0, config.storage_for(vo))), "--site", config.site, "--owner", owner_word(paths)]
+            words += ["--mrc-disk", str(paths.private)] if has_mrc else []
             disks = [
                 word for disk in (folder / "osd", *(Path(disk) / vo for disk in config.disks)) for word in ("--disk", str(disk))
             ]

@@ -54,9 +54,9 @@ class SharedVolumes(JobHook):
     def agreed(self, vo: str) -> Iterator[tuple[str, str, Share]]:
         """Yield (owning VO, volume, its VO's half) of what both halves agree about, as far as this node serves both VOs."""
         runtime = self._vos.get(vo)
-        for key, value in list(runtime.public.items()) if runtime is not None else ():
+        for key, value in list(runtime.public.items()) if runtime is not None and not runtime.is_isolated else ():
             owner = self._vos.get(key.partition(".")[2]) if key.startswith("accepted.") else None
-            if owner is None:
+            if owner is None or owner.is_isolated:
                 continue
             try:
                 for volume in Accepted.from_bytes(value).volumes:

@@ -23,7 +23,7 @@ WITHDRAW_S: Final = 3.0  # the VO may be out of reach: then its metadata servers
 
 @dataclass(frozen=True, slots=True)
 class Gives:
-    """What the owner decides about files of guests on this machine; None leaves it as it is (NodeConfig has the meanings)."""
+    """What the owner decides about the files, cores and memory of guests on this machine; None leaves it as it is (NodeConfig has the meanings)."""
 
     files: Literal["grid", "local"] | None = None
     storage_bytes: int | None = None
@@ -34,12 +34,21 @@ class Gives:
     tmp_bytes: int | None = None
     storage_vo: str = ""
     """`storage_bytes` is for this VO alone; -1 then means: as for the others."""
+    overbook: float | None = None
+    image_cache_bytes: int | None = None
+    memory_bytes: int | None = None
 
 
 def with_gives(paths: NodePaths, config: NodeConfig, gives: Gives) -> NodeConfig:
     """Return the node's settings after the owner's decision."""
     if gives.files is not None:
         config = msgspec.structs.replace(config, files=gives.files)
+    if gives.overbook is not None:
+        config = msgspec.structs.replace(config, overbook=gives.overbook)
+    if gives.memory_bytes is not None:
+        config = msgspec.structs.replace(config, memory_bytes=gives.memory_bytes)
+    if gives.image_cache_bytes is not None:
+        config = msgspec.structs.replace(config, image_cache_bytes=gives.image_cache_bytes)
     if gives.tmp_bytes is not None:
         config = msgspec.structs.replace(config, tmp_bytes=gives.tmp_bytes)
     dropped = set(map(str, gives.dropped))

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -42,12 +43,14 @@ def may_share(spec: JobSpec) -> bool:
     """Tell whether a task of an array may run in the array's sandbox."""
     if RESTARTS_VARIABLE in spec.env:  # the sandbox's variables are those of all its tasks
         return False
+    if spec.gpu_count:
+        return False
     return spec.cpus is None and spec.memory_bytes is None and spec.keep_s is None and not spec.service and not (spec.course and spec.course.always)
 
 
 def _rights(job: JobSpec | Running, sid: str) -> tuple[object, ...]:
     """Return what a task must have in common with a sandbox. The array's id says nothing: its submitter chooses it."""
-    return job.vo, job.user, sid, job.volumes, job.ancestors
+    return job.vo, job.user, sid, job.volumes, job.ancestors, job.within
 
 
 class Arrays:
@@ -100,12 +103,12 @@ class Arrays:
         raise NoSandbox(f"the sandbox of array {array} does not stay", "see the node's log")
 
     def _task_params(self, spec: JobSpec, running: Running) -> dict[str, Any]:
-        spool = self._jobs.paths.jobs / running.key / "spool"
-        spool.mkdir(parents=True, exist_ok=True, mode=0o700)
+        spool = f"{self._jobs.paths.jobs}/{running.key}/spool"
+        os.makedirs(spool, mode=0o700, exist_ok=True)
         return {
             "job": running.key,
             "env": {"XOS_JOB": spec.job, "XOS_INDEX": spec.env.get("XOS_INDEX", "0")},
-            "spool_dir": str(spool),
+            "spool_dir": spool,
             "spool_bytes_max": SPOOL_BYTES_MAX,
             "wall_s": spec.wall_s,
             "meta": meta_of(running),

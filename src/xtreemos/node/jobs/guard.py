@@ -39,8 +39,11 @@ class Guard(JobHook, Component):
     def admit(self, _spec: JobSpec) -> None:
         self.check()
 
-    async def before_start(self, _running: Running) -> None:
-        await self.wait_loaded()
+    async def before_start(self, running: Running) -> None:
+        """A task in a shared sandbox has the name servers with which that sandbox started, so only changes of the rules concern it."""
+        if not running.array or self._loading is not None or (self._rules is not None and self._rules.was_changed()):
+            await self.restore()
+        self.check()
 
     def check(self) -> None:
         """Raise RulesMissing if the last load failed."""

@@ -38,4 +38,6 @@ def _row(one: Attempt, node: str) -> JobStatus:
         memory_bytes=memory_bytes,
         reported=OF_NODE,
     )
+    if "part_of" in record:
+        status = status.having(part=record["part"], part_of=record["part_of"])
     return status.having(parent=one.started_by) if one.started_by else status

@@ -39,7 +39,9 @@ class Start:
         self.env: dict[str, str] = {}
         self.allows_spare = True
         self._customizers: list[Customizer] = []
+        self._adapters: list[Callable[[SandboxSpec], SandboxSpec]] = []
         self._background: list[asyncio.Future[object]] = []
+        self._checks: list[Callable[[], Awaitable[None]]] = []
 
     # -- for hooks -------------------------------------------------------------------------------------------------------
 
@@ -55,6 +57,10 @@ class Start:
         """Run `work` while the rest is prepared. The job starts after it, or fails with its error; a failed start cancels it."""
         self._background.append(asyncio.ensure_future(work))
 
+    def unless_restored(self, check: Callable[[], Awaitable[None]]) -> None:
+        """Call `check` just before the program starts from its beginning, when the job's files are there. Its error fails the start."""
+        self._checks.append(check)
+
     def forbid_spare(self) -> None:
         """Give the job a new sandbox, because no other job could use the same one."""
         self.allows_spare = False
@@ -63,6 +69,10 @@ class Start:
         """Give the job a new sandbox, and pass its description through `customizer` once the job has its network."""
         self.forbid_spare()
         self._customizers.append(customizer)
+
+    def adapt(self, adapter: Callable[[SandboxSpec], SandboxSpec]) -> None:
+        """Pass the sandbox's description through `adapter` before a spare sandbox is chosen for it."""
+        self._adapters.append(adapter)
 
     def restore_from(self, origin: Origin) -> None:
         """Restore the job from a checkpoint, if `origin` finds one."""
@@ -79,9 +89,18 @@ class Start:
         for work in self._background:
             await work
 
+    async def check_fresh(self) -> None:
+        for check in self._checks:
+            await check()
+
     def cancel_background(self) -> None:
         for work in self._background:
             work.cancel()
+
+    def adapted(self, sandbox: SandboxSpec) -> SandboxSpec:
+        for adapter in self._adapters:
+            sandbox = adapter(sandbox)
+        return sandbox
 
     async def customized(self, sandbox: SandboxSpec) -> SandboxSpec:
         for customizer in self._customizers:
@@ -94,6 +113,9 @@ class JobHook:
 
     def admit(self, spec: JobSpec) -> None:
         """Raise an XosError if this node must not take the job."""
+
+    def admit_start(self, spec: JobSpec) -> None:
+        """Do the same for a job that starts here, but not for a running one that migrates here."""
 
     def limit(self, spec: JobSpec) -> JobSpec:
         """Return the job with the limits that it gets now, or raise an XosError.
@@ -143,6 +165,10 @@ class HookChain(JobHook):
     def admit(self, spec: JobSpec) -> None:
         for hook in self._overriding["admit"]:
             hook.admit(spec)
+
+    def admit_start(self, spec: JobSpec) -> None:
+        for hook in self._overriding["admit_start"]:
+            hook.admit_start(spec)
 
     def limit(self, spec: JobSpec) -> JobSpec:
         for hook in self._overriding["limit"]:

@@ -24,7 +24,10 @@ import msgspec
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause, Ended, Said, short_name
 from xtreemos.aem.manager.signed import peek_spec
+from xtreemos.aem.scheduling.fit import memory_remark
+from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.holds import Use
+from xtreemos.aem.scheduling.model import WITHHELD
 from xtreemos.aem.status import OF_NODE, JobStatus, usage_of
 from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import rpc
@@ -34,10 +37,11 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats
 from xtreemos.foundation.grouppaths import Account, cgroup_path
 from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved
-from xtreemos.foundation.jobd.reasons import REASON_JOBD
+from xtreemos.foundation.jobd.reasons import REASON_JOBD, REASON_NOT_FOUND
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.proctree import Usage, usage_below
+from xtreemos.images.model import remark_on_missing_program
 from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
@@ -83,6 +87,8 @@ class LocalJobs:
         give_net: Callable[[str, str], None],
         adopt_net: Callable[[str], str | None],
         ranges: Ranges = DEFAULTS,
+        overbooking: Callable[[], float] = lambda: 1.0,
+        reserve_bytes: int = 0,
     ) -> None:
         self.paths = paths
         self.node = node
@@ -98,15 +104,16 @@ class LocalJobs:
         self._adopt_net = adopt_net
         self.ranges = ranges
         self.live: dict[str, Running] = {}
-        self.ledger = Ledger(node, slots, facts, self.live)
+        self.ledger = Ledger(node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes)
         self.life = ""
         self.hooks = HookChain()
         self.jobd_saves = False
         """Whether the jobd that runs knows checkpoints: it outlives upgrades."""
         self.jobd_restores = False
         """Whether it restores them without root."""
+        self.jobd_suspends = False
         self._jobd_has_spares = False
-        self._nests_groups = False
+        self.nests_groups = False
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
         self._jobd: rpc.Peer | None = None
         self._lines = Lines(paths.jobd_socket)
@@ -146,7 +153,7 @@ class LocalJobs:
             try:
                 peer = await self.jobd()
                 await self._recover(peer)
-                call = peer.open("watch")
+                call = peer.open("watch", {"suspends": True})
                 while True:
                     frame = await call.receive()
                     if isinstance(frame.body, dict):
@@ -163,8 +170,8 @@ class LocalJobs:
         rows = await peer.call("list", timeout_s=10)
         known = {split_key(row["job"]): row for row in rows}
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
-        self.jobd_restores = bool(hello.get("restores"))
-        self._nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
+        self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
+        self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         for key, row in known.items():
             known_here = self.live.get(row["job"])
             if known_here is None:
@@ -239,9 +246,15 @@ class LocalJobs:
         running.ends(record)
         cause = Cause.LOST if record.get("reason") == REASON_JOBD else Cause.EXITED
         if running.is_attempt and not running.detached:  # the end of a detached job is recorded by its hook
-            part = {"part": running.part.index} if running.part else {}
+            part = {"part": running.part.index, "part_of": running.part.of} if running.part else {}
+            if part and running.ancestors:
+                part["started_by"] = running.ancestors[-1].job
             end = Ended(running.job, running.attempt, cause, record.get("reason") or "", record | part)
             await self.commit.do_lightly(self.store.ended, [end], time.time())
+        elif running.is_attempt and record.get("reason") == REASON_NOT_FOUND:
+            with contextlib.suppress(NoSuchJob):  # its end is recorded already
+                if image := self.spec_of(running).image:
+                    self._record(running, [remark_on_missing_program(image.name, self.node)])
         await self.hooks.ended(running, cause)
         self._release(running)
         await self._tell()
@@ -296,16 +309,18 @@ class LocalJobs:
         """How many more it would take."""
         return max(0, self.slots - self.running_count)
 
-    def refusal(self, spec: JobSpec, *, is_arriving: bool = False) -> XosError | None:
+    def refusal(self, spec: JobSpec, *, is_arriving: bool = False, order: Order = Order.OUTSIDE) -> XosError | None:
         """Tell why this node does not take `spec` now, or None. A detached one may wait here for a slot, unless it `is_arriving` by migration."""
         try:
-            self._admit(spec, needs_slot=is_arriving or not spec.detached)
+            if not is_arriving:
+                self.hooks.admit_start(spec)
+            self._admit(spec, needs_slot=is_arriving or not spec.detached, order=order)
         except XosError as error:
             return error
         return None
 
-    def _admit(self, spec: JobSpec, *, needs_slot: bool) -> None:
-        misfit = self.ledger.refusal(spec, needs_slot=needs_slot)
+    def _admit(self, spec: JobSpec, *, needs_slot: bool, order: Order) -> None:
+        misfit = self.ledger.refusal(spec, needs_slot=needs_slot, order=order)
         if misfit is None or isinstance(misfit, NodeFull):  # nobody should wait for a node that would refuse the job anyway
             self.hooks.admit(spec)
             self.hooks.limit(spec)
@@ -343,6 +358,7 @@ class LocalJobs:
         fds: tuple[int, ...] = (),
         netns: str | None = None,
         follow: Mapping[str, Any] | None = None,
+        order: Order = Order.OUTSIDE,
     ) -> Running:
         """Admit, record and start a foreground job; return when it runs. `netns`: a network that the caller keeps for it; `follow`: `attach` comes next, with these parameters.
 
@@ -352,7 +368,7 @@ class LocalJobs:
         """
         await self._make_way(spec, attempt)
         self._check_free(spec, attempt)
-        refusal = self.refusal(spec)
+        refusal = self.refusal(spec, order=order)
         self.hooks.decided(spec, refusal)
         if refusal is not None:
             raise refusal
@@ -406,10 +422,13 @@ class LocalJobs:
         running = Running(
             spec.job, attempt, spec.user, spec.vo, sid, short_name(spec.argv), spec.retry > 0, spec.detached, spec.tty is not None, time.time(),
             state="starting", array=array, keep_s=spec.keep_s, drop_connections=spec.drop_connections, own_streams=own_streams, arrives=arrives,
-            has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service,
+            has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
+            expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
+            within=spec.within,
         )  # fmt: skip
         self.live[running.key] = running
+        self.ledger.note_start(running)
         return running
 
     async def start(
@@ -431,6 +450,8 @@ class LocalJobs:
         uid = self.accounts.uid_for(spec.user, spec.vo)
         running = self.enter(spec, attempt=attempt, sid=sid, own_streams=bool(fds), arrives=origin.arrives if origin else "")
         running.notes.extend(_said_of_limits(self.node, asked, spec))
+        if asked.memory_bytes and (remark := memory_remark(self.node, asked.memory_bytes, self.ledger.memory_bytes(spec.vo))):
+            running.notes.append(remark)
         start = Start(spec, running, uid=uid, folder=self.paths.jobs / running.key, origin=origin)
         try:
             described = await self._prepare(start, stdio=stdio, fds=bool(fds))
@@ -443,7 +464,7 @@ class LocalJobs:
                 self._record(running, running.notes)
                 await self._hand_over(running, params, fds, follow=follow)
             else:
-                await self._restore(running, params, start.origin, asked.wall_s)
+                await self._restore(start, params, start.origin, asked.wall_s)
         except RemoteError as error:
             if error.code == "job-exists" and spec.detached:
                 return await self.adopt(running)
@@ -471,10 +492,13 @@ class LocalJobs:
         for line in lines:
             notices.add(self.paths.jobs / running.key, line, is_detached=running.detached, is_advice=is_advice)
 
-    async def _restore(self, running: Running, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
+    async def _restore(self, start: Start, params: dict[str, Any], origin: Origin, asked_s: float | None) -> None:
         """Have jobd make the job again from what was saved of it, if there is anything; it runs then, unless it only arrives, or is a part, which waits for the others."""
+        running = start.running
         try:
             async with origin.prepared(running) as restore:
+                if restore is None:
+                    await start.check_fresh()
                 if restore is not None and running.use.reservation:  # jobd counts the time that it has run before
                     params = {**params, "wall_s": min(asked_s or math.inf, params["wall_s"] + _ran_s(restore))}
                 if restore is not None and running.keep_s is not None:
@@ -577,7 +601,7 @@ class LocalJobs:
         spec = start.spec
         await self.hooks.before_start(start.running)
         await self.hooks.prepare(start)
-        if start.origin is None:  # else the folder may come with the job
+        if start.origin is None and spec.image is None:  # else the folder may come with the job
             await self.sandboxes.check_folder(spec, start.binds)
         await asyncio.sleep(0)  # the home is asked for; while the answer is on its way the folder is made
         described = self.sandboxes.describe(
@@ -588,10 +612,12 @@ class LocalJobs:
             serves_tasks=stdio == "tasks",
         )
         await start.wait_background()
-        return described
+        if start.origin is None:
+            await start.check_fresh()
+        return start.adapted(described)
 
     def _cgroup_path(self, container: str, account: Account) -> str:
-        return cgroup_path(self.cgroups.tag, container, account if self._nests_groups else None)
+        return cgroup_path(self.cgroups.tag, container, account if self.nests_groups else None)
 
     def _take_spare(self, start: Start, described: sandbox.SandboxSpec) -> bytes:
         """Give a job a sandbox that waits, if one fits; return what its init is to be sent, else nothing."""
@@ -629,6 +655,7 @@ class LocalJobs:
             **spool,
             "wall_s": spec.wall_s,
             "cgroup": {"cpus": spec.cpus, "memory_bytes": spec.memory_bytes, "pids_max": PIDS_MAX},
+            "cores": running.cores,
             "meta": meta_of(running),
             "seen": spec.seen,
         }
@@ -652,6 +679,10 @@ class LocalJobs:
             await self.break_off_restore(running)
         await running.started.wait()
         await (await self.jobd()).call("signal", {"job": running.key, "signal": number, "tree": tree}, timeout_s=10)
+
+    async def suspend(self, running: Running, *, on: bool) -> None:
+        """Have jobd freeze a job until further notice, or thaw it. The sandbox of an array stands for its tasks."""
+        running.take_suspension(await (await self.jobd()).call("suspend", {"job": running.key, "on": on}, timeout_s=10))
 
     async def break_off_restore(self, running: Running) -> None:
         """Make a restore fail that jobd is working on: it can wait for a file without end. A job that merely starts is not affected."""
@@ -776,6 +807,9 @@ class LocalJobs:
             keeper = running.keeper if running.array else None  # a task shares the control group of its array
             stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.group_of(running))
             status = status.having(cpu_s=max(0.0, stats.cpu_s - running.cpu_before_s), memory_bytes=stats.memory_bytes, pids=stats.pids)
+        if running.is_frozen:  # agents of earlier versions know no other state for a job that stands still
+            withheld = self.facts(running.vo).get(WITHHELD) or "is lent again"
+            return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {withheld}")
         return status.having(reason=f"left: {running.left}") if running.left else status
 
 

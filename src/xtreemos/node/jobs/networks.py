@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation.jobnet import JobNet, JobNetPool
+from xtreemos.foundation.jobnet import JobNet, JobNetPool, NetworkFailed, close_way_out
 from xtreemos.foundation.jobranges import Ranges
 from xtreemos.foundation.jobrules import JobRules, Wishes
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.sandbox import SandboxSpec
 from xtreemos.node.component import Component
 from xtreemos.node.config import NodeConfig, private_networks
 from xtreemos.node.jobs.addressing import Addressing
@@ -69,9 +70,17 @@ class Nets:
 
 
 class JobNetworks(Component):
-    """Lends networks to jobs and ssh connections. Unless it is `enabled`, they get none."""
+    """Lends networks to jobs and ssh connections. Unless it is `enabled`, they get none.
 
-    def __init__(self, paths: NodePaths, ranges: Ranges, guard: Guard, *, node: str, enabled: bool) -> None:
+    A VO that `is_isolated` gets closed networks. A network that was closed, or that an earlier daemon has lent, serves nobody again.
+    """
+
+    def __init__(self, paths: NodePaths, ranges: Ranges, guard: Guard, *, node: str, enabled: bool, is_isolated: Callable[[str], bool]) -> None:
+        self._is_isolated = is_isolated
+        self._lent: dict[str, str] = {}
+        """The VO of each lent network, by its path."""
+        self._open: set[str] = set()
+        """Those of them that this daemon has lent, and has not begun to close."""
         self._node = node
         self._paths = paths
         self._ranges = ranges
@@ -92,12 +101,49 @@ class JobNetworks(Component):
     async def take(self, vo: str) -> str | None:
         """Return the path of a network, once the firewall rules are loaded. Raises RulesMissing."""
         await self._guard.wait_loaded()
-        return None if self._nets is None else (await self._nets.take(vo)).path
+        if self._nets is None:
+            return None
+        path = (await self._nets.take(vo)).path
+        self._open.add(path)
+        self._lent[path] = vo
+        if self._is_isolated(vo):
+            try:
+                await self._close(path)
+            except BaseException:
+                self.give_back(path, vo)
+                raise
+        return path
+
+    async def closed(self, sandbox: SandboxSpec) -> SandboxSpec:
+        """Close the network of a sandbox, and return that sandbox: a `hooks.Customizer`. Raises NetworkFailed."""
+        if sandbox.netns in self._lent:  # else it has none, or shares that of the job beside which it runs
+            await self._close(str(sandbox.netns))
+        return sandbox
+
+    async def close_all(self, vo: str, earlier: Iterable[str]) -> None:
+        """Close the networks that a VO has, with those at `earlier`, which an earlier daemon may have lent. Raises NetworkFailed."""
+        self._lent |= dict.fromkeys(earlier, vo)
+        failure = None
+        for path in [path for path, owner in self._lent.items() if owner == vo]:
+            try:
+                if self._lent.get(path) == vo:  # else its job has ended meanwhile
+                    await self._close(path)
+            except NetworkFailed as error:
+                failure = error
+        if failure is not None:
+            raise failure
+
+    async def _close(self, path: str) -> None:
+        self._open.discard(path)
+        await asyncio.to_thread(close_way_out, path, self._ranges)
 
     def give_back(self, path: str, vo: str) -> None:
         """See `Nets.give_back`."""
+        is_open = path in self._open
+        self._open.discard(path)
+        self._lent.pop(path, None)
         if self._nets is not None:
-            self._nets.give_back(path, vo)
+            self._nets.give_back(path, vo if is_open else "")
 
     def adopt(self, key: str) -> str | None:
         """See `Nets.adopt`."""

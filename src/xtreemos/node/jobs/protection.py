@@ -38,9 +38,19 @@ class Booking(NamedTuple):
     memory_bytes: int
 
 
-def jobs_memory_bytes(machine_bytes: int) -> int:
-    """Return the limit for all jobs together. The reserve is a tenth of the machine's memory, within bounds, and never more than half."""
-    return machine_bytes - min(max(machine_bytes // 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX, machine_bytes // 2)
+def reserve_bytes(machine_bytes: int) -> int:
+    """Return the memory that jobs can neither book nor use: a tenth of the machine's, within bounds, and never more than half."""
+    return min(max(machine_bytes // 10, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX, machine_bytes // 2)
+
+
+def jobs_memory_bytes(machine_bytes: int, lent_bytes: int = 0) -> int:
+    """Return the limit for all jobs together. `lent_bytes` is the owner's limit, or 0; it never reaches into the reserve."""
+    return min(machine_bytes - reserve_bytes(machine_bytes), lent_bytes or machine_bytes)
+
+
+def shown_memory_bytes(machine_bytes: int, lent_bytes: int) -> int:
+    """Return the node's attribute `memory`. With the owner's limit there, schedulers of all releases send larger jobs elsewhere."""
+    return min(machine_bytes, lent_bytes or machine_bytes)
 
 
 def choose_victim(uses: Iterable[tuple[Booking, int]]) -> Account | None:
@@ -73,8 +83,9 @@ def _machine_memory() -> tuple[int, int]:
 class Protection(JobHook, Component):
     """Sets the limits of all jobs when xosd starts, and keeps the scores current while jobs run."""
 
-    def __init__(self, cgroups: Cgroups, live: Mapping[str, Running]) -> None:
-        """`live` is the node's table of attempts, which its owner keeps current."""
+    def __init__(self, cgroups: Cgroups, live: Mapping[str, Running], lent_bytes: int) -> None:
+        """`live` is the node's table of attempts, which its owner keeps current. For `lent_bytes` see `jobs_memory_bytes`."""
+        self._lent_bytes = lent_bytes
         self._cgroups = cgroups
         self._live = live
         self._wake = asyncio.Event()
@@ -83,7 +94,7 @@ class Protection(JobHook, Component):
     async def startup(self) -> None:
         try:
             self._cgroups.yield_processors()
-            self._cgroups.limit_all_memory(jobs_memory_bytes(_machine_memory()[0]))
+            self._cgroups.limit_all_memory(jobs_memory_bytes(_machine_memory()[0], self._lent_bytes))
         except OSError as error:  # cgroup v1 refuses a limit below what running jobs use
             log.warning("the kernel refused the limits for all jobs together: %s", error)
 

@@ -33,8 +33,24 @@ class FolderMissing(TryLater):
     code = "folder-missing"
 
 
+class CannotExecute(XosError):
+    """The node cannot execute the program: it is for another processor, or in a virtual environment of another Python. Nothing was started."""
+
+    fault = "environment"
+    code = "cannot-execute"
+    exit_code = 126
+
+
+class ProgramMissing(XosError):
+    """The node lacks the program, its interpreter, or a library that it needs. Nothing was started."""
+
+    fault = "environment"
+    code = "program-missing"
+    exit_code = 127
+
+
 class NodeLeaves(TryLater):
-    """The node is leaving the VO, or its owner has paused it, and takes no new program; nothing was started."""
+    """The node is leaving the VO, or its owner has paused it or does not lend it now, and it takes no new program; nothing was started."""
 
     code = "node-leaves"
 

@@ -68,6 +68,13 @@ def load(path: Path) -> list[Hold]:
         return []
 
 
+def forget_vo(path: Path, vo: str) -> None:
+    """Take a VO's reservations out of the file, while xosd does not run."""
+    held = load(path)
+    if len(others := [one for one in held if one.vo != vo]) != len(held):
+        write_atomically(path, formats.to_json(Kept(others)))
+
+
 class Reservations(JobHook, Component):
     """See the module. `allowed` raises for what the owner or the VO refuses; `changed` is told when more or less is held.
 

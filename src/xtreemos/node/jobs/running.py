@@ -10,17 +10,20 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import Ancestor, Part
+from xtreemos.aem.jobspec import Ancestor, Part, Pipes
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
+from xtreemos.aem.scheduling.model import NOTHING, Resources
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.filescope import Scope
+from xtreemos.foundation.jobd.model import Suspension
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall
 
 SANDBOX = 0  # attempts of jobs count from 1
+IMAGE_FILE = "software-image"  # in the folder of an attempt that runs in an image; it names the slot
 
 
 @dataclass(slots=True)
@@ -78,6 +81,7 @@ class Running:
     again: bool = False
     """An attempt before it may have run, and it starts from the beginning."""
     into: str = ""
+    within: str = ""
     spare: str = ""
     """The spare sandbox that it runs in, whose jobs before have used `cpu_before_s`."""
     cpu_before_s: float = 0.0
@@ -85,11 +89,36 @@ class Running:
     """Its network is that sandbox's, and not for it to give back."""
     use: Use = field(default_factory=Use)
     """Its limits, which reservations count."""
+    cores: tuple[int, ...] = ()
+    """The cores that it is pinned to; none if it may use all."""
+    pipes: Pipes | None = None
+    expected: Resources = NOTHING
+    """What it books in the ledger beyond its limits."""
+    anonymous_bytes_max: int = 0
+    """The most anonymous memory that a sample of this daemon has found in all its processes together."""
+    gpus: int = 0
+    """How many cards it books."""
+    cards: tuple[str, ...] = ()
+    """The UUIDs of the cards that it can open. A program beside a job has that job's cards, and books none."""
+    suspension: Suspension = field(default_factory=Suspension)
+
+    @property
+    def is_frozen(self) -> bool:
+        """Whether jobd keeps it frozen, because the machine is not lent."""
+        return self.suspension.since_at is not None and self.exit is None
+
+    def take_suspension(self, row: dict[str, Any]) -> None:
+        """Take from a row of jobd whether it is frozen. A jobd of an earlier version does not say."""
+        self.suspension = msgspec.convert(row.get("suspension", {}), Suspension)
 
     @property
     def container(self) -> str:
         """The name of its container and its control group."""
         return self.spare or self.key
+
+    def pin_to(self, cores: tuple[int, ...]) -> None:
+        """See `cores`. This has an effect only before its start."""
+        self.cores = cores
 
     def moves_into(self, spare: str, netns: str | None, cpu_s: float) -> None:
         """It is to run in a spare sandbox."""
@@ -125,6 +154,16 @@ class Running:
     def changes(self, state: str, event: dict[str, Any]) -> None:
         """Jobd tells that it runs or is stopped."""
         self.state, self.keeper, self.left = state, event.get("pid"), " ".join(event.get("left") or ())
+        self.take_suspension(event)
+
+    def uses_memory(self, anonymous_bytes: int) -> None:
+        """Note a sample."""
+        self.anonymous_bytes_max = max(self.anonymous_bytes_max, anonymous_bytes)
+
+    @property
+    def sampled(self) -> dict[str, int]:
+        """The fields that the node's samples add to jobd's exit record."""
+        return {"anonymous_bytes_max": self.anonymous_bytes_max} if self.anonymous_bytes_max else {}
 
     def hears_of_end(self, record: dict[str, Any] | None) -> None:
         """Its end is being written down; None: that failed, and jobd has to tell it again."""
@@ -183,7 +222,11 @@ class Running:
         Whoever withdraws all that a user has withdraws the user first, then each session: the first reason is the one to tell.
         """
         ended = "your membership was suspended" if standing else "an administrator ended all your sessions"
-        self.why = self.why or (ended if kind == "user" else "its session has ended")
+        return self.must_end(ended if kind == "user" else "its session has ended")
+
+    def must_end(self, why: str) -> str:
+        """Note why it has to end, unless a reason is known; return a line for the log."""
+        self.why = self.why or why
         return f"{self.key} of {self.user} has to end: {self.why}"
 
     def told(self, result: Any) -> Any:
@@ -193,6 +236,8 @@ class Running:
             self.why and record and (self.why != REASON_FENCED or record.get("signal") == SIGKILL)
         ):  # else it ended by itself just before
             record["reason"] = self.why
+        if record:
+            record.update(self.sampled)
         return result
 
     @property
@@ -220,8 +265,9 @@ def meta_of(running: Running) -> dict[str, Any]:
         "detached": running.detached, "tty": running.tty, "started_at": running.started_at, "netns": running.netns,
         "array": running.array, "keep_s": running.keep_s, "drop_connections": running.drop_connections, "arrives": running.arrives,
         "service": running.service, "display": running.has_display, "part": msgspec.to_builtins(running.part),
-        "ancestors": running.ancestors, "again": running.again, "into": running.into, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
-        "use": msgspec.to_builtins(running.use), "volumes": running.volumes,
+        "ancestors": running.ancestors, "again": running.again, "into": running.into, "within": running.within, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
+        "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
+        "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
     }  # fmt: skip
 
 
@@ -255,9 +301,16 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         ancestors=ancestors_in(meta.get("ancestors")),
         again=bool(meta.get("again")),
         into=str(meta.get("into", "")),
+        within=str(meta.get("within", "")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
+        gpus=int(meta.get("gpus", 0)),
+        cards=tuple(meta.get("cards") or ()),
         use=msgspec.convert(meta.get("use") or (), Use),
+        cores=tuple(meta.get("cores") or ()),
+        expected=Resources(*meta.get("expected", ())),
+        pipes=Pipes(*meta["pipes"]) if meta.get("pipes") else None,
     )
+    found.take_suspension(row)
     found.started.set()
     return found

@@ -20,7 +20,7 @@ from xtreemos.aem.trail import PROCESSES_MAX, Point, Process, Trail
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.clocks import boot_clock_s
-from xtreemos.foundation.proctree import Seen, look_at, pid_inside, pids_below
+from xtreemos.foundation.proctree import Seen, anonymous_bytes, look_at, pid_inside, pids_below
 from xtreemos.node.component import Component
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.hooks import JobHook
@@ -113,6 +113,8 @@ class Samples(JobHook, Component):
         if not row.pids or keeper is None:
             return None
         seen = [one for pid in (keeper, *pids_below(keeper)) if (one := look_at(pid)) is not None]
+        anonymous = sum(anonymous_bytes(one.pid) for one in seen if one.pid != keeper)
+        running.uses_memory(min(anonymous, row.memory_bytes or anonymous))  # a control group counts the pages of forks once
         whole = Point(now_at, row.cpu_s, row.memory_bytes, sum(one.io_bytes for one in seen))
         busiest = sorted((one for one in seen if one.pid != keeper and not one.is_ours), key=lambda one: -one.cpu_s)[:PROCESSES_MAX]
         return whole, {f"{one.pid}@{one.started_s}": self._process(running, one, now_at) for one in busiest}

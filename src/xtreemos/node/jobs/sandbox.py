@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
-from xtreemos.aem.jobspec import JobSpec, carried_env, is_everywhere
+from xtreemos.aem.jobspec import JobSpec, carried_env, core_variables, is_everywhere
 from xtreemos.foundation import sandbox
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.sandbox import Bind, SandboxSpec
@@ -150,7 +150,7 @@ class Sandboxes:
             "PATH": search_path(spec.env.get("PATH", ""), spec.user, spec.vo),
         }
         named = {name: spec.env[name] for name in spec.env_named if name in spec.env}
-        cores = dict.fromkeys(("XOS_CPUS", "OMP_NUM_THREADS"), str(math.ceil(spec.cpus))) if spec.cpus else {}  # `nproc` reads the latter
+        cores = core_variables(str(math.ceil(spec.cpus))) if spec.cpus else {}
         return cores | carried_env(spec.env) | ours | named | {"XOS_JOB": spec.job, "XOS_NODE": self._node, "XOS_VO": spec.vo}
 
     def _root_of(self, uid: int) -> str:

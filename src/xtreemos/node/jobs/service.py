@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, from_wire, to_wire
+from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -143,7 +144,8 @@ class JobService(Component):
         return {"here": True}
 
     async def _start(self, spec: JobSpec, attempt: int, call: ServerCall, fds: tuple[int, ...], way: tuple[int, int] | None) -> Running:
-        starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow={"carry": way}))
+        order = next((one for one in Order if one == call.params.get("order")), Order.OUTSIDE)
+        starting = asyncio.ensure_future(self.jobs.run(spec, attempt=attempt, sid=call.caller.sid, fds=fds, follow={"carry": way}, order=order))
         try:
             running = await asyncio.shield(starting)
         except asyncio.CancelledError:

@@ -38,7 +38,7 @@ MAKE_AFTER_S = 0.05  # a short program has given its sandbox back by then, and a
 IDLE_S = 60.0
 LOOK_S = 1.0
 PIDS_MAX = 4096
-SHOWN_TO_JOBS = ("rules", "user.", "volume.", "accepted.")  # records of a VO: when one changes, its spare sandboxes go
+SHOWN_TO_JOBS = ("rules", "user.", "volume.", "accepted.", "isolation.")  # records of a VO: when one changes, its spare sandboxes go
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +57,8 @@ _software = functools.cache(lambda: MountsBelow(sandbox.SOFTWARE))
 def kind_of(vo: str, user: str, described: SandboxSpec) -> Kind:
     """Return which spares fit a job whose home is mounted."""
     resolver = find_resolver()
-    sources = [described.home, described.init_path, *described.system.folders, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
+    system = described.system.of_node if described.system.source else described.system.folders  # an image never changes
+    sources = [described.home, described.init_path, *system, *(bind.source for bind in described.work), *([resolver.source] if resolver else [])]
     roots = ("/".join(path.split("/")[:3]) if path.startswith(f"{GRID_FILES}/") else path for path in sources)  # to find a volume would ask its server
     return Kind(vo, user, sandbox.spare_of(described), (*map(identity, roots), _software().now()))
 

@@ -18,15 +18,18 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.frames import Frame, Kind
 from xtreemos.foundation.jobd.model import Restore
+from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.orphans import KEEP_ENDED_S
+from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import members
+from xtreemos.node.moves import members, software
 from xtreemos.node.moves.consent import Consent, Consents, NoConsent
-from xtreemos.node.moves.model import Image, read_image
+from xtreemos.node.moves.model import Image, OtherSoftware, Software, read_image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.trust import Trust
 
@@ -49,17 +52,21 @@ async def _next_frame(call: ServerCall, within_s: float) -> Frame:
 class Arriving:
     """Takes jobs of other nodes."""
 
-    def __init__(self, saver: Saver, trust: Trust, consents: Consents) -> None:
+    def __init__(self, saver: Saver, trust: Trust, consents: Consents, show: software.Show) -> None:
+        self._show = show
         self._consents = consents
         self._trust = trust
         self._saver = saver
         self._jobs = saver.jobs
+        self._captures: dict[Origin, Software | None] = {}
+        """Of the copies that are being made."""
         self._beside = Tasks()
 
     async def take(self, call: ServerCall) -> Any:
-        """`move.take {attempt, arrives, image, submission?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
+        """`move.take {attempt, arrives, image, submission?, captures?}` of a node that runs a job, if the owner accepts that node: makes a frozen copy of the job, and answers `{store}` when that is complete.
 
         `image` is without files. After the EVENT `{type: "ready"}` the caller sends the whole one as an EVENT, and its files as DATA.
+        With `captures` the caller offers to store its software, and OtherSoftware asks for that.
         """
         self._trust.check_sender(call.caller)
         about = read_image(bytes(call.params.get("image") or b""))
@@ -76,9 +83,11 @@ class Arriving:
         self._jobs.hooks.decided(about.spec, refusal)
         if refusal is not None:
             raise refusal
-        restoring = asyncio.Event()
+        restoring, captured = asyncio.Event(), await self._capture_for(about, is_offered=bool(call.params.get("captures")))
         origin = Origin(lambda running: self._received(running, call, about, restoring), word)
         copying = asyncio.ensure_future(self._jobs.start(about.spec, attempt=attempt, sid=about.sid, origin=origin))
+        self._captures[origin] = captured
+        copying.add_done_callback(lambda _copying: self._captures.pop(origin))
         try:
             await asyncio.shield(copying)
         except asyncio.CancelledError:
@@ -87,6 +96,34 @@ class Arriving:
             self._beside.start(self._give_up(copying, f"{about.spec.job}.{attempt}", word), f"give up {about.spec.job}")
             raise
         return {"store": self._jobs.store.store_id}
+
+    async def furnish(self, start: Start, origin: Origin) -> None:
+        """Give the copy of a job the capture that `take` has chosen for it."""
+        await software.furnish(self._show, self._captures[origin], start)
+
+    async def _capture_for(self, about: Image, *, is_offered: bool) -> Software | None:
+        """Return the capture on which a job is to go on; None: on this node's own software, or on the job's `--image`.
+
+        A job that has had its node's own software is tried on ours if we run no image for it. `check_fit` and CRIU then compare.
+
+        Raises:
+            OtherSoftware: the caller should come again with a capture. XosError: the job is refused.
+        """
+        saved = about.software
+        if saved is None or about.spec.image or saved.fingerprint == await self._saver.captures.refresh():
+            return None
+        here = fitness.this_machine()
+        if why := self._saver.restore_trouble or fitness.misfit(replace(about.machine, os=here.os), here):
+            raise CannotRestore(why)
+        try:
+            self._jobs.hooks.admit(software.on_capture(about.spec, saved))
+        except XosError as error:
+            if about.machine.os == here.os:
+                return None
+            raise CannotRestore(f"it has other software, and {error.message}", error.hint) from error
+        if is_offered and not saved.digest:
+            raise OtherSoftware("it has other software")
+        return saved if saved.digest else None
 
     async def _as_consented(self, call: ServerCall, about: Image) -> Image:
         """Return the description of a job as its user has given it. Raises NoConsent."""

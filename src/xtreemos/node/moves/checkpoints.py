@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -19,12 +20,15 @@ from xtreemos.aem.manager.model import short_name
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope
 from xtreemos.foundation.clocks import moment, span
+from xtreemos.foundation.criu import fitness
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.foundation.jobd.model import SAVED_BYTES_MAX, SAVED_NAME, Restore, Saved
+from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import progress, shelf, volume
+from xtreemos.node.moves import progress, shelf, software, volume
+from xtreemos.node.moves.captures import AGAIN_S, FOR_CHECKPOINTS_S, NotCaptured, Tell
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.moves.shelf import Label, NoCheckpoint, Shelf
@@ -42,6 +46,8 @@ T = TypeVar("T")
 TRIES_MAX = 10
 """A restore that has failed so often on one node, for reasons that might pass, is given up there."""
 FAILING_MAX = 10_000
+WORTH_CAPTURE_S = 600.0
+"""A job that has run so long gets a capture for its checkpoints even if all nodes have the same software, which an update may end."""
 
 
 class ShelfAway(TryLater):
@@ -84,7 +90,12 @@ async def _blocking(work: Callable[..., T], *args: Any) -> T:
 class Checkpoints:
     """Of one node."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], trust: Trust) -> None:
+    def __init__(
+        self, saver: Saver, vos: Mapping[str, VoRuntime], trust: Trust, *, show: software.Show, others_differ: Callable[[str], Awaitable[bool]]
+    ) -> None:
+        """`others_differ`: see `Leaving`."""
+        self._show = show
+        self._others_differ = others_differ
         self._saver = saver
         self._jobs = saver.jobs
         self._vos = vos
@@ -120,6 +131,31 @@ class Checkpoints:
 
     # -- saving ----------------------------------------------------------------------------------------------------------
 
+    async def _needs_capture(self, running: Running) -> bool:
+        try:
+            if self._saver.captures.obstacle(running) or not self._saver.is_plain(running, self._jobs.spec_of(running)):
+                return False
+            return time.time() - running.started_at >= WORTH_CAPTURE_S or await self._others_differ(running.vo)
+        except XosError as error:
+            log.info("no software is stored for %s now: %s", running.key, error)
+            return False
+
+    async def begin_capture(self, running: Running) -> None:
+        """Have this node's software stored for a job's later checkpoints, if they need that. The user is told of a first capture."""
+        captures = self._saver.captures
+        if await self._needs_capture(running) and captures.begin(running, FOR_CHECKPOINTS_S) and not captures.stored(running).digest:
+            self._jobs.say(running, captures.announcement(running))
+
+    async def wait_captured(self, running: Running, tell: Tell, *, drop: bool) -> None:
+        """Wait until this node's software is stored, if a job's checkpoints need that and it can be done."""
+        if await self._needs_capture(running):
+            async with self._saver.saving_turn(running, drop=drop or running.drop_connections):
+                pass  # a job that cannot be saved is refused before the wait
+            try:
+                await self._saver.captures.wait(running, AGAIN_S, tell)
+            except NotCaptured as error:
+                tell(f"{error.message}; the checkpoint needs a node of the same distribution")
+
     async def save(self, running: Running, name: str, *, drop: bool = False) -> tuple[Label, int]:
         """Save a job under a name; it goes on. Returns the label, and how much of its standard input the checkpoint has. Raises XosError."""
         if running.part is not None:
@@ -142,6 +178,7 @@ class Checkpoints:
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, node=self._jobs.node,
             command=short_name([image.spec.command]) or running.name,
             made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=tuple(image.roster.living) if image.roster else (),
+            software=image.software,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
         before = await _blocking(place.record, name)
@@ -164,14 +201,50 @@ class Checkpoints:
 
     def origin_of(self, spec: JobSpec) -> Origin | None:
         """Tell where a job comes from that is to start here; None: it just starts."""
-        return Origin(lambda running: self._prepared(running, spec)) if spec.resume or spec.keep_s is not None else None
+        is_saved = spec.resume or spec.keep_s is not None
+        return Origin(functools.partial(self._prepared, spec=spec)) if is_saved else None
+
+    async def furnish(self, start: Start) -> None:
+        """Give a plain job the capture that its checkpoint names, if this node has other software. `check_fit` decides about all others."""
+        spec, running = start.spec, start.running
+        if spec.image is not None or not (spec.resume or running.attempt > 1):
+            return
+        await start.wait_background()  # for the user's ticket
+        with self._giving_up(spec):
+            whose = self._saver.whose(spec.user, spec.vo, spec.volumes)
+            found = await self._locate(whose, running, spec)
+            if found is None or (label := self._verify(found[1], whose)).software is None or not label.size_bytes:
+                return
+            if label.software.fingerprint == await self._saver.captures.refresh() or not label.software.digest:
+                return
+            try:
+                self._jobs.hooks.admit(software.on_capture(spec, label.software))
+                await software.furnish(self._show, label.software, start)
+            except XosError as error:
+                if error.code == TryLater.code:
+                    raise
+                if (await _blocking(found[0].describe, label.id)).machine.os != fitness.this_machine().os:
+                    raise CannotRestore(f"it has other software, and {error.message}", is_lasting=True) from error
+                running.notes.append(f"it goes on with the software of node {self._jobs.node}, since {error.message}")
+
+    async def _locate(self, whose: Whose, running: Running, spec: JobSpec) -> tuple[Shelf, bytes] | None:
+        """Find the checkpoint from which an attempt goes on. Raises NoCheckpoint."""
+        found = await self._find_own(whose, spec) if spec.keep_s is not None and running.attempt > 1 else None
+        index = spec.part.index if spec.part else 0
+        return found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume else None)
 
     @contextlib.asynccontextmanager
     async def _prepared(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
-        """The manager offers a detached job again and again, so it is told when that is useless. An agent tries each node once."""
-        try:
+        with self._giving_up(spec):
             async with self._laid_out(running, spec) as restore:
                 yield restore
+        self._failures.pop(spec.job, None)
+
+    @contextlib.contextmanager
+    def _giving_up(self, spec: JobSpec) -> Iterator[None]:
+        """The manager offers a detached job again and again, so it is told when that is useless. An agent tries each node once."""
+        try:
+            yield
         except (BadImage, NoCheckpoint, NotTrusted, CannotRestore, FilesCannotGoBack) as error:
             is_lasting = error.is_lasting if isinstance(error, CannotRestore | FilesCannotGoBack) else True
             if spec.detached and (is_lasting or self._has_failed_often(spec.job)):
@@ -179,7 +252,6 @@ class Checkpoints:
                 hint = "; ".join(filter(None, (error.hint, f"the checkpoint is kept for `xos restart {spec.job}`" * own)))
                 raise NeverRestored(error.message, hint) from error
             raise
-        self._failures.pop(spec.job, None)
 
     def _has_failed_often(self, job: str) -> bool:
         self._failures[job] = self._failures.pop(job, 0) + 1
@@ -190,9 +262,7 @@ class Checkpoints:
     @contextlib.asynccontextmanager
     async def _laid_out(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
         whose = self._saver.whose(spec.user, spec.vo, spec.volumes)
-        found = await self._find_own(whose, spec) if spec.keep_s is not None and running.attempt > 1 else None
-        index = spec.part.index if spec.part else 0
-        found = found or (await self._need(whose, shelf.part_name(spec.resume, index)) if spec.resume else None)
+        found, index = await self._locate(whose, running, spec), spec.part.index if spec.part else 0
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
                 began = await self._saver.moments.take(whose, running.container, (), name=spec.job)
@@ -205,7 +275,7 @@ class Checkpoints:
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
             image = await _blocking(found[0].get, label, self._saver.folder(running))
             if image.members:
-                _check_same_streams(image.spec, spec)
+                _check_same_job(image.spec, spec)
                 self._saver.check_fit(running, image)
                 if label.id != spec.job:
                     await asyncio.to_thread(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
@@ -290,6 +360,8 @@ def _reset_time_used(path: Path) -> None:
     path.write_bytes(msgspec.msgpack.encode(replace(saved, past=replace(saved.past, ran_s=0.0))))
 
 
-def _check_same_streams(saved: JobSpec, wanted: JobSpec) -> None:
+def _check_same_job(saved: JobSpec, wanted: JobSpec) -> None:
     if len({(one.tty is None, one.detached, one.merged, one.stderr_apart, one.part and one.part.index) for one in (saved, wanted)}) > 1:
         raise BadImage("the checkpoint is of a job with other streams")
+    if saved.image != wanted.image:  # a node of an earlier version has read the checkpoint, and left the image out
+        raise BadImage("the checkpoint is of a job with another --image", "upgrade the core nodes, and the machine that you work on")

@@ -1,4 +1,4 @@
-"""Jobs that move without their users' word: all of a machine that is paused or leaves, and single ones by its policy.
+"""Jobs that move without their users' word: all of a machine that is paused, is not lent now or leaves, and single ones by its policy.
 
 A job that was started with `--node` stays: its user may not want other owners to see it. No policy gets a part of a parallel job: all others would wait for it.
 """
@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,8 @@ LOOK_S = 5.0
 SETTLED_S = 60.0  # a job stays so long where it has come, or where a move of it has failed
 NEW_PART = 0.3  # of a mean that each look makes up: it follows within some 15 s
 CLEAR_AGAIN_S = 5.0
+
+Stays = Callable[[Running, XosError], Awaitable[None]]
 
 
 def runnable(group: Path) -> int:
@@ -65,7 +67,10 @@ def _state(one: Candidate) -> NodeState:
 class Handing:
     """Of one node."""
 
-    def __init__(self, saver: Saver, leaving: Leaving) -> None:
+    def __init__(self, saver: Saver, leaving: Leaving, evicts: Callable[[], bool], stays: Stays) -> None:
+        """`evicts`: whether the owner's terms want all jobs gone now. `stays` then hears of each job that did not move."""
+        self._evicts = evicts
+        self._stays = stays
         self._saver = saver
         self._jobs = saver.jobs
         self._leaving = leaving
@@ -88,7 +93,7 @@ class Handing:
             await asyncio.sleep(LOOK_S)
             await self._measure()
             try:
-                if wishes.is_paused(self._jobs.paths):
+                if wishes.is_paused(self._jobs.paths) or self._evicts():
                     await self.clear()
                 elif not self._saver.trouble:
                     await self._balance(time.monotonic())
@@ -128,7 +133,15 @@ class Handing:
                 return row | {"stays": "its user has asked for this machine"}
             return row | {"node": (await self._leaving.move(running))["node"]}
         except XosError as error:
+            if self._evicts():
+                await self._tell_stays(running, error)
             return row | {"stays": error.message}
+
+    async def _tell_stays(self, running: Running, why: XosError) -> None:
+        try:
+            await self._stays(running, why)
+        except XosError as error:
+            log.info("%s stays: %s", running.key, error.line())
 
     # -- by the policy ---------------------------------------------------------------------------------------------------
 
@@ -157,7 +170,7 @@ class Handing:
         chosen = self._policy_now().choose(own, work, [_site(one) for one in others])
         if chosen is not None:
             self._since_s[chosen[0].key] = time.monotonic()
-            await self._leaving.move(free[chosen[0].key], chosen[1].node)
+            await self._leaving.move(free[chosen[0].key], chosen[1].node, must=False)
         return chosen is not None
 
     def _work(self, running: Running, spec: JobSpec, others: Iterable[Candidate]) -> Work:

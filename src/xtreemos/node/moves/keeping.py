@@ -1,6 +1,7 @@
 """Jobs with `--keep`: each is saved again and again under its own name, and once more shortly before its time limit.
 
 That checkpoint is removed when the job has ended well. After any other end the user is told how to go on from it.
+No checkpoint waits for a capture of the node's software. When the capture is stored, the job is saved again at once.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class _Kept:
     schedule: keep.Schedule
     trouble: str = ""
     is_saving: bool = False
+    lacks_capture: bool = False
+    """Its last checkpoint was made before this node's software was stored."""
 
 
 class Keeping(JobHook):
@@ -73,9 +76,13 @@ class Keeping(JobHook):
         """Begin the checkpoints that are due, the most overdue first. The last one before a time limit waits for no other."""
         now_s = time.monotonic()
         wanted = {key: one for key, one in self._jobs.live.items() if one.keep_s is not None and one.state in ("running", "stopped")}
+        wanted = {key: one for key, one in wanted.items() if not one.is_frozen}
+        for key in wanted.keys() - self._kept.keys():
+            self._beside.start(self._checkpoints.begin_capture(wanted[key]), f"capture for {key}")
         self._kept = {key: self._kept.get(key) or _Kept(self._schedule(one)) for key, one in wanted.items()}
         for key, kept in sorted(self._kept.items(), key=lambda row: row[1].schedule.due_s):
-            is_due = kept.schedule.due_s <= now_s and len(self._saving) < AT_ONCE_MAX
+            is_captured = kept.lacks_capture and bool(self._saver.captures.stored(wanted[key]).digest)
+            is_due = (kept.schedule.due_s <= now_s or is_captured) and len(self._saving) < AT_ONCE_MAX
             if not kept.is_saving and (is_due or self._is_last_due(wanted[key], kept.schedule, now_s)):
                 kept.is_saving = True
                 self._saving.start(self._save(wanted[key], kept), f"save {key}")
@@ -88,8 +95,9 @@ class Keeping(JobHook):
         except XosError:  # it has just ended
             wall_s = None
         limit_at = min(running.started_at + (wall_s or math.inf), running.use.ends_at or math.inf)
+        frozen_s = running.suspension.ended_s
         due_s = now_s - unsaved_s + (self._wanted_s(running) or FIRST_S)
-        return keep.Schedule(due_s, limit_s=now_s + limit_at - now_at, wall_s=limit_at - running.started_at)
+        return keep.Schedule(due_s, limit_s=now_s + limit_at + frozen_s - now_at, wall_s=limit_at - running.started_at)
 
     def _is_last_due(self, running: Running, schedule: keep.Schedule, now_s: float) -> bool:
         return schedule.is_last_due(now_s, lambda: self._jobs.usage(running).memory_bytes)
@@ -101,9 +109,11 @@ class Keeping(JobHook):
         return running.keep_s or self._usual_s(running.vo)
 
     async def _save(self, running: Running, kept: _Kept) -> None:
-        began_s = time.monotonic()
+        self._beside.start(self._checkpoints.begin_capture(running), f"capture for {running.key}")
+        began_s, kept.lacks_capture = time.monotonic(), False
         try:
-            _label, stdin = await self._checkpoints.save(running, running.job)
+            label, stdin = await self._checkpoints.save(running, running.job)
+            kept.lacks_capture = label.software is not None and not label.software.digest
             cost_s = time.monotonic() - began_s
             every_s = running.keep_s or await self.usual_s(running.vo, cost_s)
         except (XosError, OSError) as error:

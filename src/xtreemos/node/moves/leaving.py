@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested, gather
 from xtreemos.aem.jobspec import JobSpec, both
+from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import MovedTo
 from xtreemos.aem.roster import Roster, Unsettled
 from xtreemos.aem.scheduling.fit import explain, fits
@@ -25,11 +26,13 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import CHUNK_BYTES
+from xtreemos.images import model as images
 from xtreemos.node.files.placed import files_at
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import members, trust
+from xtreemos.node.moves import fingerprint, members, originals, trust
 from xtreemos.node.moves.arriving import WAITS_S
-from xtreemos.node.moves.model import Image, NotMoved
+from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
+from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
 from xtreemos.node.moves.saving import Saver
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
@@ -39,6 +42,7 @@ log = logging.getLogger(__name__)
 TRIES_MAX = 3  # nodes for which a job stands still
 FOLLOW_S = 10.0
 DROP_AGAIN_S = 5.0
+COMPARE_AGAIN_S = 60.0
 
 
 class Quiet(Protocol):
@@ -58,6 +62,8 @@ class Leaving:
         self._quiet = quiet
         self._asked: dict[tuple[str, str], asyncio.Event] = {}
         """(job, node) -> set when the job's agent is ready to follow it there."""
+        self._compared: dict[str, tuple[float, bool]] = {}
+        """VO -> until when the answer of `others_differ` holds, and that answer."""
         self._beside = Tasks()
 
     @contextlib.asynccontextmanager
@@ -74,14 +80,59 @@ class Leaving:
         """Return the nodes that match and take running programs from this one, the least loaded first."""
         return pool.ordered(await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S), ())
 
-    async def move(self, running: Running, node: str | None = None, *, drop: bool = False) -> dict[str, Any]:
+    async def others_differ(self, vo: str) -> bool:
+        """Tell whether a node that could go on with this node's jobs has other software. Raises XosError."""
+        if self._compared.get(vo, (0.0, False))[0] <= time.monotonic():
+            async with self.pool(vo) as pool:
+                differs = any(map(self._differs, await self.others(pool, images.FACT)))
+            self._compared[vo] = time.monotonic() + COMPARE_AGAIN_S, differs
+        return self._compared[vo][1]
+
+    def _differs(self, other: Candidate) -> bool:
+        return other.facts.get(fingerprint.FACT) not in (None, self._saver.captures.fingerprint.value)
+
+    async def move(
+        self, running: Running, node: str | None = None, *, drop: bool = False, must: bool = True, tell: Tell | None = None
+    ) -> dict[str, Any]:
         """Move a job to `node`, or to the best that takes it. Returns `{node, pause_s, bytes}`.
+
+        If it `must` move, this node's software is captured for a node that has other software. `tell` hears how that gets on.
 
         Raises:
             XosError: it runs on here.
         """
         spec = self._saver.jobs.spec_of(running)
         spec = replace(spec, node=None, seen=None, drop_connections=drop or spec.drop_connections)
+        if not self._saver.is_plain(running, spec):
+            return await self._try(running, spec, node)
+        own = Software(await self._saver.captures.refresh())  # without an earlier capture, which its user may have removed
+        try:
+            return await self._try(running, spec, node, own, captures=must)
+        except NotMoved as refused:
+            is_exact = not any(error.code == OtherSoftware.code for error in refused.refusals)  # the fingerprint has missed a file
+            if not must or (is_exact and not originals.is_about_software(refused.message)):
+                raise
+        try:
+            captured = await self._captured(running, tell)
+        except NotCaptured as error:
+            try:
+                return await self._try(running, spec, node, own)  # the two may differ only in what the job does not use
+            except NotMoved as refused:
+                raise NotMoved(f"{refused.message}; {error.message}") from error
+        return await self._try(running, spec, node, replace(captured, fingerprint="") if is_exact else captured)
+
+    async def _captured(self, running: Running, tell: Tell | None) -> Software:
+        """Wait for a capture outside the job's turn, so that the job is saved and reached meanwhile."""
+        if self._saver.captures.begin(running, AGAIN_S) and tell is None:
+            self._saver.jobs.say(running, self._saver.captures.announcement(running))
+        return await self._saver.captures.wait(running, AGAIN_S, tell or (lambda _text: None))
+
+    async def _try(
+        self, running: Running, spec: JobSpec, node: str | None, software: Software | None = None, *, captures: bool = False
+    ) -> dict[str, Any]:
+        """`software`: what the nodes are told in place of what `describe` says. `captures`: see `Arriving.take`."""
+        if running.exit is not None:
+            raise NotMoved(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
         quiet = self._quiet(running, drop=spec.drop_connections)
         async with self._saver.saving_turn(running, drop=spec.drop_connections), quiet, self.pool(running.vo) as pool:
             refusals: list[tuple[str, XosError]] = []
@@ -89,10 +140,13 @@ class Leaving:
                 try:
                     await pool.verify(one, spec.where)
                     async with files_at(self._vos[running.vo], running, one):
-                        return await self._move_to(pool, one, running, self._saver.describe(running, spec))
+                        about = self._saver.describe(running, spec)
+                        about = replace(about, software=software or about.software)
+                        return await self._move_to(pool, one, running, about, captures=captures)
                 except (RemoteError, Unreachable, NotAttested) as error:
                     refusals.append((one, error))
-            raise NotMoved("; ".join(_naming(one, error) for one, error in refusals), refusals[-1][1].hint if node else "")
+            why = "; ".join(_naming(one, error) for one, error in refusals)
+            raise NotMoved(why, refusals[-1][1].hint if node else "", refusals=[error for _node, error in refusals])
 
     async def _choose(self, pool: NodePool, running: Running, spec: JobSpec) -> list[str]:
         request, found = Request.of(spec), await self.others(pool, spec.where)
@@ -104,13 +158,16 @@ class Leaving:
             why = f" ({explain(reasons.items())})" if reasons else ""
             raise NotMoved(f"no other node fits, has room and takes running programs from node {self._node}{why}", "see `xos trust --help`")
         taken = (self._saver.roster(running) or Roster()).nodes  # beside another part of its job only if there is no other way
-        return [one.node for one in pool.ordered([one for one in found if one.node not in reasons], taken, request)][:TRIES_MAX]
+        best = pool.ordered([one for one in found if one.node not in reasons], taken, request)
+        if self._saver.is_plain(running, spec):
+            best.sort(key=lambda one: (one.node in taken, self._differs(one)))
+        return [one.node for one in best][:TRIES_MAX]
 
-    async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image) -> dict[str, Any]:
+    async def _move_to(self, pool: NodePool, node: str, running: Running, about: Image, *, captures: bool) -> dict[str, Any]:
         await self._introduce(running, node)
         copy = {"job": running.job, "attempt": running.attempt + 1, "arrives": secrets.token_hex(16)}
         shown = {"submission": submission_of(self._saver.jobs, running)} if running.detached else {}
-        call = await pool.open(node, "move.take", {**copy, **shown, "image": msgspec.msgpack.encode(about)})
+        call = await pool.open(node, "move.take", {**copy, **shown, "captures": captures, "image": msgspec.msgpack.encode(about)})
         try:
             await call.receive()  # it would take it, and the sandbox is ready
             began_s = time.monotonic()

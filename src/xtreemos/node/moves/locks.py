@@ -72,6 +72,12 @@ class Locks:
                 await asyncio.to_thread(_add, images / IMAGE, held)
         return msgspec.msgpack.encode(lent) if lent else b""
 
+    async def has_any(self, pids: Sequence[int]) -> bool:
+        """Tell whether one of these processes holds a lock on a file of the grid. Raises as `lend`."""
+        opened = await asyncio.to_thread(opened_by, pids)
+        held = [await self._held(vo, [one for one in opened if one.vo == vo], set(pids)) for vo in {one.vo for one in opened}]
+        return any(held)
+
     async def _held(self, vo: str, opened: list[Opened], pids: set[int]) -> list[Held]:
         said = await ask_mount(self._paths, vo, "fs.locks", inos=[one.ino for one in opened])
         for one in opened:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from typing import Annotated
 
 import msgspec
 
@@ -29,13 +31,31 @@ class NotMoved(TryLater):
 
     code = "not-moved"
 
+    def __init__(self, message: str, hint: str = "", *, refusals: Sequence[XosError] = ()) -> None:
+        """`refusals`: the errors of the nodes that were tried."""
+        super().__init__(message, hint)
+        self.refusals = refusals
+
+
+class OtherSoftware(TryLater):
+    """The node has other software than the job, and takes the job once that software is stored in the user's images."""
+
+    code = "other-software"
+
+
+class Software(msgspec.Struct, frozen=True):
+    """The software of a job without `--image`. `fingerprint`: "" if no node's own is good enough. `digest`: of its capture, if there is one."""
+
+    fingerprint: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{0,64}\Z")]
+    digest: Annotated[str, msgspec.Meta(pattern=r"\A([0-9a-f]{64})?\Z")] = ""
+
 
 class Image(msgspec.Struct, frozen=True, kw_only=True):
     """One job at one moment. Without `members` it is what a node needs to say whether it would take the job.
 
     `sid`: the session that started it. `uid`, `machine`, `ranges`: of the node that saved it. `places`: "TYPE PATH" of all that is mounted in its sandbox.
     `members`: rows of (name, bytes), the files of the image. `locks` and `moment` are those of the modules of these names.
-    `roster`: of a part of a parallel job.
+    `roster`: of a part of a parallel job. `software`: None of a job with `--image`, and from earlier versions.
     """
 
     format: int = FORMAT
@@ -49,6 +69,7 @@ class Image(msgspec.Struct, frozen=True, kw_only=True):
     moment: bytes = b""
     roster: Roster | None = None
     ranges: Ranges = DEFAULTS
+    software: Software | None = None
 
     @property
     def size_bytes(self) -> int:

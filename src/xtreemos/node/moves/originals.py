@@ -112,6 +112,12 @@ def used(restore_log: str) -> list[str]:
     return [f"{named} {verb} changed since the checkpoint; the job goes on with the old {old}"]
 
 
+def is_about_software(complaint: str) -> bool:
+    """Tell whether CRIU has missed a file of /usr, or found another one. Pure."""
+    found = _CHANGED.search(complaint) or _CLOSED.search(complaint)
+    return found is not None and found[1].startswith("usr/")
+
+
 def explain(complaint: str, node: str) -> str:
     """Say which file CRIU did not find as it was saved, if that is its complaint; else return "". Pure."""
     if found := _CHANGED.search(complaint):

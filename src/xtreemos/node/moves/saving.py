@@ -18,8 +18,9 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.roster import Roster, Unsettled
-from xtreemos.errors import RemoteError, TryLater
+from xtreemos.errors import RemoteError, TryLater, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import filescope, jobranges, netsockets, portable
 from xtreemos.foundation.criu import bundle, fitness, obstacles
@@ -29,8 +30,9 @@ from xtreemos.foundation.jobd.spool import SPOOL_NAMES
 from xtreemos.node.jobs import notices, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
-from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import originals, progress, tmpfiles
+from xtreemos.node.jobs.running import IMAGE_FILE, Running
+from xtreemos.node.moves import originals, progress, software, tmpfiles
+from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import Moments
@@ -81,6 +83,7 @@ class Saver:
         self._service_at = service_at
         self._cut_off = cut_off
         self.moments = Moments(jobs.paths)
+        self.captures = Captures(jobs)
         self._locks = Locks(jobs.paths)
         self._trouble = "it is just starting"
         self._busy: dict[str, asyncio.Event] = {}
@@ -91,6 +94,7 @@ class Saver:
     async def look_at_tools(self, *, has_files: bool) -> None:
         """Find out whether this machine can save jobs."""
         self._trouble = await asyncio.to_thread(fitness.trouble) if has_files else "it has no files of the grid"
+        await self.captures.refresh()
 
     @property
     def trouble(self) -> str:
@@ -119,6 +123,13 @@ class Saver:
         """Tell whether a job that was held still is: a signal lets it go on."""
         return running.exit is None and self.jobs.cgroups.is_to_freeze(self.jobs.group_of(running))
 
+    async def holds_lock(self, running: Running) -> bool:
+        """Tell whether a job holds a lock on a file of the grid. If that cannot be found out, it may."""
+        try:
+            return await self._locks.has_any(self.pids(running))
+        except (XosError, OSError):
+            return True
+
     def roster(self, running: Running) -> Roster | None:
         """Return where the parts of a parallel job are, as one of them knows it."""
         return layout.noted(self.jobs.paths.jobs / running.key) if running.part else None
@@ -138,6 +149,8 @@ class Saver:
             return Obstacle(Kind.OTHER, f"node {self.jobs.node} cannot save programs: {self.trouble}")
         if running.array:
             return Obstacle(Kind.SHARED, "shares its sandbox with other tasks of its array")
+        if running.cards:
+            return Obstacle(Kind.GPU, "holds a GPU")
         if running.has_display:
             return Obstacle(Kind.OTHER, "has its user's display")
         if running.into:
@@ -146,6 +159,9 @@ class Saver:
             return Obstacle(Kind.SHARED, "reads and writes its caller's own descriptors")
         if not look:
             return None
+        with contextlib.suppress(OSError):  # the job is just starting or ending; a restore checks again
+            if self._is_in_image(running) and bundle.has_preload(self.jobs.bundle_of(running)):
+                return Obstacle(Kind.OTHER, bundle.PRELOADS)
         if running.part is None:
             found = obstacles.obstacle(self.pids(running), drop_connections=drop)
         else:  # CRIU drops all connections or none
@@ -190,7 +206,7 @@ class Saver:
             finally:
                 self._waiting.remove(running.key)
             if running.exit is not None:
-                raise TryLater(f"job {running.job} has moved or ended meanwhile", "see `xos ps -a`")
+                raise TryLater(f"job {running.job} {GONE_MEANWHILE}", "see `xos ps -a`")
         if running.is_leaving or running.has_moved:  # jobd reports the end later; a second move would replace the copy that the first one made
             raise TryLater(f"job {running.job} has moved meanwhile", "see `xos ps -a`")
         self._busy[running.key] = asyncio.Event()
@@ -207,12 +223,26 @@ class Saver:
         """Take the `turn` of a running job and `check` it. In the other order, an earlier save's CRIU would look like a debugger."""
         async with self.turn(running):
             await self.check(running, drop=drop)
+            await self.captures.refresh()
             yield
 
     def describe(self, running: Running, spec: JobSpec) -> Image:
         """Return the image of a job without its files."""
         uid = self.jobs.accounts.uid_for(running.user, running.vo)
-        return Image(spec=spec, sid=running.sid, uid=uid, machine=fitness.this_machine(), places=self._places(running), ranges=self.jobs.ranges)
+        captured, machine = software.noted(self.jobs.paths.jobs / running.key), fitness.this_machine()
+        return Image(
+            spec=spec, sid=running.sid, uid=uid, places=self._places(running), ranges=self.jobs.ranges,
+            machine=replace(machine, os=software.IN_IMAGE) if spec.image or captured else machine,
+            software=None if spec.image else captured or self.captures.stored(running),
+        )  # fmt: skip
+
+    def is_plain(self, running: Running, spec: JobSpec) -> bool:
+        """Tell whether a job has no image to go on with. One with `--image mine` has, even while it runs on this node's own files."""
+        return spec.image is None and software.noted(self.jobs.paths.jobs / running.key) is None
+
+    def _is_in_image(self, running: Running) -> bool:
+        """Tell whether a job's sandbox shows an image. This node's own record says so, since a saved job may be forged."""
+        return (self.jobs.paths.jobs / running.key / IMAGE_FILE).exists()
 
     def _places(self, running: Running) -> frozenset[str]:
         """Return the mounts that a restore needs. CRIU mounts the job's control group by itself, also on a released node that would not."""
@@ -285,10 +315,12 @@ class Saver:
 
     def check_fit(self, running: Running, image: Image) -> None:
         """Raise CannotRestore if this machine, or the sandbox that the job has here, is not like the one that it was saved in."""
-        lacking = [place.partition(" ")[2] for place in sorted(image.places - self._places(running))]
+        here = self.describe(running, image.spec)
+        machine, places = software.as_seen(image, here)
+        lacking = [place.partition(" ")[2] for place in sorted(places - here.places)]
         if self.restore_trouble:
             raise CannotRestore(self.restore_trouble)
-        why = fitness.misfit(image.machine, fitness.this_machine())
+        why = fitness.misfit(machine, here.machine)
         why = why or jobranges.misfit(image.ranges, self.jobs.ranges, is_part=running.part is not None)
         if why or lacking:
             raise CannotRestore(why or f"its programs have another {lacking[0]}, or none", is_lasting=True)
@@ -334,7 +366,8 @@ class Saver:
                 if why := _copy_tmp("unpack", disk, whose.uid, others, stdin=archive.fileno()):
                     raise CannotRestore(why)
         drop = image.spec.drop_connections and running.part is None
-        bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop)
+        in_image = self._is_in_image(running)
+        bundle.write_restore_config(self.jobs.bundle_of(running), folder, drop_connections=drop, in_image=in_image)
 
 
 def _members(folder: Path) -> tuple[tuple[str, int], ...]:

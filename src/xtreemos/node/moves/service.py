@@ -17,13 +17,14 @@ from xtreemos.names import check_checkpoint, check_node, checkpoint_id
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
-from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.running import IMAGE_FILE, Running
 from xtreemos.node.jobs.service import after, guarded
-from xtreemos.node.moves import checkpoints
+from xtreemos.node.moves import checkpoints, fingerprint, software
 from xtreemos.node.moves.arriving import Arriving
+from xtreemos.node.moves.captures import Tell
 from xtreemos.node.moves.checkpoints import Checkpoints
 from xtreemos.node.moves.consent import Consents
-from xtreemos.node.moves.handing import Handing
+from xtreemos.node.moves.handing import Handing, Stays
 from xtreemos.node.moves.keeping import Keeping
 from xtreemos.node.moves.leaving import Leaving, Quiet
 from xtreemos.node.moves.saving import CutOff, Saver
@@ -37,8 +38,12 @@ LOOK_S = 0.5
 IDLE_LOOK_S = 5.0
 
 
+def _telling(call: ServerCall) -> Tell:
+    return lambda text: call.send_event({"note": text})
+
+
 class MoveService(JobHook, Component):
-    """Of one node. `manager_follows`: see `Leaving`."""
+    """Of one node. `manager_follows`: see `Leaving`; `evicts`, `stays`: see `Handing`; `show`: see `software.Show`."""
 
     def __init__(
         self,
@@ -48,29 +53,33 @@ class MoveService(JobHook, Component):
         *,
         cut_off: CutOff,
         quiet: Quiet,
+        show: software.Show,
         has_files: bool,
+        evicts: Callable[[], bool] = lambda: False,
+        stays: Stays = lambda _running, _error: asyncio.sleep(0),
         service_at: Callable[[str, str], str] = lambda _vo, _address: "",
     ) -> None:
         self._jobs = jobs
         self._has_files = has_files
         self.saver = Saver(jobs, cut_off, service_at)
         self.trust = Trust(jobs.paths, jobs.node, vos)
-        self.checkpoints = Checkpoints(self.saver, vos, self.trust)
         self.leaving = Leaving(self.saver, vos, manager_follows, quiet)
-        self.handing = Handing(self.saver, self.leaving)
+        self.checkpoints = Checkpoints(self.saver, vos, self.trust, show=show, others_differ=self.leaving.others_differ)
+        self.handing = Handing(self.saver, self.leaving, evicts, stays)
         self._consents = Consents(vos)
-        self._arriving = Arriving(self.saver, self.trust, self._consents)
+        self._arriving = Arriving(self.saver, self.trust, self._consents, show)
         self.keeping = Keeping(self.saver, self.checkpoints, lambda vo: vos[vo].settings().keep_s if vo in vos else None)
 
     def facts(self, vo: str) -> dict[str, Any]:
         """Return what this node says of itself in a VO about moves."""
-        return {"checkpoints": not self.saver.restore_trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
+        said = {"checkpoints": not self.saver.restore_trouble, "trusts": self.trust.accepted(vo), "busy": self.handing.busy}
+        return said | {fingerprint.FACT: self.saver.captures.fingerprint.value}
 
     async def startup(self) -> None:
         await self.saver.look_at_tools(has_files=self._has_files)
 
     async def run(self) -> None:
-        await asyncio.gather(self._look_for_ever(), self.handing.run())
+        await asyncio.gather(self._look_for_ever(), self.saver.captures.run(), self.handing.run())
 
     async def _look_for_ever(self) -> None:
         """See to what is due, for ever."""
@@ -84,10 +93,16 @@ class MoveService(JobHook, Component):
     async def prepare(self, start: Start) -> None:
         if start.origin is None and (origin := self.checkpoints.origin_of(start.spec)) is not None:
             start.restore_from(origin)
+        if start.running.attempt > 1:
+            software.note(start.folder, None)
+            (start.folder / IMAGE_FILE).unlink(missing_ok=True)  # of a failed start
+        if start.origin is not None:
+            await (self._arriving.furnish(start, start.origin) if start.origin.arrives else self.checkpoints.furnish(start))
 
     async def ended(self, running: Running, _cause: Cause) -> None:
         """An attempt is over here."""
-        self.saver.moments.forget(running.container)
+        if not running.array:  # a task in a shared sandbox has no control group of its own, and is never saved
+            self.saver.moments.forget(running.container)
         self.keeping.tidy(running)
 
     async def take_arrival(self, caller: Caller, job: str, attempt: int, word: str) -> None:
@@ -129,12 +144,12 @@ class MoveService(JobHook, Component):
         return self.saver.whose(call.caller.name, call.caller.vo)
 
     async def move(self, call: ServerCall) -> Any:
-        """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes}` when it has left."""
+        """`job.move {job, node?, drop_connections?}` of a user: moves a job of theirs, and answers `{node, pause_s, bytes}` when it has left. EVENTs `{note}` say what takes time."""
         node = check_node(str(call.params["node"])) if call.params.get("node") else None
         running = await self._own(call)
         if node == self._jobs.node:
             raise UsageError(f"it is on node {node} already")
-        return await self.leaving.move(running, node, drop=bool(call.params.get("drop_connections")))
+        return await self.leaving.move(running, node, drop=bool(call.params.get("drop_connections")), tell=_telling(call))
 
     async def follow(self, call: ServerCall) -> Any:
         """`job.follow {job, node}` of a user: the answer to the EVENT `moving` on a job's line: its agent is connected to that node."""
@@ -142,8 +157,10 @@ class MoveService(JobHook, Component):
         return {}
 
     async def save(self, call: ServerCall) -> Any:
-        """`job.save {job, drop_connections?}` of a user: makes a checkpoint of a job of theirs; answers as a row of `checkpoint.list`."""
-        saving = self.checkpoints.save(await self._own(call), checkpoint_id(os.urandom(8)), drop=bool(call.params.get("drop_connections")))
+        """`job.save {job, drop_connections?}` of a user: makes a checkpoint of a job of theirs; answers as a row of `checkpoint.list`. EVENTs as `job.move`."""
+        running = await self._own(call)
+        await self.checkpoints.wait_captured(running, _telling(call), drop=bool(call.params.get("drop_connections")))
+        saving = self.checkpoints.save(running, checkpoint_id(os.urandom(8)), drop=bool(call.params.get("drop_connections")))
         return checkpoints.row_of((await asyncio.shield(saving))[0])
 
     async def save_part(self, call: ServerCall) -> Any:
@@ -154,6 +171,7 @@ class MoveService(JobHook, Component):
         running, name = await self._own(call), check_checkpoint(str(call.params.get("id")))
         if running.part is None:
             raise UsageError(f"job {running.job} is no parallel job")
+        await self.checkpoints.begin_capture(running)
         began_s = time.monotonic()
         label = await PartSaving(self.saver, self.checkpoints, running, call, name).run()
         return checkpoints.row_of(label) | {"usual_s": await self.keeping.usual_s(running.vo, time.monotonic() - began_s)}

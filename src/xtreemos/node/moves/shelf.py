@@ -3,6 +3,7 @@
     the file       AES-256-CTR of: length of the `Image` (4 bytes, big-endian), the `Image` as MessagePack, its members
     user.xos.key   the key, which is used once
     user.xos.label the `Label`, signed by the node that has saved the job; it has the SHA-256 of what was encrypted
+    user.xos.image the digest of the software image that it needs, if any: see `images.pins`
 
 Attributes lie with the names, on core nodes. So the owners of the disks that hold the file cannot read it, and its user can. Its user can change it, too:
 only what a trusted node has signed is given to CRIU.
@@ -25,8 +26,9 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from xtreemos.errors import NotFound
 from xtreemos.foundation.criu.wire import BadImage
+from xtreemos.images import pins
 from xtreemos.node.moves import members
-from xtreemos.node.moves.model import Image, read_image
+from xtreemos.node.moves.model import Image, Software, read_image
 from xtreemos.node.moves.volume import Whose, acting_as
 from xtreemos.vo.statement import Statement, read_statement
 
@@ -47,7 +49,7 @@ class NoCheckpoint(NotFound):
 class Label(msgspec.Struct, frozen=True, kw_only=True):
     """What is signed of a checkpoint. `made_at`: seconds since 1970. `size_bytes` 0: it has only the moment of the files in which its job began.
 
-    `parts`: the numbers of all that were saved together, of a parallel job.
+    `parts`: the numbers of all that were saved together, of a parallel job. `software`: as in its `Image`.
     """
 
     id: str
@@ -62,6 +64,7 @@ class Label(msgspec.Struct, frozen=True, kw_only=True):
     moment: bytes
     sha256: bytes = b""
     parts: tuple[int, ...] = ()
+    software: Software | None = None
 
 
 def part_name(checkpoint: str, index: int) -> str:
@@ -113,6 +116,8 @@ class Shelf:
                 file.flush()
                 os.setxattr(file.fileno(), KEY, key)
                 os.setxattr(file.fileno(), LABEL, record)
+                if needed := image.spec.image or image.software:
+                    pins.pin(file.fileno(), needed.digest)
                 os.fsync(file.fileno())
                 fresh.replace(self._path(label.id))
                 self._sync()

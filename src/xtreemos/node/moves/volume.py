@@ -63,7 +63,7 @@ async def ask_mount(paths: NodePaths, vo: str, method: str, *, timeout_s: float 
 
 
 async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | None:
-    """Return where a user's volume of checkpoints is; None if there is none and it is not to be made.
+    """Return where a user's volume of checkpoints is, or that which `whose.shelf` names; None if there is none and it is not to be made.
 
     Raises:
         PermissionRefused: a volume of that name is somebody else's. RemoteError: the VO lets the user make none. Unreachable, TryLater.
@@ -96,7 +96,7 @@ async def _find(paths: NodePaths, whose: Whose, name: str) -> Path | None:
     row = next((row for row in await ask(paths, whose, "volumes") if row["name"] == name), None)
     if row is not None and row["owner"] != whose.user:
         raise PermissionRefused(
-            f"volume {name}, in which checkpoints of {whose.user} would lie, belongs to {row['owner']}",
+            f"volume {name}, in which {name.partition('-')[0]} of {whose.user} would lie, belongs to {row['owner']}",
             "its owner or an administrator of the VO can remove it",
         )
     return None if row is None else Path(row["path"])

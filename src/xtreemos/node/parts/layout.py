@@ -15,6 +15,8 @@ from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import native
 
 PROGRAM, RSH, HOSTFILE = "/run/xos/part", "/run/xos/rsh", "/run/xos/parts"
+SLOTS_FILE = "/run/xos/slots"
+"""The host file for MPICH, which has no variable for the number of slots. Only a part with cores of its own has it."""
 ROSTER_NAME = "parts.json"
 
 
@@ -33,13 +35,13 @@ def words(part: Part, argv: list[str]) -> list[str]:
     return [PROGRAM, str(part.index), str(part.count), "late" if part.is_late else "each" if part.each else "first", *argv]
 
 
-def variables(part: Part) -> dict[str, str]:
+def variables(part: Part, slots: int = 0) -> dict[str, str]:
     """Return ours, and those of Open MPI 4 and 5, MPICH, torchrun and Dask. A user's own come before them."""
     return {
         "XOS_PART": str(part.index), "XOS_PARTS": str(part.count), "XOS_RSH": RSH, "XOS_HOSTFILE": HOSTFILE,
         "OMPI_MCA_plm_rsh_agent": RSH, "OMPI_MCA_orte_default_hostfile": HOSTFILE,
         "PRTE_MCA_plm_ssh_agent": RSH, "PRTE_MCA_prte_default_hostfile": HOSTFILE,
-        "HYDRA_LAUNCHER": "rsh", "HYDRA_LAUNCHER_EXEC": RSH, "HYDRA_HOST_FILE": HOSTFILE,
+        "HYDRA_LAUNCHER": "rsh", "HYDRA_LAUNCHER_EXEC": RSH, "HYDRA_HOST_FILE": SLOTS_FILE if slots else HOSTFILE,
         "PET_NNODES": str(part.count), "PET_NODE_RANK": str(part.index), "PET_MASTER_ADDR": "p0",
         "DASK_SCHEDULER_ADDRESS": "tcp://p0:8786",
     }  # fmt: skip
@@ -60,23 +62,31 @@ def note(folder: Path, roster: Roster) -> None:
     fresh.replace(folder / ROSTER_NAME)
 
 
-def rewrite(folder: Path, known_count: int, nodes: Sequence[str], ranges: Ranges) -> None:
+def rewrite(folder: Path, known_count: int, nodes: Sequence[str], ranges: Ranges, slots: int = 0) -> None:
     """Make the files of a running part say which parts there are. In place: it has these very files. Raises OSError."""
     with (folder / "hosts").open("a", encoding="utf-8") as hosts:
         hosts.writelines(f"\n{ranges.part_address(index)} p{index}\n" for index in range(known_count, len(nodes)))
-    with (folder / "hostfile").open("r+", encoding="utf-8") as hostfile:
-        hostfile.writelines(f"p{index}\n" for index, node in enumerate(nodes) if node)
-        hostfile.truncate()
+    for name, text in _host_files([index for index, node in enumerate(nodes) if node], slots).items():
+        with (folder / name).open("r+", encoding="utf-8") as hostfile:
+            hostfile.write(text)
+            hostfile.truncate()
 
 
-def binds(part: Part, folder: Path, hosts: str, ranges: Ranges) -> tuple[Bind, ...]:
+def _host_files(indexes: Sequence[int], slots: int) -> dict[str, str]:
+    """Return the texts of the host files by their names in the part's folder."""
+    suffixes = {"hostfile": "", "slots": f":{slots}"} if slots else {"hostfile": ""}
+    return {name: "".join(f"p{index}{suffix}\n" for index in indexes) for name, suffix in suffixes.items()}
+
+
+def binds(part: Part, folder: Path, hosts: str, ranges: Ranges, slots: int = 0) -> tuple[Bind, ...]:
     """Write the part's files into its folder on this node; return how it sees them. `hosts`: the file of other jobs."""
     names = "".join(f"{ranges.part_address(index)} p{index}\n" for index in range(part.count))
     with contextlib.suppress(FileNotFoundError):
         names += Path(hosts).read_text(encoding="utf-8", errors="replace")
-    for name, text in {"hosts": names, "hostfile": "".join(f"p{index}\n" for index in range(part.count))}.items():
+    for name, text in {"hosts": names, **_host_files(range(part.count), slots)}.items():
         (folder / name).write_text(text, encoding="utf-8")
         (folder / name).chmod(0o444)
     built = str(program(ranges))
     shown = {PROGRAM: built, RSH: built, "/etc/hosts": str(folder / "hosts"), HOSTFILE: str(folder / "hostfile")}
+    shown |= {SLOTS_FILE: str(folder / "slots")} if slots else {}
     return tuple(Bind(source, target, writable=False) for target, source in shown.items())

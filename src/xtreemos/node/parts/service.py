@@ -75,7 +75,7 @@ class Parts(JobHook, Component):
 
     async def prepare(self, start: Start) -> None:
         if (part := start.spec.part) is not None:
-            start.set_env(layout.variables(part))
+            start.set_env(layout.variables(part, len(start.running.cores)))
             start.customize(functools.partial(self._lay_out, start, part))
 
     async def _lay_out(self, start: Start, part: Part, sandbox: SandboxSpec) -> SandboxSpec:
@@ -90,7 +90,7 @@ class Parts(JobHook, Component):
             sandbox,
             hostname=f"p{part.index}",
             argv=tuple(layout.words(part, start.spec.argv)),
-            work=(*sandbox.work, *layout.binds(part, start.folder, hosts, self._jobs.ranges)),
+            work=(*sandbox.work, *layout.binds(part, start.folder, hosts, self._jobs.ranges, len(start.running.cores))),
         )
 
     def _open_tun(self, netns: str) -> int:
@@ -156,7 +156,7 @@ class Parts(JobHook, Component):
         folder = self._jobs.paths.jobs / running.key
         try:
             layout.note(folder, roster)
-            layout.rewrite(folder, known_count, roster.nodes, self._jobs.ranges)
+            layout.rewrite(folder, known_count, roster.nodes, self._jobs.ranges, len(running.cores))
         except OSError as error:
             raise TryLater(f"node {self._jobs.node} cannot note the job's parts: {error.strerror}") from error
 

@@ -34,6 +34,8 @@ class Guests:
         self._members = _last_written(paths.snapshot)
         self._written: dict[str, Members] | None = None
         self._shared = _shared(self._members)
+        self._groups: dict[str, dict[str, tuple[str, ...]]] = {}
+        """VO -> user -> groups, as the snapshot has them."""
 
     def add_vo(self, vo: str) -> None:
         """Make the folder that sandboxes of this VO see as their userdb."""
@@ -49,17 +51,27 @@ class Guests:
             for vo, runtime in sorted(vos.items())
         }
         if self._members != self._written:
-            accounts = [account for members, _teams in self._members.values() for account in members]
-            teams = [team for _members, teams in self._members.values() for team in teams]
-            write_snapshot(self._paths.snapshot, accounts, teams, shell=str(front_path(self._paths)))
+            _write(self._paths, self._members)
             self._shared = _shared(self._members)
             self._written = self._members
+        self._groups = {
+            vo: {name: user.groups for name, user in runtime.users.items()}
+            for vo, runtime in vos.items()
+            if runtime and runtime.synced.is_set()
+        }
+
+    def is_current(self, vo: str, user: str, record: PublicUser | None) -> bool:
+        """Tell whether the snapshot agrees with a user's record (None: no member), so that `update` would change nothing for that user."""
+        return vo in self._groups and self._groups[vo].get(user) == (record.groups if record else None)
 
     def _members_of(self, vo: str, users: Mapping[str, PublicUser]) -> Members:
+        # Only accounts that this daemon has read from the table are reused: an earlier daemon's snapshot may be of another table.
+        known = {account.user: account for account in self._members.get(vo, ((), ()))[0]} if vo in self._groups else {}
+        self._accounts.enter_all(sorted(users.keys() - known.keys()), vo)
         accounts = []
         for user in sorted(users):
             try:
-                accounts.append(Account(user, vo, self._accounts.uid_for(user, vo)))
+                accounts.append(known.get(user) or Account(user, vo, self._accounts.uid_for(user, vo)))
             except NameTaken as error:
                 log.warning("%s@%s has no account here: %s", user, vo, error)
         return tuple(accounts), tuple(self._teams(vo, users))
@@ -95,6 +107,19 @@ class Guests:
     def shown(self, user: str, vo: str) -> str:
         """Return what a member is called on this machine in jobs: what `id -un` says there."""
         return next(iter(spellings(user, vo, self._shared, local_names())), user)
+
+
+def drop_from_snapshot(paths: NodePaths, vo: str) -> None:
+    """Remove a VO's names from the snapshot while xosd does not run. A daemon that serves no VO never rewrites the snapshot."""
+    members = _last_written(paths.snapshot)
+    if members.pop(vo, None) is not None:
+        _write(paths, members)
+
+
+def _write(paths: NodePaths, members: Mapping[str, Members]) -> None:
+    accounts = [account for accounts, _teams in members.values() for account in accounts]
+    teams = [team for _accounts, teams in members.values() for team in teams]
+    write_snapshot(paths.snapshot, accounts, teams, shell=str(front_path(paths)))
 
 
 def _shared(members: Mapping[str, Members]) -> frozenset[str]:

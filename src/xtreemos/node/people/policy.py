@@ -1,21 +1,23 @@
 """The node owner's policy, `node/policy.cedar`, and the VO's rules: asked before every program, log-in by ssh and home without a program.
 
 Without the file and without rules guests may do all that. A file that cannot be used refuses everything, so that a slip of the pen never
-opens a machine; it is read again when it changed. The user's own set is asked in the same decision; it is empty (permits) until users can write one.
+opens a machine; it is read again when it changed. The user's own rule is the standing `--on`, which the agent puts into every job, so its Cedar set is empty.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.words import readable
+from xtreemos.images.stamps import digest_here
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.refusals import OwnerRefuses
@@ -33,17 +35,39 @@ WEEK: tuple[When, ...] = tuple((day, hour) for day in range(1, 8) for hour in ra
 
 def _now() -> When:
     time.tzset()  # the owner may have changed the time zone
-    return _when(time.time())
+    return when_at(time.time())
 
 
-def _when(at: float) -> When:
+def when_at(at: float) -> When:
+    """Return the hour of the week in which a time lies."""
     local = time.localtime(at)
     return local.tm_wday + 1, local.tm_hour
 
 
 def hours_of(begins_at: float, ends_at: float) -> list[When]:
     """Return each hour of the week that a span touches."""
-    return list(dict.fromkeys(map(_when, [*range(int(begins_at), int(ends_at), 3600), max(begins_at, ends_at - 1)])))
+    return list(dict.fromkeys(map(when_at, [*range(int(begins_at), int(ends_at), 3600), max(begins_at, ends_at - 1)])))
+
+
+class Size(NamedTuple):
+    """The limits of a job or a reservation; None or 0: there is none."""
+
+    cpus: float | None
+    memory_bytes: int | None
+    time: float | None
+    gpus: int = 0
+
+    def for_rules(self, facts: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of `policy.Request` on a node with these facts. A job without `--cpus` can use all cores."""
+        limits = {"cpus": self.cpus, "memory": self.memory_bytes, "time": self.time}
+        return {
+            "cpus": int(self.cpus or 0),
+            "memory_bytes": self.memory_bytes or 0,
+            "wall_s": int(self.time or 0),
+            "millicpus": math.ceil(round((self.cpus or facts.get("cpus", 0)) * 1000, 6)),
+            "gpus": self.gpus,
+            "unlimited": tuple(name for name, limit in limits.items() if not limit),
+        }
 
 
 class Ruled(Protocol):
@@ -56,6 +80,9 @@ class Ruled(Protocol):
     @property
     def rules(self) -> str:
         """The text, empty if there are none."""
+
+    def offers_image(self, digest: str) -> bool:
+        """Tell whether a digest is that of one of the VO's own images."""
 
 
 class NodePolicy(JobHook):
@@ -97,22 +124,27 @@ class NodePolicy(JobHook):
         Raises:
             OwnerRefuses: with the side and the policy's own reason. Definite.
         """
-        self._check(
-            user=spec.user,
-            vo=spec.vo,
-            action="run",
-            program=readable(spec.argv[0]),
-            cpus=int(spec.cpus or 0),
-            memory_bytes=spec.memory_bytes or 0,
-            wall_s=int(spec.wall_s or 0),
-        )
+        size = Size(spec.cpus, spec.memory_bytes, spec.wall_s, spec.gpu_count)
+        image = digest_here(spec.image)
+        self._check(user=spec.user, vo=spec.vo, action="run", program=readable(spec.argv[0]), size=size, image=image)
+
+    def admit_within(self, spec: JobSpec, name: str, rules: str) -> None:
+        """Refuse a program that the own `rules` of its temporary VO do not allow; errors as of `admit`."""
+        from xtreemos.vo import policy
+
+        wish = {"action": "run", "program": readable(spec.argv[0]), "image": digest_here(spec.image)}
+        wish |= Size(spec.cpus, spec.memory_bytes, spec.wall_s, spec.gpu_count).for_rules(self._facts(spec.vo))
+        request = self._request(policy, spec.user, spec.vo, _now(), wish)
+        decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), policy.no_rules("site"))
+        if not decision.allowed:
+            raise OwnerRefuses(f"within {name}, {decision.why}", "ask the owner of that temporary VO")
 
     def check_hold(self, hold: Hold) -> None:
         """Refuse a reservation unless a program of its size might start at each of its hours that are to come; errors as of `admit`."""
-        size: dict[str, Any] = {"cpus": int(hold.cpus), "memory_bytes": hold.memory_bytes, "wall_s": round(hold.ends_at - hold.begins_at)}
+        size = Size(hold.cpus, hold.memory_bytes, round(hold.ends_at - hold.begins_at))
         time.tzset()
         for when in hours_of(max(hold.begins_at, time.time()), hold.ends_at):
-            self._check(user=hold.user, vo=hold.vo, when=when, action="run", program=RESERVE, **size)
+            self._check(user=hold.user, vo=hold.vo, when=when, action="run", program=RESERVE, size=size)
 
     def withdraws(self, hold: Hold) -> bool:
         """Tell whether a reservation has to end: its user is no member any more, or rules have changed and refuse it. A slip of the pen ends none."""
@@ -162,6 +194,20 @@ class NodePolicy(JobHook):
         """Return a line for each name in the owner's file that no user, group or node can have."""
         return list(self._load().unmatched) if self.version() is not None else []
 
+    def sets(self, vo: str) -> tuple[Any, Any] | None:
+        """Return the policies of a VO and of the owner; None if neither has any."""
+        if not (rules := self._vos[vo].rules) and self.version() is None:
+            return None
+        from xtreemos.vo import policy
+
+        return policy.load_vo(rules), self._load()
+
+    def request(self, user: str, vo: str, when: When, **wish: Any) -> Any:
+        """Return the `policy.Request` of a user on this node, for somebody who only asks."""
+        from xtreemos.vo import policy
+
+        return self._request(policy, user, vo, when, wish)
+
     def _load(self) -> Any:
         """Return the owner's policies, read again if the file has changed."""
         from xtreemos.vo import policy  # Cedar costs 15 MB: a node without any rule needs none of it
@@ -171,7 +217,7 @@ class NodePolicy(JobHook):
         return self._site
 
     def _check(self, *, user: str, vo: str, address: str = "", when: When | None = None, audited: bool = True, **wish: Any) -> None:
-        """Ask all sides; `wish` are the fields of policy.Request that say what is wanted. What is refused stands in the VO's audit here."""
+        """Ask all sides; `wish` are the fields of policy.Request that say what is wanted, and a job's `size`. What is refused stands in the VO's audit here."""
         found = self._vos.get(vo)
         rules = found.rules if found is not None else ""
         if not rules and self.version() is None:
@@ -180,6 +226,8 @@ class NodePolicy(JobHook):
         from xtreemos.vo import policy
 
         site = self._load()
+        if "size" in wish:
+            wish |= wish.pop("size").for_rules(self._facts(vo))
         request = self._request(policy, user, vo, when or _now(), wish)
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), site)
         if not decision.allowed:
@@ -188,7 +236,8 @@ class NodePolicy(JobHook):
                 found.admission.refuse(
                     str(Caller("user", vo=vo, name=user)), f"policy.{request.action}", decision.why, address, **program
                 )
-            raise OwnerRefuses(decision.why, "ask them, or use another node")
+            is_for_vo = decision.who_refused == "vo"
+            raise OwnerRefuses(decision.why, "`xos vo policy` shows its rules" if is_for_vo else "ask them, or use another node")
 
     def _request(self, policy: Any, user: str, vo: str, when: When, wish: Mapping[str, Any]) -> Any:
         config = self._config()
@@ -205,6 +254,7 @@ class NodePolicy(JobHook):
             core=config.core,
             tags=tuple(self._facts(vo).get("tags", ())),
             network=config.network == "outgoing",
+            image_of_vo=bool(wish.get("image")) and found is not None and found.offers_image(wish["image"]),
             weekday=when[0],
             hour=when[1],
             **wish,

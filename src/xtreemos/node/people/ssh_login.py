@@ -16,6 +16,7 @@ import os
 import pwd
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
 from xtreemos.aem.jobspec import JobSpec, Winsize
@@ -56,6 +57,9 @@ class Vo(Gated, Protocol):
     @property
     def audit(self) -> Audit: ...
 
+    @property
+    def is_isolated(self) -> bool: ...
+
 
 class SshLogins:
     """Handlers of `ssh.*`."""
@@ -71,9 +75,13 @@ class SshLogins:
         seats: Seats,
         make_place: Callable[[str, str, int], object],
         home: Callable[[str, str, int], Awaitable[object]],
+        as_session: Callable[[str], AbstractContextManager[None]],
+        within_budget: Callable[[JobSpec], AbstractContextManager[JobSpec]],
     ) -> None:
         """`allowed(action, user, vo, address)` raises OwnerRefuses, and audits that, for what the owner's policy forbids."""
         self._jobs = jobs
+        self._as_session = as_session
+        self._within_budget = within_budget
         self._allowed = allowed
         self._make_place = make_place
         self._home = home
@@ -104,6 +112,8 @@ class SshLogins:
         await self._bring_home(caller, uid)
         self._doors.admitted(pid, caller.name, caller.sid)
         principal = unix_name(caller.name, caller.vo)
+        if self._vos[caller.vo].is_isolated:
+            return {"lines": [f"no-port-forwarding {principal}"]}
         try:
             self._allowed("forward", caller.name, caller.vo, caller.address)
         except OwnerRefuses:
@@ -219,7 +229,8 @@ class SshLogins:
             await self._seats.make_ready(account)
             return {"sit": 1}
         fds = () if terminal else tuple(call.fds[:3])
-        running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
+        with self._as_session(spec.job), self._within_budget(spec) as spec:
+            running = await self._jobs.run(spec, attempt=1, sid=caller.sid, fds=fds, netns=network, follow={"carry": self._links.way_of(call)} if terminal else None)
         call.send_event({"type": "started", "job": running.job, "attempt": running.attempt})
         if terminal:
             return await self._attach(running, call, {"offsets": {}})

@@ -18,11 +18,12 @@ from xtreemos.node.component import Component
 from xtreemos.node.files.placed import ask_manager
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.services.serving import record_of
+from xtreemos.node.services.tickets import holder_of
 from xtreemos.node.tree.rights import placed_here
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.serviceproof import OWN_PORTS, Origin, ServiceProof, sign_proof
 from xtreemos.xtreemfs.errors import TicketRefused
-from xtreemos.xtreemfs.ticket import chain_judge, session_behind, verify_ticket
+from xtreemos.xtreemfs.ticket import session_behind
 
 
 class Asked(msgspec.Struct, frozen=True):
@@ -92,8 +93,7 @@ async def _origin(runtime: VoRuntime, asked: Asked, node: str) -> tuple[Origin, 
     if asked.submission:
         word = await placed_here(runtime, asked.submission, asked.job, node)
         return Origin(word.signer.name, word.signer.sid, word.at, outlives_logout=True), word.limits.volumes if word.limits else {}
-    judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
-    holder = verify_ticket(asked.ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+    holder = holder_of(runtime, asked.ticket, node)
     if holder.claim is not None and (await ask_manager(runtime, Question([holder.claim]))).grants == [None]:
         raise TicketRefused(f"no job of {holder.user} is placed on node {node[:64]}")
     return Origin(holder.user, holder.sid, session_behind(asked.ticket)[2], outlives_logout=bool(holder.job)), holder.volumes

@@ -85,7 +85,12 @@ class Door:
 
     def _is_shared(self) -> bool:
         record = record_of(self._vos[self._vo], self._exposed.service) if self._vo in self._vos else None
-        return record is not None and (record.user, record.share) == (self._user, "world")
+        return record is not None and (record.user, record.share) == (self._user, "world") and not self._vos[self._vo].is_isolated
+
+    def drop(self, vo: str) -> None:
+        """End its connections if its service belongs to this VO."""
+        if vo == self._vo:
+            self._joined.cancel()
 
     def _taken(self, sock: socket.socket, source: tuple[str, int]) -> None:
         if len(self._joined) >= CONNECTIONS_MAX or self._open[source[0]] >= EACH_MAX or not self._is_shared():
@@ -120,11 +125,14 @@ class Ingress(Component):
     """Opens a listener for each service that the node's owner exposes."""
 
     def __init__(self, exposed: Sequence[Exposed], vos: Mapping[str, VoRuntime], dialer: Callable[[str], Dialer]) -> None:
-        self._exposed = exposed
-        self._vos = vos
-        self._dialer = dialer
+        self._doors = [Door(one, vos, dialer) for one in exposed]
         self.troubles: list[str] = []
         """The reason for each listener that could not be opened."""
 
     async def run(self) -> None:
-        self.troubles = [why for exposed in self._exposed if (why := Door(exposed, self._vos, self._dialer).open())]
+        self.troubles = [why for door in self._doors if (why := door.open())]
+
+    def drop(self, vo: str) -> None:
+        """End all connections from outside to the services of a VO."""
+        for door in self._doors:
+            door.drop(vo)

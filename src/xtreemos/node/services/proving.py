@@ -14,12 +14,13 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
+from xtreemos.node.services.tickets import holder_of
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import serviceproof
 from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.errors import TicketRefused
-from xtreemos.xtreemfs.ticket import NODE_LIFE_S, chain_judge, peek_ticket, verify_ticket
+from xtreemos.xtreemfs.ticket import NODE_LIFE_S, peek_ticket
 
 IDLE_SESSIONS_MAX = 64  # of one user, whose tickets are kept though they run nothing here
 
@@ -85,10 +86,8 @@ class Prover:
 
     def _is_valid(self, vo: str, ticket: bytes) -> bool:
         """Tell whether a ticket still counts. The newest one may be of a session that has logged out."""
-        runtime = self._vos[vo]
-        judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
         try:
-            verify_ticket(ticket, vo=vo, node=self._jobs.node, now_s=time.time(), verify_chain=judge)
+            holder_of(self._vos[vo], ticket, self._jobs.node)
         except XosError:
             return False
         return True

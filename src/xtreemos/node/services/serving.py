@@ -24,10 +24,10 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.service import after, guarded
+from xtreemos.node.services.tickets import holder_of
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import serviceproof
 from xtreemos.vo.model import Service
-from xtreemos.xtreemfs.ticket import chain_judge, verify_ticket
 
 CONNECT_S = 2.0
 QUIET_S = 10.0  # a job that is to move has so long to finish its connections
@@ -62,9 +62,9 @@ class Serving(JobHook, Component):
         return [one for one in here if (record := record_of(self._vos[vo], one.service)) is not None and record.user == one.user]
 
     def _is_quiet(self, key: str) -> bool:
-        """Tell whether a job migrates, or has migrated. Until jobd reports its end, its frozen copy would accept connections and drop them."""
+        """Tell whether a job is frozen, migrates, or has migrated. Until jobd reports its end, its frozen copy would accept connections and drop them."""
         running = self._jobs.live.get(key)
-        return key in self._quiet or (running is not None and running.is_leaving)
+        return key in self._quiet or (running is not None and (running.is_leaving or running.is_frozen))
 
     def facts(self, vo: str) -> dict[str, Any]:
         return {"services": self.names(vo)}
@@ -99,8 +99,7 @@ class Serving(JobHook, Component):
         if not isinstance(ticket, bytes):
             proof = proof if isinstance(proof, bytes) else b""
             return serviceproof.verify_proof(proof, runtime.issued.trust, runtime.revoked, service=record.name, node=node, now=int(time.time()))
-        judge = chain_judge(lambda: runtime.issued.trust, runtime.revoked)
-        holder = verify_ticket(ticket, vo=runtime.vo, node=node, now_s=time.time(), verify_chain=judge)
+        holder = holder_of(runtime, ticket, node)
         if holder.claim is not None:
             ask = functools.partial(runtime.ask_core, "service.proof", {"name": record.name, "ticket": ticket, "node": node})
             await self._confirmed.get((runtime.vo, holder.claim), ask, GRACE_S)

@@ -73,7 +73,7 @@ class Agents:
             log.chmod(0o640)
             listener.bind(str(path))
             listener.listen()
-            agent = [sys.executable, "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
+            agent = [sys.executable, "-s", "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
             scope = member_scope(f"agent of the jobs of {account.unix_name}")
             subprocess.run(
                 ["setsid", "--fork", *scope, str(init_path()), "--launch", "--", *as_user(account.uid), *agent],  # root makes the keyring: the user's room may be full

@@ -13,6 +13,8 @@ import os
 from collections.abc import Iterator
 from typing import Any, Final
 
+import msgspec
+
 from xtreemos.aem.jobspec import JobSpec, from_wire
 from xtreemos.errors import UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -48,6 +50,10 @@ class Beside(JobHook):
             its, name = self._jobs.spec_of(other), (other.vo, other.user, spec.job)
             if spec.volumes != its.volumes:  # each of the two can enter the other's folders through /proc
                 raise UsageError(f"a program beside job {other.job} needs the same --files as that job", "leave --files away")
+            if spec.within not in ("", its.within):
+                raise UsageError(f"a program beside job {other.job} is in the same temporary VO as that job", "leave --within away")
+            wire["within"] = its.within
+            wire["image"] = msgspec.to_builtins(its.image)  # it gets the other one's software
             with self._spaces(other) as spaces:
                 self._ready[name] = (spaces, None if its.own_folder else its.cwd)
                 try:

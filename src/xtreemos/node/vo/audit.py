@@ -18,8 +18,10 @@ from typing import Any, Final
 
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.vo import archive
 from xtreemos.vo import programs
-from xtreemos.vo.audit import Audit, Head, verify_file
+from xtreemos.vo.audit import Audit, Head, verify_file, verify_rest
+from xtreemos.vo.audit_search import Question, printable
 from xtreemos.vo.errors import AuditBroken
 
 log = logging.getLogger(__name__)
@@ -97,28 +99,43 @@ def check_noted(path: Path, noted: Mapping[str, Any] | None) -> str:
     return f"{count} records, the chain is whole and agrees with the VO's note of {head.count}{behind}"
 
 
-def audit_lines(paths: NodePaths, vo: str, count: int, *, who: str = "", what: str = "") -> tuple[int, list[dict[str, Any]]]:
+def files_of(paths: NodePaths, vo: str) -> list[Path]:
+    """Return this node's audit files of a VO: its own, its file servers', and those about programs."""
+    own, servers = paths.private / "vo" / vo, paths.private / "fs" / vo
+    folders = (own, servers / "mrc", servers / "osd", *sorted(servers.glob("standby/*")))
+    files = (*(folder / "audit.jsonl" for folder in folders), own / programs.OLDER, own / programs.FILE)
+    return [path for path in files if path.exists()]
+
+
+def audit_lines(paths: NodePaths, vo: str, count: int, **filters: Any) -> tuple[int, list[dict[str, Any]]]:
     """Check this node's audits of a VO, its own and its file servers', and what it noted of programs.
 
     Returns:
-        (how many decisions they have, the last `count` of them, oldest first). `who`, `what`: only those whose fields of that name contain this.
+        (how many decisions they have, the last `count` of them, oldest first). `filters`: further fields of `Question`.
     """
-    servers = paths.private / "fs" / vo
-    folders = (paths.private / "vo" / vo, servers / "mrc", servers / "osd", *sorted(servers.glob("standby/*")))
-    found = [path for folder in folders if (path := folder / "audit.jsonl").exists()]
-    if not found:
+    question = Question(count=count, **filters)
+    found = [path for path in files_of(paths, vo) if path.name == "audit.jsonl"]
+    archived = [] if found else archive.logs_of(paths, vo)
+    if not found and not archived:
         raise Unreachable(f"this node keeps no audit of VO {vo}", "ask on a core node")
     chains, total = [], 0
+    for path in archived:
+        if path.name.endswith("-audit.jsonl"):
+            found.append(path)
+        else:  # about programs; its oldest entries may have been dropped
+            chains.append(programs.whole_lines(path))
+            verify_rest(chains[-1], str(path))
+            total += len(chains[-1])
     for path in found:
-        total += verify_file(path)[0]
-        chains.append(path.read_bytes().splitlines())
-    chains.append(programs.read(folders[0]))
+        total += verify_file(path, may_be_torn=bool(archived))[0]
+        chains.append(programs.whole_lines(path))
+    chains.append(programs.read(audit_path(paths, vo).parent))
     total += len(chains[-1])
     rows: list[dict[str, Any]] = []
     for lines in chains:
-        matching = (row for line in reversed(lines) if who in (row := json.loads(line))["who"] and what in row["what"])
-        rows += reversed(list(itertools.islice(matching, count)))
-    return total, sorted(rows, key=lambda row: row["at"])[-count:]
+        matching = (row for line in reversed(lines) if question.matches(row := json.loads(line)))
+        rows += reversed(list(itertools.islice(matching, question.count)))
+    return total, sorted(rows, key=lambda row: row["at"])[-question.count :]
 
 
 def audit_text(row: Mapping[str, Any]) -> str:
@@ -130,5 +147,6 @@ def audit_text(row: Mapping[str, Any]) -> str:
     if "tasks" in detail:
         about += f" ({detail['tasks']} tasks)"
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["at"]))
+    when += f"  {row['node']:<12}" if "node" in row else ""
     line = f"{when}  {'yes' if row['allowed'] else 'NO':<4} {row['who']:<22} {row['what']:<19} {about:<19} {row['why']}".rstrip()
-    return "".join(c if c.isprintable() else "?" for c in line)
+    return printable(line)

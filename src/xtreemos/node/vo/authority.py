@@ -104,8 +104,8 @@ async def _go_by(runtime: VoRuntime, secrets: VoSecrets) -> None:
     log.info("VO %s: its authority was signed anew, until %s", runtime.vo, moment(runtime.issued.trust.life[1]))
 
 
-async def renew(runtime: VoRuntime, given: bytes | None, *, new_keys: bool) -> dict[str, Any]:
-    """Carry out `xos vo renew`: `given` is the file with the root key, if it is not in its place any more. Answers `{vo, until}`.
+def root_key(runtime: VoRuntime, given: bytes | None) -> RootKey:
+    """Return a VO's root key: the one in the file `given`, or the one that is still in its place.
 
     Raises:
         BadKeyFile: it is no root key. UsageError: it is not given, or another VO's.
@@ -115,7 +115,12 @@ async def renew(runtime: VoRuntime, given: bytes | None, *, new_keys: bool) -> d
     root = load_root(runtime.folder) if given is None else read_root(given)
     if hashlib.sha256(root.certificate).digest() != runtime.issued.trust.root_sha256:
         raise UsageError(f"this is not the root key of VO {runtime.vo}", "it was written by `xos vo create`")
-    await (replace_keys if new_keys else prolong)(runtime, root)
+    return root
+
+
+async def renew(runtime: VoRuntime, given: bytes | None, *, new_keys: bool) -> dict[str, Any]:
+    """Carry out `xos vo renew`: `given` is the file with the root key, if it is not in its place any more. Answers `{vo, until}`."""
+    await (replace_keys if new_keys else prolong)(runtime, root_key(runtime, given))
     with contextlib.suppress(TimeoutError):  # then somebody can log in here when the command has ended
         async with asyncio.timeout(RENEWED_S):
             while runtime.issued.is_void(time.time()):

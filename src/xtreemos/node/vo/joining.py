@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import time
 from pathlib import Path
@@ -10,14 +11,17 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.manager.fabricport import SUBMISSIONS_BYTES_LEAST
 from xtreemos.errors import TryLater, Unreachable, XosError
-from xtreemos.fabric import rpc
+from xtreemos.fabric import diskroom, rpc, stream
 from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.natsserver import DISK_BYTES_MAX
 from xtreemos.fabric.rpc import ConnectionLost
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.paths import NodePaths
-from xtreemos.node.config import NodeConfig
+from xtreemos.node.config import NodeConfig, node_of
 from xtreemos.node.core.replacing import Place
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.node.vo.runtime import VoRuntime, connect_fabric
@@ -30,6 +34,8 @@ from xtreemos.vo.founding import GridSecrets, VoSecrets, issue_server, load_vo, 
 from xtreemos.vo.grid import GridFile, VoEntry
 from xtreemos.vo.model import Consent, Credentials
 from xtreemos.vo.tokens import parse_token, sign_consent
+
+log = logging.getLogger(__name__)
 
 EMPTY_GRID = GridFile()
 PLACED_S = 600.0  # a new core node gets copies of all that the fabric holds
@@ -64,8 +70,34 @@ async def open_first(
     issued = provisional(secrets, node)
     fabric = await connect_fabric(node, entry, issued, secrets, wait_s=20)
     runtime = VoRuntime(node=node, entry=entry, folder=folder, issued=issued, fabric=fabric, secrets=secrets)
-    await runtime.serve_core(grid, system, None, first=True)
+    try:
+        await runtime.serve_core(grid, system, None, first=True)
+    except XosError as error:
+        await abandon(runtime)
+        if isinstance(error, ApiError) and error.err_code == stream.NO_STORAGE:
+            raise TryLater(*await _shortage(system, folder.parents[2])) from error
+        raise
     return runtime
+
+
+async def abandon(runtime: VoRuntime) -> None:
+    """Close a VO whose founding has failed, and delete its streams, which would keep their storage for good."""
+    try:
+        for name in await stream.stream_names(runtime.fabric):
+            await stream.api(runtime.fabric, f"STREAM.DELETE.{name}")
+    except XosError as error:
+        log.warning("VO %s was not founded, and its empty streams remain: %s", runtime.vo, error)
+    finally:
+        await runtime.close()
+
+
+async def _shortage(system: SystemAccount, folder: Path) -> tuple[str, str]:
+    storage = {
+        node_of(server.name): (int(own["stats"]["reserved_storage"]), int(own["config"]["max_storage"]))
+        for server in await system.servers()
+        if (own := server.varz.get("jetstream") or {}).get("stats")
+    }
+    return diskroom.shortage(storage, SUBMISSIONS_BYTES_LEAST, DISK_BYTES_MAX, folder)
 
 
 async def join_self(cda: Cda, trust: Trust, paths: NodePaths, config: NodeConfig, attested: Attested) -> Issued:

@@ -10,6 +10,7 @@ from xtreemos.fabric.rpc import Handler
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.node.address import moving
 from xtreemos.node.component import Component
+from xtreemos.node.config import with_vos
 from xtreemos.node.context import Node
 from xtreemos.node.core import growing
 from xtreemos.node.core.quorum import Quorum
@@ -51,15 +52,18 @@ class Memberships(Component):
     def _present(self, runtime: VoRuntime) -> None:
         """Show the node's current credentials of a VO wherever it listens."""
         self._node.gate.set_identity(runtime.issued.identity, runtime.admission)
-        vos = self._node.config.vos
+        config = self._node.config
+        places = (config if runtime.vo in config.vos else with_vos(config, [*config.vos, runtime.vo])).vo_places()
         try:
-            self._ssh.offer(runtime.vo, vos.index(runtime.vo) if runtime.vo in vos else len(vos), runtime.issued)
+            self._ssh.offer(runtime.vo, places[runtime.vo], runtime.issued)
         except XosError as error:
             log.warning("%s", error.line())
 
-    def _members_changed(self, runtime: VoRuntime) -> None:
-        """Users or nodes of a VO changed: accounts, and who the core nodes are."""
-        self._guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
+    def _members_changed(self, runtime: VoRuntime, key: str | None) -> None:
+        """A public record of a VO changed (None: any may have): accounts, and who the core nodes are."""
+        kind, _dot, name = (key or "").partition(".")
+        if key is None or (kind == "user" and not self._guests.is_current(runtime.vo, name, runtime.users.get(name))):
+            self._guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
         try:
             self._follow_cores(runtime)
         except OSError as error:  # a full disk: the next start hears it anew

@@ -21,12 +21,14 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.agent.login.session import fabric_settings, pack, unpack
+from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.driver import ManagerDriver
+from xtreemos.aem.manager.events import AuditKill
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import GONE_S, Revocations
 from xtreemos.aem.manager.ports import MANAGER_LEASE
 from xtreemos.aem.manager.role import roles_shown
-from xtreemos.aem.manager.signed import Submission, peek_chain, verify_submission
+from xtreemos.aem.manager.signed import Submission, peek_chain, peek_spec, verify_submission
 from xtreemos.aem.scheduling.fairshare import Share, share_of
 from xtreemos.errors import NotFound, RemoteError, TryLater, XosError
 from xtreemos.fabric import jwt, subjects
@@ -52,18 +54,32 @@ from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.vo.admission import Admission
-from xtreemos.vo.audit import Audit
+from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
 from xtreemos.vo.chaincache import ChainCache
 from xtreemos.vo.client import CdaClient, Issued, OwnCda
 from xtreemos.vo.document import Trust, open_document
-from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked
+from xtreemos.vo.end_dates import Expiry
+from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
 from xtreemos.vo.grid import VoEntry
-from xtreemos.vo.model import JobSettings, PublicNode, PublicUser, Revocation, Rules, Shares, SignedDocument
+from xtreemos.vo.model import (
+    Closing,
+    Isolation,
+    JobSettings,
+    PublicNode,
+    PublicUser,
+    Revocation,
+    Rules,
+    Shares,
+    SignedDocument,
+    VoImages,
+)
 from xtreemos.vo.programs import ProgramLog
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
+from xtreemos.vo.temporary import Reaper
+from xtreemos.vo.temporary_view import TemporaryView
 from xtreemos.vo.tokens import sign_consent
 from xtreemos.vo.watching import follow
 from xtreemos.xtreemfs.directory import CLOCK_KEY
@@ -82,6 +98,7 @@ CUT_S = 10.0
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
+_ISOLATED_FILE = "isolated"
 _FORMER_FILE = "former-certificates"
 
 
@@ -144,18 +161,21 @@ class VoRuntime:
         self.clock = DayClock()
         self.users: dict[str, PublicUser] = {}
         self.nodes: dict[str, PublicNode] = {}
+        self.erased: set[str] = set()
+        """Former members whose data is to be erased."""
         self.cda: Cda | None = None
         self._served = asyncio.Event()
         self.first_account_jwt = ""
         self.manager: ManagerDriver | None = None
         self.backup_schedule: Schedule | None = None
         self._managing: list[asyncio.Task[Any]] = []
-        self._on_users: Callable[[], None] | None = None
+        self._on_users: Callable[[str | None], None] | None = None
         self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
         self._on_renewed: Callable[[], None] | None = None
         self.public: dict[str, bytes] = {}
         """The whole public bucket, for the directory service of XtreemFS."""
-        self.watchers: set[Callable[[str, bytes | None], None]] = set()
+        self.temporary = TemporaryView(time.monotonic)
+        self.watchers: set[Callable[[str, bytes | None], None]] = {self.temporary.hear}
         self.synced = asyncio.Event()
         self._attested_changed = asyncio.Event()
         """Set when this node's record in the registry was written: its site, owner or labels may differ from its certificate's."""
@@ -176,8 +196,8 @@ class VoRuntime:
                 runtime.take_secrets(msgspec.structs.replace(secrets, document=issued.trust.signed))
         return runtime
 
-    def tell(self, *, users: Callable[[], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
-        """Call these when users or nodes change, when something is revoked, and when this node has new credentials."""
+    def tell(self, *, users: Callable[[str | None], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
+        """Call these when a public record changes (with its key; None: all were read), when something is revoked, and when this node has new credentials."""
         self._on_users, self._on_revoked, self._on_renewed = users, revoked, renewed
 
     def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
@@ -228,6 +248,7 @@ class VoRuntime:
             audit=self.audit,
             account=account,
             endpoints=tuple(self.entry.endpoints),
+            node=self.node,
             node_extra=node_extra,
         )
         self._served.set()
@@ -235,15 +256,22 @@ class VoRuntime:
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
-            verify=self.verify_submission,
-            matches=lambda where, facts: attested.judge(query.parse(where), facts),
+            verify=self._verify_new,
+            matches=lambda where, facts: attested.may_match(query.parse(where), facts),
             allows=lambda node, where: _allows(where, node, self.attested(node)),
             login_roles=self.login_roles,
             withdrawn_at=self.revoked.withdrawn_at,
-            revocations=Revocations(lambda: self.revoked.job_changes, self._is_revoked),
+            revocations=Revocations(
+                lambda: self.revoked.job_changes + self.temporary.changes(),
+                lambda record, at: self._is_revoked(record, at) or bool(self._ended_within(record, at)),
+                self._ended_within,
+            ),
             is_removed=self.is_removed,
             lost_after_s=self.lost_after_s,
             share=self.share,
+            is_member=lambda user: user in self.users,
+            erased=self.erased,
+            audit=self._audit_kill,
             clock_s=boot_clock_s,
         )
 
@@ -276,6 +304,31 @@ class VoRuntime:
             return isinstance(error, Revoked)
         return False
 
+    def _ended_within(self, record: bytes, submitted_at: float) -> str:
+        """Say that the temporary VO of a submission has ended; "" if it has none, or that one lives."""
+        within = peek_spec(record).within
+        has_ended = within and self.temporary.has_ended(within, asked_s_ago=time.time() - submitted_at)
+        return f"temporary VO {within.partition('.')[0]} has ended" if has_ended else ""
+
+    async def _is_live(self, user: str, job: str) -> bool | None:
+        views = await JobsClient(self.port, user, clock_s=time.monotonic).known([job])
+        return views[0]["state"] != "ended" if views else None
+
+    @property
+    def is_isolated(self) -> bool:
+        """Whether the VO is isolated. Until the registry is read, what `note_isolation` has written counts."""
+        held = self.public.get("isolation.vo")
+        if held is None:
+            return not self.synced.is_set() and (self.folder / _ISOLATED_FILE).exists()
+        return Isolation.from_bytes(held).isolated
+
+    def note_isolation(self) -> None:
+        """Keep the setting for a start without core nodes. Raises OSError."""
+        if self.is_isolated:
+            write_atomically(self.folder / _ISOLATED_FILE, b"")
+        else:
+            (self.folder / _ISOLATED_FILE).unlink(missing_ok=True)
+
     @property
     def is_out(self) -> bool:
         """Whether this node was taken out of the VO."""
@@ -287,11 +340,16 @@ class VoRuntime:
         return node not in self.nodes and self.revoked.is_revoked("", node, 0, "node")
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
-        """Stand for manager of the VO's jobs, serve the logs of its groups and start nightly backups from now on, unless this node was taken out."""
+        """Stand for manager of the VO's jobs, serve the logs of its groups, carry out end dates and start nightly backups from now on, unless this node was taken out."""
         if self.manager is not None and self.cda is not None and not self.is_out:
             folder = NodePaths(self.folder.parents[2]).run / "fit" / self.vo
             logs = serve_applications(self.fabric, self.cda.desk, self.issued.trust.document.fabric_ca, folder)
             self._managing = [spawn(self._manage(self.manager), f"manager {self.vo}"), spawn(logs, f"logs {self.vo}")]
+            expiry = Expiry(self.cda.desk, self.audit).run(lambda: self.fabric.state.connected and not self.clock_off_s)
+            self._managing.append(spawn(expiry, f"end dates {self.vo}"))
+            reaper = Reaper(self.cda.desk, self.audit, self._is_live)
+            reaping = reaper.run(lambda: self.fabric.state.connected and bool(self.temporary.records))
+            self._managing.append(spawn(reaping, f"ends of temporary VOs {self.vo}"))
             assert self.backup_schedule is not None, "it is made with the manager"
             self._managing.append(spawn(self.backup_schedule.run(), f"backups of volumes {self.vo}"))
 
@@ -304,13 +362,26 @@ class VoRuntime:
         for task in self._managing:
             task.cancel()
 
+    async def _audit_kill(self, kill: AuditKill) -> None:
+        who, why = f"user {kill.admin}@{self.vo}", f"signal {kill.signal} to job {kill.job}"
+        await self.audit.write(AuditRecord(int(time.time()), self.vo, who, "job.kill", True, why, {"subject": kill.user}))
+
     def check_may_start(self, submission: Submission) -> None:
-        """Judge once more at the last moment: a job may have waited on this node while its user was suspended."""
-        self.verify_submission(submission.record)
+        """Judge once more at the last moment: a job may have waited on this node while its user was suspended.
+
+        Only the judgement of the certificates can change. The signature was checked when the `Submission` was made.
+        """
+        self.verify_chain(peek_chain(submission.record), submission.spec.submitted_at)
 
     def verify_submission(self, record: bytes, stored_at: float = 0.0) -> Submission:
         """Check what a user signed to have a detached job."""
         return verify_submission(record, self.verify_chain, stored_at)
+
+    def _verify_new(self, record: bytes, stored_at: float = 0.0) -> Submission:
+        """Check a submission for the manager. Jobs that were submitted before the VO closed wait for it to reopen."""
+        if (closing := self.closing) is not None and stored_at > closing.at:
+            raise VoClosing.of(self.vo, "jobs")
+        return self.verify_submission(record, stored_at)
 
     def login_roles(self, user: str, record: bytes) -> frozenset[str]:
         """Return the roles of the log-in that has signed `record`, as far as its user still has them."""
@@ -353,7 +424,7 @@ class VoRuntime:
             elif isinstance(event, (Entry, Deleted)):
                 self._apply(event)
             if synced and self._on_users is not None:
-                self._on_users()
+                self._on_users(None if isinstance(event, Synced) else event.key)
 
     def hear_time(self, now_at: float, boot_s: float) -> None:
         """Take what time it is by the clocks of most nodes; the file system's processes here go by it."""
@@ -389,6 +460,8 @@ class VoRuntime:
         for tell in self.watchers:
             tell(event.key, value)
         kind, _dot, name = event.key.partition(".")
+        if kind == "erased" and value is not None:
+            self.erased.add(name)
         tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes}
         table = tables.get(kind)
         if table is None:
@@ -417,10 +490,21 @@ class VoRuntime:
         held = self.public.get("rules.vo")
         return Rules.from_bytes(held).text if held is not None else ""
 
+    @property
+    def closing(self) -> Closing | None:
+        """Since when the VO is closing; None while it is open."""
+        held = self.public.get("closing.vo")
+        return None if held is None else Closing.from_bytes(held)
+
     def settings(self) -> JobSettings:
         """Return what the VO's administrators have set for all its jobs."""
         held = self.public.get("settings.vo")
         return JobSettings() if held is None else JobSettings.from_bytes(held)
+
+    def offers_image(self, digest: str) -> bool:
+        """Tell whether a digest is that of one of the VO's own images."""
+        held = self.public.get("images.vo")
+        return held is not None and any(one.digest == digest for one in VoImages.from_bytes(held).images.values())
 
     def lost_after_s(self) -> float:
         """Return after which silence of its node a job of this VO ends as lost, if its user says nothing of that."""

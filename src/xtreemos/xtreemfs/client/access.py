@@ -303,7 +303,7 @@ class NodeGuard(Guard):
     def _share(self, vo: str, record: VolumeRecord | None) -> Share | None:
         """Return the agreement about a volume with another VO that is in force; None: one of the two does not say so (any more)."""
         accepted = self._accepted.get(vo)
-        if record is None or (accepted is not None and record.name not in accepted):
+        if record is None or self._client.directory.state.isolated or (accepted is not None and record.name not in accepted):
             return None
         return record.share_with(vo, time.time())
 
@@ -317,7 +317,7 @@ class NodeGuard(Guard):
             self._client.start(theirs.run())
 
     def _on_accepted(self, vo: str, state: State) -> None:
-        self._accepted[vo] = state.accepted.get(self._client.directory.vo, ())
+        self._accepted[vo] = () if state.isolated else state.accepted.get(self._client.directory.vo, ())
         self._look_at_shares()
 
     def _look_at_shares(self) -> None:

@@ -154,8 +154,8 @@ class Core:
         return not ino & _NUMBER or volume_of(ino) in self._snapshots[1]
 
     def check_change(self, ino: int) -> None:
-        """FuseError(EROFS): it is in a snapshot."""
-        if self.is_past(ino):
+        """FuseError(EROFS): it is in a snapshot, or the VO is closing."""
+        if self.is_past(ino) or self.directory.state.closed_at:
             raise FuseError(errno.EROFS)
 
     def _hear(self, _state: object) -> None:

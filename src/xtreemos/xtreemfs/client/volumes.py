@@ -256,7 +256,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks, temporary}.
 
         `names`: what is to be said of the volume's metadata server. `disks`: the query in force; "" allows every machine.
         """
@@ -271,6 +271,7 @@ class VolumeService:
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
+                "temporary": bool(record.temporary),
             }
             for record in found if not record.removed
         ]  # fmt: skip

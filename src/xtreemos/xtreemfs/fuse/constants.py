@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import mmap
 from enum import IntEnum, IntFlag
 
 MAJOR = 7
 MINOR_MIN, MINOR_MAX = 31, 45  # what we speak; a kernel's newer minor is answered with ours
 ROOT_ID = 1
 
-PAGE_BYTES = 4096  # the unit of `max_pages`
+PAGE_BYTES = mmap.PAGESIZE  # the unit of `max_pages` and of the kernel's cache: 4 KiB, on arm64 also 16 or 64 KiB
 READ_BUFFER_BYTES_MIN = 8192  # the kernel refuses to fill less
 HEADER_IN_BYTES, HEADER_OUT_BYTES = 40, 16
 

@@ -54,6 +54,7 @@ from xtreemos.xtreemfs.mrc.repair.health import Reporting
 from xtreemos.xtreemfs.mrc.repair.lost import Lost
 from xtreemos.xtreemfs.mrc.store.database import Lock, Store, open_store
 from xtreemos.xtreemfs.mrc.store.journal import Journal
+from xtreemos.xtreemfs.mrc.temporary import TemporaryVolumes
 from xtreemos.xtreemfs.mrc.worker import Worker
 from xtreemos.xtreemfs.neighbours import Neighbour, Neighbours, open_neighbour
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
@@ -134,7 +135,7 @@ class Server:
         self._options = options
         self._directory = directory
         self._lock = Lock(options.folder)
-        self.store = open_store(options.folder, is_checked=is_checked)
+        self.store = open_store(options.folder, is_checked=is_checked, node=directory.node)
         self.audit = Audit(options.folder / "audit.jsonl")
         self._refuse = Refusals(self.audit, directory.vo)
         self.signer = load_signer(options.folder)
@@ -359,6 +360,7 @@ class Server:
             tasks.create_task(self.repairing.run(), name="repairing")
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")
+            tasks.create_task(TemporaryVolumes(self.core, self.admin).run(), name="temporary volumes")
             tasks.create_task(self.shipping.run(), name="shipping")
             tasks.create_task(self._telling(), name="telling")
             tasks.create_task(self._doors.follow_credential(), name="credential")

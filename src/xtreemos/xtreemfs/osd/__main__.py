@@ -29,6 +29,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--credential", type=Path, help="folder of the node's credential of the VO")
     parser.add_argument("--audit", type=Path, help="file of the audit; by default audit.jsonl on the first disk")
     parser.add_argument("--limit-bytes", type=int, default=0, help="how much columns may take in all; 0: what the disks have")
+    parser.add_argument("--mrc-disk", type=Path, help="a folder on the file system of a metadata server, whose reserve stays free")
     parser.add_argument("--site", default="", help="where the machine stands: copies of a file are kept at several sites")
     parser.add_argument("--owner", default="", help="a word for whose it is, likewise")
     found = parser.parse_args(argv)
@@ -52,6 +53,7 @@ async def _main(found: argparse.Namespace) -> None:
         audit=found.audit,
         site=found.site,
         owner=found.owner,
+        mrc_disk=found.mrc_disk,
     )
     await serve(options, directory, stop)
 

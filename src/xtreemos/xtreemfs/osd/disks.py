@@ -118,6 +118,11 @@ class Disks:
             self._forget_replaced([names[folder] for folder in ordered])
             self._join(names)
 
+    def shelves_beside(self, folder: Path) -> list[Shelf]:
+        """Return the shelves on the same file system as `folder`."""
+        device = folder.stat().st_dev
+        return [shelf for shelf, disk in zip(self.shelves, self.disks, strict=True) if disk.folder.stat().st_dev == device]
+
     def _find(self, folders: Sequence[Path], vo: str, node: str) -> dict[Path, DiskName]:
         """Return the folders to use; all of them know each other then, or one is missing."""
         found: dict[Path, DiskName | None] = {}

@@ -58,6 +58,8 @@ class Options:
     audit: Path | None = None
     site: str = ""
     owner: str = ""
+    mrc_disk: Path | None = None
+    """A folder on the file system where this machine's metadata servers store."""
 
 
 class Server:
@@ -68,7 +70,8 @@ class Server:
         self._options = options
         self._directory = directory
         self._disks = Disks(options.disks, vo=directory.vo, node=directory.node)
-        self._space = Space(options.limit_bytes)
+        beside_mrc = self._disks.shelves_beside(options.mrc_disk) if options.mrc_disk else []
+        self._space = Space(options.limit_bytes, beside_mrc=beside_mrc)
         self._space.recall(self._disks.shelves)
         is_whole = not self._disks.missing
         boot = Boot(BOOT_FILE.read_text().strip(), options.socket.with_suffix(".boot"))

@@ -1,7 +1,7 @@
 """Room on the disks of an OSD: who may still write, where new columns go, and how much is told to the directory.
 
 A reserve stays free on every disk, of bytes and of inodes, so that marks, sums and names can be written when files cannot: new bytes are
-refused cleanly before the disk is full, never in the middle.
+refused cleanly before the disk is full, never in the middle. A disk that a metadata server uses too keeps that server's reserve as well.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ import contextlib
 import errno
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_BYTES_MAX
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, MRC_RESERVE_BYTES, OSD_BYTES_MAX
 from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.marks import Rows, encode_taken, taken_row
 from xtreemos.xtreemfs.osd.model import PARTS, Key, part_of
@@ -28,6 +28,9 @@ FULL_BYTES = 16 << 20
 UNPACK_BYTES_MIN = 1 << 20
 """Unpacking may exceed the owner's limit by as much as a disk of that size has in reserve, and at least by this."""
 RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
+MRC_GROWTH_BYTES = 3 * MRC_RESERVE_BYTES
+"""Stays free beyond a metadata server's reserve, for new names and snapshots."""
+MRC_GROWTH_PART = 32  # or 1/32 of the disk, whichever is smaller
 LOOK_S = 1.0
 LOOK_BYTES = 16 << 20
 """The disk is asked again after so long or so many bytes admitted, whichever comes first."""
@@ -44,10 +47,16 @@ class _Seen:
 
 
 class Space:
-    """Free bytes of each shelf, asked now and then. `limit_bytes` (0: none) bounds what all columns take together."""
+    """Free bytes of each shelf, asked now and then. `limit_bytes` (0: none) bounds what all columns take together.
 
-    def __init__(self, limit_bytes: int = 0, clock: Callable[[], float] = time.monotonic) -> None:
+    `beside_mrc` are the shelves on the file system of a metadata server.
+    """
+
+    def __init__(
+        self, limit_bytes: int = 0, clock: Callable[[], float] = time.monotonic, *, beside_mrc: Collection[Shelf] = ()
+    ) -> None:
         self.limit_bytes = limit_bytes
+        self._beside_mrc = beside_mrc
         self.used_bytes = self.columns = 0
         """What columns take with their sums, and how many there are: all of `_taken`."""
         self._taken: dict[tuple[Shelf, str], tuple[int, int]] = {}
@@ -73,6 +82,8 @@ class Space:
         if seen is None or self._clock() - seen.at_s > LOOK_S or seen.admitted > LOOK_BYTES:
             room = shelf.disk.space()
             free = room.free_bytes - _part_of(room.total_bytes)
+            if shelf in self._beside_mrc:
+                free -= MRC_RESERVE_BYTES + min(MRC_GROWTH_BYTES, room.total_bytes // MRC_GROWTH_PART)
             files = room.free_files - min(RESERVE_FILES, room.total_files // RESERVE_PART)
             seen = self._seen[shelf] = _Seen(self._clock(), room.total_bytes, free, files)
         return seen.free - seen.admitted

@@ -12,10 +12,12 @@ from kits.virtualtime import run_virtual
 from xtreemos.aem.agent.ghost.ghosts import AlreadyServed
 from xtreemos.aem.agent.login import ending, session
 from xtreemos.aem.agent.login.ending import Ending, relieve
+from xtreemos.aem.agent.login.leftovers import forget_dissolved
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.fabric import rpc
-from xtreemos.vo.errors import LoginRefused, Replayed, Revoked
+from xtreemos.vo.errors import LoginRefused, Replayed, Revoked, VoDissolved
+from xtreemos.vo.grid import GridFile, VoEntry, load_grid, save_grid
 from xtreemos.vo.model import SKEW_S
 
 HOUR_S = 3600.0
@@ -35,7 +37,7 @@ async def end_of(*, void_s: float, ghosts_until_s: float = 0.0, refusal: Excepti
             return {1} if loop.time() < ghosts_until_s else set()
 
     mine = SimpleNamespace(cda=SimpleNamespace(call=call))
-    one = Ending(mine, Ghosts(), is_void=lambda: loop.time() >= void_s, say=print, leave=Ghosts, end=ended.set)
+    one = Ending(mine, Ghosts(), is_cut=lambda: loop.time() >= void_s, say=print, leave=Ghosts, end=ended.set)
     looking = asyncio.create_task(one.wait_revoked())
     await asyncio.wait({looking}, timeout=HOUR_S)
     looking.cancel()
@@ -46,6 +48,25 @@ def test_an_agent_whose_session_was_revoked_ends_when_its_programs_have_heard_of
     revoked = RemoteError(Revoked("the credential of bob was revoked").to_wire())
     assert 100 <= run_virtual(end_of(void_s=100, refusal=revoked)) < 200
     assert 500 <= run_virtual(end_of(void_s=100, ghosts_until_s=500, refusal=revoked)) < 600
+
+
+def test_an_agent_ends_when_its_vo_is_dissolved():
+    assert 100 <= run_virtual(end_of(void_s=100, refusal=VoDissolved("VO demo was dissolved"))) < 200
+
+
+@pytest.mark.parametrize(
+    ("root", "is_node", "left"), [(b"r", False, ["chem"]), (b"x", False, ["chem", "demo"]), (b"r", True, ["chem", "demo"])]
+)
+def test_a_dissolved_vo_leaves_a_users_files_but_neither_a_namesake_nor_a_nodes_entry_does(tmp_path, root, is_node, left):
+    def entry(vo, root=b"r"):
+        return VoEntry(vo=vo, root_sha256=root, document=b"", endpoints=[], fabric=[], grid="g")
+
+    save_grid(tmp_path, GridFile(vos={"chem": entry("chem"), "demo": entry("demo", root)}, default_vo="demo"))
+    for name in ("agent-demo.log", "ssh-demo.known_hosts", "needs-al@demo.json", "needs-al@chem.json", *["node"] * is_node):
+        (tmp_path / name).touch()
+    forget_dissolved(entry("demo"), grid=tmp_path, directory=tmp_path, settings=tmp_path)
+    assert list(load_grid(tmp_path).vos) == left
+    assert {path.name for path in tmp_path.iterdir()} - {"node"} == {"grid.json", "needs-al@chem.json"}
 
 
 @pytest.mark.parametrize("refusal", [None, Unreachable("no core node answers")])
@@ -69,7 +90,7 @@ async def life_of(*, ends_s: float, prolonged_at_s: float) -> list[tuple[float, 
 
     last(ends_s)
     loop.call_at(prolonged_at_s, last, prolonged_at_s + ends_s)
-    await Ending(mine, SimpleNamespace(ghosts=()), is_void=bool, say=note, leave=leave, end=lambda: note("end")).wait_over()
+    await Ending(mine, SimpleNamespace(ghosts=()), is_cut=bool, say=note, leave=leave, end=lambda: note("end")).wait_over()
     return done
 
 

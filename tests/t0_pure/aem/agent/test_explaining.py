@@ -16,18 +16,19 @@ from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import listings
 from xtreemos.aem.agent.ghost.ports import Ended
-from xtreemos.aem.agent.runs import core, parallel, startable
+from xtreemos.aem.agent.runs import core, parallel, startable, submitting
 from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.agent.runs.needs import needs_of
 from xtreemos.aem.agent.runs.remote import Placement
 from xtreemos.aem.discovery.nodes import SCORERS, NodePool
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import FEATURES
 from xtreemos.aem.scheduling import family
 from xtreemos.aem.scheduling.explanation import GROUPS_SHOWN, Explanation, Group, why_won
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Resources
 from xtreemos.aem.scheduling.rank import rank
-from xtreemos.aem.status import OF_NODE
+from xtreemos.aem.status import OF_NODE, JobStatus
 from xtreemos.errors import UsageError
 from xtreemos.foundation import query
 from xtreemos.node.jobs.ledger import Ledger
@@ -44,6 +45,7 @@ CALLER = SimpleNamespace(
     merged=False,
     isatty=(False,) * 3,
     ignored=(),
+    pipes=(0, 0),
     descriptors=None,
 )
 
@@ -65,7 +67,9 @@ class Agent(core.AgentCore):
         async def nothing(*_words, **_named):
             return []
 
-        registry = SimpleNamespace(standing_on=standing, standing_on_to_show=standing, attested_to_show=registered)
+        registry = SimpleNamespace(
+            standing_on=standing, default_image=standing, standing_on_to_show=standing, attested_to_show=registered
+        )
         super().__init__(vo="demo", user="alice", grid=Path(), pool=NodePool(None, None, self._gather), registry=registry)
         self.live = {node: {} for node in sizes}
         self.facts = {node: {"node": node, "cpus": 2, "memory": gib * G, "parallel": True} for node, gib in sizes.items()}
@@ -94,7 +98,7 @@ class Agent(core.AgentCore):
         ]
         return msgspec.to_builtins(rows[:wanted])
 
-    async def _start_on(self, job, attempt, node, _say):
+    async def _start_on(self, job, attempt, node, _say, _order):
         if error := self.ledgers[node].refusal(job, needs_slot=True):
             raise error
         self.live[node][job.job] = Running(job.job, 1, job.user, job.vo, "", "", False, False, False, 0.0, use=Use.of(job, 0.0))
@@ -116,6 +120,15 @@ class Agent(core.AgentCore):
 
 def run(scene):
     return asyncio.run(asyncio.wait_for(scene, 30))
+
+
+def test_why_says_if_a_job_cannot_use_all_the_memory_that_it_asks_for():
+    agent = Agent(n1=24)
+    agent.ledgers["n1"] = Ledger("n1", 32, lambda _vo: agent.facts["n1"], {}, reserve_bytes=3 * G)
+    found = run(agent.why("--memory 23G true"))
+    assert list(found.nodes) == ["n1"]
+    assert "can use only about 21G on node n1" in found.text()
+    assert "can use only" not in run(agent.why("--memory 21G true")).text()
 
 
 def test_why_names_the_winner_its_scorer_and_the_reason_of_every_other_node_and_starts_nothing():
@@ -185,6 +198,25 @@ def test_the_text_is_short_however_many_reasons_there_are():
     assert "992 nodes (n8, n9, n10 and 989 more): other reasons" in lines[-1]
 
 
+@pytest.mark.parametrize("standing", ["", "site==s1"])
+@pytest.mark.parametrize("on", ["", "--on gpus>=1"])
+@pytest.mark.parametrize(
+    "words", ["", "--nodes 2", "--keep", "--keep --files home:ro --reservation raaaaaaaaaaaa", "--nodes 2 --keep --files home:ro"]
+)
+def test_the_query_of_a_detached_job_is_shown_as_its_user_typed_it(words, on, standing):
+    async def features():
+        return FEATURES
+
+    async def no_jobs(_names):
+        return []
+
+    typed, agent = options.parse("sub", f"{words} {on} -- true".split()), Agent()
+    spec = run(submitting.job_of(typed, CALLER, agent, SimpleNamespace(features=features, statuses_of=no_jobs)))
+    needs = needs_of(msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing)), None, None, standing)
+    shown = [need.value for need in needs if need.option == "--on" and need.value != "checkpoints"]
+    assert shown == list(filter(None, (on.removeprefix("--on "), standing)))
+
+
 def test_each_need_names_who_said_so():
     parent = JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["sh"], cpus=2, memory_bytes=G, where="gpus>=1")
     wish = JobSpec(job="j" + "b" * 12, vo="demo", user="alice", argv=["cc"], cpus=1, memory_bytes=2 * G, where="site==s1")
@@ -213,10 +245,49 @@ def test_each_need_names_who_said_so():
     ],
 )
 def test_submitted_jobs_that_no_node_can_take_get_one_warning_with_the_reason(demands, standing, why):
-    registry = SimpleNamespace(standing_on_to_show=lambda: asyncio.sleep(0, standing))
+    registry = SimpleNamespace(
+        has_rules=lambda: asyncio.sleep(0, result=False), standing_on_to_show=lambda: asyncio.sleep(0, standing)
+    )
     specs = [JobSpec(job="j" + letter * 12, vo="demo", user="alice", argv=["true"], **demands) for letter in "ab"]
     said = run(startable.warnings(specs, Agent(n1=8).pool, registry))
     assert said == ([f"no node that is up can take the job ({why}); it waits in the queue until that changes"] if why else [])
+
+
+def test_a_limit_does_not_wait_for_a_guess_and_a_guess_is_not_lent():
+    async def scene():
+        agent = Agent(n1=8)
+        server = await agent.start("true")
+        running = agent.live["n1"].pop(server.token)
+        agent.live["n1"][running.key], running.expected = running, Resources(2, 7 * G)
+        agent.ledgers["n1"].follow_drivers([running])
+        assert agent.ledgers["n1"].summary("demo").lent == (Resources(slots=1),)
+        assert (await agent.why("--memory 6G --cpus 2 true")).nodes == ["n1"]
+        await agent.start("--memory 6G --cpus 2 true")
+        assert (await agent.why("--memory 6G true")).nodes == []
+
+    run(scene())
+
+
+def test_why_names_the_bad_lines_of_catalogues_and_waits_for_the_places_of_data():
+    agent, urgent = Agent(n1=8), []
+    agent.learner = SimpleNamespace(read_briefly=lambda: asyncio.sleep(0, list("abcde")), with_needs=lambda spec: spec)
+    agent._locality = SimpleNamespace(with_data=lambda spec, is_urgent: urgent.append(is_urgent) or asyncio.sleep(0, spec))
+    assert "ignored  a\n         b\n         c\n         and 2 more; see `xos needs`\n" in run(agent.why("true")).text()
+    assert urgent == [False]
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"state": "stopped", "frozen": True, "reason": "not lent until 18:00"}, "frozen: not lent until 18:00"),
+        ({"state": "away", "reason": "node n1 is silent"}, "away: node n1 is silent"),
+        ({"state": "ended", "exit": {"reason": "time limit"}}, "ended: time limit"),
+        ({"state": "running"}, "running"),
+    ],
+)
+def test_why_says_of_a_placed_job_what_the_listing_says(fields, said):
+    found = run(Agent(n1=8).api.explain(JobStatus(job="j1", node="n1", among=2, won_by=("", "n2"), **fields)))
+    assert (found.text().splitlines()[0], found.state) == (f"job      j1, {said}", fields["state"])
 
 
 def test_json_needs_why_and_why_refuses_into():

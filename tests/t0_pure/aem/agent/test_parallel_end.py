@@ -11,6 +11,9 @@ from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, parts_of
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling import family
+from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.scheduling.wire import ReportedLedger
 from xtreemos.node.jobs.refusals import NodeFull, OwnerRefuses
 
 
@@ -86,4 +89,46 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
             pass
         return event.exit["code"]
 
-    assert (asyncio.run(asyncio.wait_for(main(), 30)), heard) == (75, [report])
+    assert asyncio.run(asyncio.wait_for(main(), 30)) == 75
+    assert sorted(heard) == [report, *([("started", "", 0.0)] if end else [])]
+
+
+def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():
+    whole = Resources(2, 0, 1)
+    parent = JobSpec(job="jbbbbbbbbbbbb", vo="demo", user="alice", argv=["sh"], cpus=2)
+    lending = ReportedLedger(2, whole, whole, (whole,), {"alice": (whole,)})
+    heard = []
+
+    async def ask(*_words):
+        return [
+            Candidate("n1", "192.0.2.1", 0, free=0, running=1, ledger=lending),
+            Candidate("n2", "192.0.2.1", 0, free=1, facts={"cpus": 2}),
+        ]
+
+    async def nothing(*_words, **_named):
+        return None
+
+    async def read():
+        return Ended({"code": 0})
+
+    async def send(said):
+        heard.append(said.how)
+
+    def follow(spec, _placement):
+        return SimpleNamespace(node=spec.node, token=spec.job, read=read, signal=nothing)
+
+    def own(wish):
+        return family.inherit(wish, family.Parent(parent, 1, 0.0), 0.0)
+
+    async def main():
+        spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], cpus=2)
+        parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
+        pool = SimpleNamespace(ask=ask, call=nothing, ordered=lambda found, *_how: found)
+        run = ParallelRun(
+            parts, 2, pool=pool, place=nothing, follow=follow, own=own, no_stdin=True, driver=Driver(parent.job, 1, send)
+        )
+        while not isinstance(event := await run.read(), Ended):
+            pass
+        return event.exit["code"]
+
+    assert (asyncio.run(asyncio.wait_for(main(), 30)), sorted(heard)) == (0, ["ended", "started"])

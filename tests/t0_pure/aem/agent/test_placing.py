@@ -49,7 +49,7 @@ class Agent(AgentCore):
         rows = [{"node": node, "facts": self.facts[node], "ledger": self.ledgers[node].summary("demo")} for node in nodes]
         return msgspec.to_builtins([row | {"address": "192.0.2.1", "port": 1, "free": 1} for row in rows])
 
-    async def _start_on(self, job, _attempt, node, _say):
+    async def _start_on(self, job, _attempt, node, _say, _order):
         await asyncio.sleep(0)  # other jobs get their turn
         self.tried.append(node)
         if error := self.ledgers[node].refusal(job, needs_slot=True):

@@ -229,3 +229,26 @@ def test_a_node_that_poses_as_an_older_one_does_not_revive_the_ticket_of_a_job_t
     end(grid)
     assert granted() == [False, False, False, True]
     assert grid.answer(Claim("bob", "n3", (job_name(2),)), Claim("alice", "n3", (foreground,))).grants == [None, None]
+
+
+def test_the_time_for_which_a_job_is_frozen_does_not_end_its_access_but_is_bounded():
+    grid = Grid()
+    grid.start(wall_s=100)
+    grid.now_s += 36_000
+    grid.report(live=[(JOB, 1, 5.0, 36_000.0)])
+    assert grid.nodes() == {"n1"}
+    grid.now_s += 100 * access.TIME_FACTOR + GRACE_S + 1
+    grid.report(live=[(JOB, 1, 5.0, 36_000.0)])
+    assert grid.nodes() == set()
+    grid.now_s += access.START_S_MAX
+    grid.report(live=[(JOB, 1, 5.0, float("inf"))])
+    assert grid.nodes() == set()
+
+
+def test_a_node_that_calls_a_killed_job_frozen_gets_no_access_back():
+    grid = Grid()
+    grid.start(wall_s=100)
+    killed(grid)
+    grid.now_s += 1
+    grid.report(live=[(JOB, 1, 5.0, 1000.0)])
+    assert grid.nodes() == set()

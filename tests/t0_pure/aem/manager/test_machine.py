@@ -16,6 +16,7 @@ from xtreemos.aem.manager.events import (
     Answered,
     AnswerNode,
     AnswerUser,
+    AuditKill,
     ReadSubmission,
     SendOrders,
     SendSignal,
@@ -141,6 +142,19 @@ def test_a_job_whose_folder_no_node_has_ends_with_that_reason_and_one_that_some_
     bench.wait(1)
     assert (bench.row(1).state, bench.row(1).outcome) == (State.ENDED, model.Outcome.REJECTED)
     assert bench.row(1).reason == "none of 2 nodes has its folder: not on n1"
+
+
+def test_a_job_whose_image_every_node_finds_removed_or_damaged_ends_with_that_reason():
+    bench = Bench()
+    bench.beat("n1", slots=2)
+    bench.beat("n2", slots=1)
+    bench.submit(1)
+    refuse(bench, "n1", "image x was removed", "image-unknown")
+    bench.wait(model.AWAY_S - 1)
+    bench.beat("n1", slots=2)
+    refuse(bench, "n2", "image x is damaged", "bad-image")
+    bench.wait(1)
+    assert (bench.row(1).outcome, bench.row(1).reason) == (model.Outcome.REJECTED, "image x was removed")
 
 
 def test_a_node_that_will_never_restore_a_job_is_not_asked_again_and_the_job_ends_when_no_other_is_left():
@@ -529,6 +543,30 @@ def test_a_user_sees_and_kills_only_his_own_jobs_and_an_administrator_all():
     assert answer_of(bench.ask("kill", "chief", admin=True, job=job_name(1), signal=9)).result["outcome"] == "killed"
 
 
+def test_an_administrator_may_only_end_a_members_job_and_is_named_and_audited():
+    def kill(number, signal, user="chief"):
+        sent = bench.ask("kill", user, admin=user == "chief", job=job_name(number), signal=signal)
+        return sent, [effect for effect in sent if isinstance(effect, AuditKill)]
+
+    bench = Bench()
+    for number in (1, 2, 3):
+        bench.submit(number, user="bob")
+    assert kill(1, 15)[1] == [AuditKill("chief", "bob", job_name(1), 15)]
+    assert bench.row(1).reason == "killed before it started, administrator chief asked to end it"
+    assert kill(2, 15, "bob")[1] == []
+    assert bench.row(2).reason == "killed before it started"
+    bench.beat()
+    accept(bench, "n1", 3)
+    for user, signal, code in (("chief", 19, "refused"), ("chief", 10, "refused"), ("alice", 9, "no-such-job")):
+        sent, audited = kill(3, signal, user)
+        assert answer_of(sent).error["code"] == code
+        assert (audited, bench.row(3).ended_by) == ([], "")
+    assert kill(3, 9)[1] == [AuditKill("chief", "bob", job_name(3), 9)]
+    bench.machine = bench.make(2, seq=3)
+    bench.beat(ended=[model.Ended(job_name(3), 1, model.Cause.EXITED, "", {"code": None, "signal": 9})])
+    assert bench.row(3).exit["reason"] == "administrator chief asked to end it"
+
+
 def test_a_question_waits_for_the_submission_that_its_asker_was_acknowledged():
     bench = Bench()
     assert bench.ask("status", jobs=[job_name(1)], after_seq=1) == []
@@ -569,6 +607,22 @@ def test_ended_jobs_are_forgotten_after_their_time():
     bench.ask("kill", job=job_name(1), signal=9)
     bench.wait(model.KEEP_ENDED_S + 1)
     assert bench.rows == {}
+
+
+def test_the_jobs_of_an_erased_user_are_forgotten_as_soon_as_they_have_ended():
+    bench = Bench()
+    bench.beat()
+    for number, user in ((1, "bob"), (2, "bob"), (3, "alice")):
+        bench.submit(number, user=user)
+        accept(bench, "n1", number)
+    ends = [Ended(job_name(number), 1, Cause.EXITED, "", {"code": 0}) for number in (1, 3, 2)]
+    bench.beat(ended=ends[:2], live=[(job_name(2), 1)])
+    bench.erased.add("bob")
+    bench.wait(1)
+    assert set(bench.rows) == {job_name(2), job_name(3)}
+    bench.beat(ended=ends[2:])
+    bench.wait(1)
+    assert set(bench.rows) == {job_name(3)}
 
 
 def test_bad_questions_are_answered_with_an_error():
@@ -656,7 +710,7 @@ messages = st.one_of(
     st.builds(
         Ended, st.text(max_size=13), st.integers(1, 9), st.sampled_from(list(Cause)), st.text(max_size=9), st.none() | json_like
     ),
-    st.builds(model.Start, st.text(max_size=13), st.integers(1, 9), st.binary(max_size=20)),
+    st.builds(model.Start, st.integers(1, 99).map(job_name), st.integers(1, 9), st.binary(max_size=20)),
     st.builds(
         OrdersReply,
         st.integers(0, 9),

@@ -7,10 +7,11 @@ from unittest.mock import Mock
 import pytest
 
 from kits.cluster import Cluster
-from kits.manager import job_name
+from kits.manager import Bench, answer_of, job_name
 from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.jobspec import Ancestor
-from xtreemos.aem.manager import holding, model
+from xtreemos.aem.manager import holding, model, parallel, starting
+from xtreemos.aem.manager.events import AnswerNode
 from xtreemos.aem.scheduling.fairshare import HALF_LIFE_S, Accounts, Share, next_on_node, share_of
 from xtreemos.aem.scheduling.model import Resources
 
@@ -124,18 +125,50 @@ def test_a_large_job_starts_when_one_node_has_emptied_and_the_others_stay_busy(u
     assert "held" not in vo.reason(vo.flood[-1])
 
 
-def test_a_wide_job_gets_its_nodes_and_keeps_them_while_its_parts_start():
+def test_a_job_of_12_gb_does_not_wait_for_a_thousand_of_2_gb_that_came_later():
+    vo = Cluster()
+    vo.sub("alice", between(5 * MINUTE, 15 * MINUTE), 24, memory_bytes=2 * G)
+    (job,) = vo.sub("bob", HOUR, memory_bytes=12 * G)
+    vo.sub("alice", between(5 * MINUTE, 15 * MINUTE), 1000, memory_bytes=2 * G)
+    assert vo.run(HOUR, until=lambda: job in vo.started) <= 15 * MINUTE
+
+
+def wide_job_with_its_driver_placed():
+    """Return a flooded grid, a job of three parts, and a function that counts the nodes with room for a part. Parts book nothing here."""
     vo = flooded(4, memory_bytes=2 * G)
     (job,) = vo.sub("bob", HOUR, course=Course(parts=Parts(3, memory_bytes=10 * G)))
     assert vo.run(HOUR, until=lambda: job in vo.started) < 20 * MINUTE
+    return vo, job, lambda: sum(sum(name != job for name, _attempt in jobs) <= 3 for jobs in vo.running.values())
 
-    def with_room():
-        return sum(sum(name != job for name, _attempt in jobs) <= 3 for jobs in vo.running.values())
 
-    vo.run(holding.PARTS_START_S - 1)
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_a_wide_job_gets_its_nodes_and_keeps_them_while_its_parts_start(is_reported):
+    vo, job, with_room = wide_job_with_its_driver_placed()
+    vo.run(30)
+    if is_reported:
+        vo.report_parts(job, "started")
+    vo.run((parallel.BOOKING_S if is_reported else starting.PARTS_START_S - 30) - 1)
     assert with_room() == 3
     vo.run(2)
-    assert with_room() == 0  # the parts of this bench book nothing
+    assert (with_room(), vo.rows[job].state, vo.rows[job].attempt) == (0, model.State.PLACED, 1)
+
+
+def test_a_wide_job_whose_parts_found_no_room_keeps_its_nodes_for_four_more_tries():
+    vo, job, with_room = wide_job_with_its_driver_placed()
+    for attempt, rest_s in enumerate((1, 2, 4, 8, 16), 1):
+        assert (with_room(), vo.rows[job].attempt) == (3, attempt)
+        vo.report_parts(job, "no-room", "n1 is full")
+        vo.run(0.6)
+        assert ("room is held" in vo.reason(job), with_room()) == ((True, 3) if attempt < 5 else (False, 0))
+        vo.run(max(rest_s, parallel.BOOKING_S))
+
+
+def test_the_driver_of_a_wide_job_does_not_open_its_hold_to_the_children_of_other_jobs():
+    vo, _job, with_room = wide_job_with_its_driver_placed()
+    vo.drivers = dict.fromkeys(vo.running, (1,))
+    vo.run(1)
+    children = vo.sub("alice", HOUR, 2, memory_bytes=7 * G, ancestors=(Ancestor(vo.flood[0], 1),))
+    assert (with_room(), vo.started.keys() & children) == (3, set())
 
 
 def test_a_wide_hold_behind_a_very_long_job_pauses_and_its_job_still_starts():
@@ -249,3 +282,90 @@ def test_a_log_without_usage_opens_and_an_earlier_manager_reads_a_batch_with_it(
     assert model.decode(model.encode(Earlier(1, 2, 3, [], [job_name(1)])), model.Batch).usage is None
     batch = model.Batch(1, 2, 3, usage=model.Usage(5.0, {"alice": (1.0, 2.0, 3.0)}))
     assert model.decode(model.encode(batch), Earlier) == Earlier(1, 2, 3, [], [])
+
+
+def test_a_node_hears_which_waiting_jobs_it_could_run():
+    def wanted(node):
+        (reply,) = [one.message for one in bench.beat(node, slots=0) if isinstance(one, AnswerNode)]
+        return model.decode(model.encode(reply), model.ReportReply).wanted
+
+    bench = Bench()
+    assert wanted("n1") == wanted("n2") == ()
+    for number, fields in enumerate([{}, {}, {"memory_bytes": G, "node": "n2"}, {"memory_bytes": 99 * G}], 1):
+        bench.submit(number, **fields)
+    assert wanted("n1") == ((Resources(slots=1), 2),)
+    assert wanted("n2") == ((Resources(slots=1), 2), (Resources(0, G, 1), 1))
+
+
+def test_a_node_hears_only_of_the_first_of_equal_parallel_jobs():
+    bench = Bench()
+    bench.beat("n1", slots=0)
+    bench.beat("n2", slots=0)
+    for number in (1, 2, 3):
+        bench.submit(number, course=Course(parts=Parts(2)))
+    (reply,) = [one.message for one in bench.beat("n1", slots=0) if isinstance(one, AnswerNode)]
+    assert reply.wanted == ((Resources(slots=1), 1),)
+
+
+def behind_an_array():
+    """Return a grid whose n2 is full of alice's tasks, and bob's job for both nodes at the moment when its driver is placed."""
+    vo = Cluster(nodes=2)
+    vo.sub("alice", between(5, 9), 300, node="n2")
+    (job,) = vo.sub("bob", HOUR, course=Course(parts=Parts(2)))
+    assert vo.run(10, until=lambda: job in vo.started) < 10
+    return vo, job
+
+
+def test_the_slot_that_gave_a_parallel_job_its_turn_stays_free_until_its_parts_have_started():
+    vo, job = behind_an_array()
+    for _second in range(20):
+        assert (len(vo.running["n1"]), len(vo.running["n2"])) == (1, 7)
+        vo.run(1)
+    vo.report_parts(job, "started")
+    vo.run(parallel.BOOKING_S + 1)
+    assert len(vo.running["n2"]) == 8
+
+
+def test_no_short_task_is_sent_ahead_into_the_room_of_a_part():
+    vo = Cluster(nodes=2)
+    vo.sub("bob", HOUR, course=Course(parts=Parts(2)))
+    vo.sub("alice", 1, 100, node="n2")
+    vo.run(5)
+    assert len(vo.running["n2"]) == 7
+
+
+def test_parallel_jobs_start_together_as_far_as_their_parts_fit():
+    vo = Cluster(nodes=2)
+    jobs = [vo.sub("bob", HOUR, course=Course(parts=Parts(2, cpus=2.0)))[0] for _ in range(5)]
+    assert vo.started.keys() == set(jobs[:4])
+
+
+def test_a_node_keeps_the_room_of_a_starting_part_from_other_vos():
+    bench = Bench()
+    bench.beat("n1")
+    bench.beat("n2")
+    bench.submit(1, course=Course(parts=Parts(2)))
+    (reply,) = [one.message for one in bench.beat("n2") if isinstance(one, AnswerNode)]
+    assert (bench.row(1).state, reply.wanted) == (model.State.PLACED, ((Resources(slots=1), 1),))
+
+
+def test_a_parallel_job_that_is_killed_before_its_parts_start_does_not_return_to_the_queue():
+    vo, job = behind_an_array()
+    assert answer_of(vo.ask("kill", user="bob", job=job, signal=15)).error is None
+    vo.report_parts(job, "no-room", "n2 is full")
+    assert (vo.rows[job].reason, len(vo.running["n2"])) == ("killed before it started", 8)
+
+
+def test_a_parallel_job_that_rests_says_that_its_reason_is_of_its_last_try():
+    vo, job = behind_an_array()
+    vo.report_parts(job, "no-room", "n2 is full")
+    assert vo.reason(job) == "waiting: it tries again in 1 s; at its last try, n2 is full"
+
+
+def test_only_users_who_wait_for_the_same_nodes_take_turns():
+    vo = Cluster(nodes=2)
+    vo.sub("bob", HOUR, 8, node="n2", cpus=1.0)
+    hers, (his,) = vo.sub("alice", HOUR, 20, node="n1")[-1], vo.sub("bob", HOUR, node="n2", cpus=1.0)
+    assert "turn" not in vo.reason(hers) + vo.reason(his)
+    vo.sub("carol", HOUR)
+    assert vo.reason(his).endswith("it is the turn of carol, and bob is number 2 of 2 waiting users")

@@ -476,7 +476,10 @@ def test_parts_that_find_no_room_put_their_job_back_into_the_queue_without_using
     job = parallel(vo)
     for _ in range(2):  # a report may come twice
         vo.ask("parts", job=job, attempt=1, how="no-room", reason="node n2 is full")
-    assert (vo.status(job).state, vo.status(job).reason) == ("queued", "waiting: node n2 is full")
+    assert (vo.status(job).state, vo.status(job).reason) == (
+        "queued",
+        "waiting: it tries again in 1 s; at its last try, node n2 is full",
+    )
     vo.later(2)
     assert (vo.placed(), vo.rows[job].attempt, vo.rows[job].losses) == ([job], 2, 0)
 

@@ -38,13 +38,21 @@ def spec(number=999, *, depth=0, vo=VO, user="alice", **more):
 class Node:
     """A node's table of attempts with its ledger, and the views that the others get of it."""
 
-    def __init__(self, cores=2, memory_bytes=8 * G, slots=32):
+    def __init__(self, cores=2, memory_bytes=8 * G, slots=32, overbooking=1, reserve_bytes=0):
+        self.overbooking, self.reserve_bytes = overbooking, reserve_bytes
         self.facts = {"cpus": cores, "memory": memory_bytes, "arch": "x86_64", "load": 0.0}
         self.slots, self.live, self.drivers, self.specs = slots, {}, [], {}
         self.start_daemon()
 
     def start_daemon(self):
-        self.ledger = Ledger("n1", self.slots, lambda _vo: self.facts, self.live)
+        self.ledger = Ledger(
+            "n1",
+            self.slots,
+            lambda _vo: self.facts,
+            self.live,
+            overbooking=lambda: self.overbooking,
+            reserve_bytes=self.reserve_bytes,
+        )
         self.ledger.follow_drivers(self.drivers)
 
     def restart(self):
@@ -108,6 +116,8 @@ WISHES = st.fixed_dictionaries({**LIMITS, "where": st.sampled_from([None, "arch=
 def nodes(draw, drivers=st.booleans(), jobs=JOBS):  # noqa: B008  # strategies are values
     """A node that has admitted some jobs, of which some have ended."""
     node = Node(draw(st.sampled_from([1, 2, 8])), draw(st.sampled_from([4 * G, 16 * G])), draw(st.sampled_from([2, 5, 32])))
+    node.overbooking, node.reserve_bytes = draw(st.sampled_from([1, 1.5, 16])), draw(st.sampled_from([0, G]))
+    node.start_daemon()
     for number, (fields, is_driver, ends) in enumerate(draw(st.lists(st.tuples(jobs, drivers, ENDS), max_size=8))):
         if node.says(job := spec(number, **fields)) is None:
             one = node.enter(job, is_driver=is_driver)
@@ -172,8 +182,27 @@ def test_on_a_node_full_of_one_users_drivers_the_deepest_can_always_start_a_chil
         assert node.manager().verdict(Request.of(child)).refusal is None
 
 
-def test_small_jobs_overbook_the_cores_but_no_job_gets_more_than_there_are():
-    node = Node(cores=2, slots=64)
+def test_booked_cores_stay_within_the_nodes_cores_and_all_callers_know_it():
+    node = Node(cores=2)
+    node.enter(spec(1, cpus=1.5))
+    request, full = Request.of(spec(cpus=1.0)), "has booked 1.5 of its 2 cores, 1 more are wanted"
+    assert node.says(spec(cpus=1.0)) == full
+    assert fits(request, node.agent().state()).reason == node.manager().verdict(request).refusal.reason == full
+    assert node.says(spec(cpus=0.5)) is node.says(spec()) is None
+    assert fits(request, node.agent(is_old=True).state()) is None  # a node of an earlier version overbooks
+
+
+def test_jobs_cannot_book_the_owners_reserve_but_one_job_may_ask_for_the_whole_machine():
+    node = Node(memory_bytes=8 * G, reserve_bytes=G)
+    assert node.says(spec(memory_bytes=8 * G)) is None
+    assert node.says(spec(memory_bytes=9 * G)) == "has 8G of memory, 9G are wanted"
+    node.enter(spec(1, memory_bytes=4 * G))
+    assert node.says(spec(memory_bytes=4 * G)) == "has booked 4G of its 7G of memory, 4G more are wanted"
+    assert node.says(spec(memory_bytes=3 * G)) is None
+
+
+def test_an_owner_may_allow_overbooking_but_no_job_gets_more_cores_than_there_are():
+    node = Node(cores=2, slots=64, overbooking=32)
     for number in range(32):
         assert node.says(spec(cpus=2.0)) is None
         node.enter(spec(number, cpus=2.0))
@@ -290,7 +319,7 @@ def test_a_size_that_only_rounding_makes_equal_is_told_exactly():
 
 
 def test_futures_ignore_a_resource_of_a_later_version():
-    amount = {"slots": 1, "gpus": 2}
+    amount = {"slots": 1, "licences": 2}
     assert LedgerSummary.from_json({"cores": 1, "capacity": amount, "used": amount, "lent": [amount]}).used == Resources(slots=1)
 
 
@@ -332,4 +361,4 @@ def test_the_table_of_nodes_shows_booked_memory_and_the_json_does_not_name_lende
     node.enter(spec(1, memory_bytes=6 * G), is_driver=True)
     head, new, old = (line.split() for line in nodes_table([node.agent(), node.agent(is_old=True)]).splitlines())
     assert [row[head.index("BOOKED")] for row in (new, old)] == ["6.0G", "?"]
-    assert node.agent().row()["ledger"].keys() == {"cores", "capacity", "used", "lent"}
+    assert node.agent().row()["ledger"].keys() == {"cores", "capacity", "used", "lent", "expected"}

@@ -44,7 +44,7 @@ def test_the_example_keeps_jobs_off_a_node_in_agent_manager_and_node(tmp_path):
             (copy / part.name).symlink_to(part)
     table = shutil.copytree(PACKAGE / "aem", copy / "aem") / "scheduling/attributes/__init__.py"
     table.with_name("battery.py").write_text(module)
-    table.write_text(table.read_text().replace("MODULES: Final = [\n", f"MODULES: Final = [\n{line}"))
+    table.write_text(table.read_text().replace("] = [\n", f"] = [\n{line}"))
     status = tmp_path / "supplies/BAT0/status"
     status.parent.mkdir(parents=True)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import shlex
 
 import pytest
@@ -14,7 +15,7 @@ from xtreemos.aem.shell.rules import Command, Far, Near
 
 HOME = "/home/alice.demo"
 KNOWN = rules.Knowledge(
-    catalogue=catalogue.parse(catalogue.USUAL, catalogue.USUAL_SOURCE) | catalogue.parse("far render --memory 8G\nfar gcc plot.R -n\nnear xz julia", "it"),
+    catalogue=catalogue.parse(catalogue.USUAL, catalogue.USUAL_SOURCE) | catalogue.parse("far render --memory 8G\nfar gcc plot.R -n\nnear xz julia\nfar solve --image s", "it"),
     taught={"sim", "factor", "python3", "a-very-long-nam", f"script:{HOME}/src/my%20fit"},
     alike={"gcc", "xz", "factor", "python3", "Rscript", "julia"},
     system="os==x",
@@ -79,6 +80,12 @@ def test_an_interpreter_goes_by_its_script_unless_the_user_keeps_it_here(line, g
     assert isinstance(decide(line, HOME="/home/local"), Near)
 
 
+@pytest.mark.parametrize("path", ["/usr/bin/solve", "/run/shell/bin/solve"])
+def test_a_program_with_an_image_goes_to_nodes_of_any_system(path):
+    far = decide("solve", path)
+    assert (far.program, far.where, far.options) == ("solve", "images", ("--image", "s"))
+
+
 def test_a_command_stays_in_a_folder_of_this_machine():
     assert decide("gcc a.c", cwd="/tmp/x") == Near("the folder /tmp/x is on this machine only")
 
@@ -137,3 +144,13 @@ def test_any_text_is_a_catalogue_or_is_refused(text):
         assert all(catalogue.NAME.fullmatch(name) for name in catalogue.parse(f"far {text}", "it"))
     except catalogue.BadCatalogue as error:
         assert "line" in error.message  # noqa: PT017  # either is right
+
+
+def test_a_program_takes_this_machines_software_along_only_if_it_then_reaches_more_nodes():
+    known = dataclasses.replace(KNOWN, mine_reaches_more=lambda name: name != "factor")
+
+    def in_mine(name: str, **env: str) -> bool:
+        return rules.decide(Command(f"/usr/bin/{name}", [name, "a.c"], HOME, env), known, may_capture=True).in_mine
+
+    assert (in_mine("gcc"), in_mine("render")) == (True, True)
+    assert (in_mine("factor"), in_mine("solve"), in_mine("gcc", XOS_IMAGE="node")) == (False, False, False)

@@ -13,13 +13,13 @@ from xtreemos.vo.model import Accepted
 from xtreemos.xtreemfs.model import Share, VolumeRecord
 
 
-def node(*shares, accepted=("lib", "gone"), serves=("demo", "phys"), removed=False):
+def node(*shares, accepted=("lib", "gone"), serves=("demo", "phys"), removed=False, isolated=""):
     lib = VolumeRecord(name="lib", id=1, mrc="n1", owner="alice", shares=shares, removed=removed)
     buckets = {
         "demo": {"volume.lib": msgspec.json.encode(lib), "volume.home-alice": b"", "user.alice": b"?"},
         "phys": {"accepted.demo": Accepted(vo="demo", volumes=accepted).to_bytes(), "accepted.chem": b"?"},
     }
-    return SharedVolumes({vo: SimpleNamespace(vo=vo, public=buckets[vo]) for vo in serves})
+    return SharedVolumes({vo: SimpleNamespace(vo=vo, public=buckets[vo], is_isolated=vo == isolated) for vo in serves})
 
 
 def agreed(found, vo="phys"):
@@ -31,6 +31,7 @@ def test_a_volume_is_shown_while_both_vos_say_so_and_the_node_serves_both():
     assert agreed(node(share)) == [("demo", "lib")]
     assert agreed(node(share), "demo") == agreed(node(share, serves=("phys",))) == agreed(node(share, removed=True)) == []
     assert agreed(node(share, accepted=("other",))) == agreed(node()) == agreed(node(Share("phys", b"", True, 1))) == []
+    assert agreed(node(share, isolated="demo")) == agreed(node(share, isolated="phys")) == []
 
 
 @pytest.mark.log_warnings("is not shown to programs")

@@ -11,6 +11,7 @@ import pytest
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.people.accounts import Guests
+from xtreemos.node.vo.memberships import Memberships
 from xtreemos.vo.model import PublicUser
 
 
@@ -74,3 +75,59 @@ def test_a_table_that_is_there_is_opened_without_a_byte_written_as_on_a_full_dis
     again = Accounts(tmp_path / "accounts.sqlite")
     assert (tmp_path / "accounts.sqlite-wal").stat().st_size == 0
     again.close()
+
+
+class Counted(dict):
+    """Users that count how often all of them are walked."""
+
+    walks = 0
+
+    def items(self):
+        self.walks += 1
+        return super().items()
+
+
+def test_only_a_new_member_or_other_groups_make_a_node_walk_its_members(started, monkeypatch):
+    start, accounts = started
+    runtime = vo("alice", "bob")
+    runtime.vo, runtime.users = "demo", Counted(runtime.users)
+    node = SimpleNamespace(vos={"demo": runtime}, config=SimpleNamespace(vos=["demo"]))
+    guests, quorum = start(), SimpleNamespace(look=lambda _runtime: None)
+    memberships = Memberships(node, guests=guests, ssh=None, moved=None, quorum=quorum, revocations=None)
+    monkeypatch.setattr(memberships, "_follow_cores", lambda _runtime: None)
+    memberships._members_changed(runtime, None)
+    walks = runtime.users.walks
+    runtime.users["bob"] = PublicUser(name="bob", state="suspended", roles=("admin",), groups=("team",))
+    for key in ("revoked.sid.abc", "volume.home-bob", "node.n2", "user.bob", "user.invited"):
+        memberships._members_changed(runtime, key)
+    assert runtime.users.walks == walks
+    runtime.users["bob"] = PublicUser(name="bob", state="active")
+    memberships._members_changed(runtime, "user.bob")
+    assert guests.gids("bob", "demo") == ()
+    runtime.users["carol"] = PublicUser(name="carol", state="active")
+    memberships._members_changed(runtime, "user.carol")
+    del runtime.users["alice"]
+    memberships._members_changed(runtime, "user.alice")
+    assert accounts() == {"bob", "carol"}
+
+
+def test_many_members_get_their_numbers_in_one_transaction_and_no_local_account_is_shadowed(tmp_path):
+    (tmp_path / "passwd").write_text("u7.demo:x:1000:1000::/:/bin/sh\n")
+    accounts, statements = Accounts(tmp_path / "accounts.sqlite", passwd=tmp_path / "passwd"), []
+    team = accounts.gid_for("team", "demo")
+    accounts._db.set_trace_callback(statements.append)
+    accounts.enter_all([f"u{number}" for number in range(500)], "demo")
+    assert statements.count("COMMIT") == 1
+    assert [one.uid for one in accounts.all()] == list(range(team + 1, team + 500))
+    assert accounts.find("u7", "demo") is None
+    accounts.close()
+
+
+def test_uids_come_from_the_table_and_not_from_the_list_of_an_earlier_daemon(started, tmp_path):
+    start, _accounts = started
+    start().update({"demo": vo("alice", "bob")})
+    paths, fresh = NodePaths(tmp_path), Accounts(tmp_path / "fresh.sqlite")
+    Guests(paths, fresh).update({"demo": vo("bob", "carol")})
+    written = {row["user"]: row["uid"] for row in json.loads(paths.snapshot.read_text())["users"]}
+    assert written == {one.user: one.uid for one in fresh.all()}
+    fresh.close()

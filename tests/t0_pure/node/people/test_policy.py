@@ -29,7 +29,7 @@ class Node:
         self.refused = []
         admission = SimpleNamespace(refuse=lambda *words, **_detail: self.refused.append(words))
         self.vo = SimpleNamespace(users={"alice": MEMBER}, rules="", admission=admission)
-        self.policy = NodePolicy(folder, lambda: self.config, lambda _vo: {"tags": ["gpu"]}, {"demo": self.vo})
+        self.policy = NodePolicy(folder, lambda: self.config, lambda _vo: {"tags": ["gpu"], "cpus": 8, "gpus": 2}, {"demo": self.vo})
         self.count = 0
 
     def refuses(self, head, condition="true"):
@@ -67,6 +67,24 @@ def node(tmp_path):
 )
 def test_a_rule_can_look_at_everything_that_the_owners_page_names(node, condition, refused):
     assert node.refuses("principal", condition) is refused
+
+
+@pytest.mark.parametrize(
+    ("limits", "condition"),
+    [
+        ({"cpus": 0.9}, "context.millicpus == 900 && context.cpus == 0 && context.unlimited.isEmpty()"),
+        ({"cpus": 1.1}, "context.millicpus == 1100"),
+        ({"cpus": None}, 'context.millicpus == 8000 && context.unlimited == ["cpus"]'),
+        ({"memory_bytes": None, "wall_s": None}, 'context.unlimited == ["memory", "time"]'),
+        ({"gpus": 1}, "context.gpus == 1"),
+        ({"where": "gpus>=2"}, "context.gpus == 2"),
+    ],
+)
+def test_a_rule_sees_fractions_of_cores_missing_limits_and_gpus(node, limits, condition):
+    node.vo.rules = f'@id("seen") forbid (principal, action, resource) when {{ {condition} }};'
+    with pytest.raises(OwnerRefuses, match=r"n1: seen"):
+        node.policy.admit(msgspec.structs.replace(SPEC, **limits))
+    node.policy.check_ssh("login", "alice", "demo")
 
 
 @pytest.mark.parametrize(("group", "refused"), [("students", True), ("staff", True), ("guests", False)])

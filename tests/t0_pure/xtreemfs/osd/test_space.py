@@ -37,3 +37,15 @@ def test_what_was_removed_is_room_at_once():
         space.admit(shelf, MIB)
     shelf.free = 100 * MIB
     space.admit(shelf, 50 * MIB)
+
+
+def test_file_data_leaves_the_reserve_of_a_metadata_server_on_its_disk_only():
+    shared, other = shelf_with(300), shelf_with(100)
+    space = Space(beside_mrc=[shared])
+    assert space.choose([shared, other]) is other
+    assert space.is_full([shared])
+    space.admit(shared, 2 * MIB)
+    with pytest.raises(FsError) as full:
+        space.admit(shared, 3 * MIB)
+    assert full.value.errno == errno.ENOSPC
+    space.admit(other, 90 * MIB)

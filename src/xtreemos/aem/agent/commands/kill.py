@@ -75,7 +75,7 @@ async def run(api: JobsApi, order: Order, call: Invocation) -> int:
     if order.descendants:
         return await call.fail_all(await api.signal_trees(order.jobs, order.signal, all_processes=order.all_processes))
     code, results = 0, []
-    async for result in api.signal(order.jobs, order.signal, all_processes=order.all_processes):
+    async for result in api.signal(order.jobs, order.signal, all_processes=order.all_processes, all_users=not order.all_processes):
         results.append(result)
         for line in result.warnings:
             await call.warn(line)

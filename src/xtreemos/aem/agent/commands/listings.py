@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import signal
 import time
 from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
+from xtreemos.aem.scheduling.model import why_withheld
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import attested
 from xtreemos.foundation.clocks import moment, span
@@ -42,13 +44,24 @@ def explanation(found: Explanation, *, as_json: bool) -> bytes:
 
 
 def fold_parts(statuses: Sequence[JobStatus]) -> list[JobStatus]:
-    """Return one row for each parallel job, with the usage of all parts: that of its driver if it is detached, else of its first part."""
+    """Return one row for each parallel job, with the usage of all parts: that of its driver if it is detached, else of its first part.
+
+    A part of a foreground job that has failed by itself keeps its row, because the first part's end does not show that failure.
+    """
     drivers = {status.job for status in statuses if status.parts}
     jobs: dict[str, list[JobStatus]] = {}
     for status in statuses:
-        driver = status.started_by if status.part_of and status.started_by in drivers else None
-        jobs.setdefault(driver or status.part_of or status.job, []).append(status)
+        starter = status.started_by or (status.exit or {}).get("started_by")
+        if status.part_of and starter in drivers:
+            jobs.setdefault(str(starter), []).append(status)
+        else:
+            jobs.setdefault(status.job if _has_failed_alone(status) else status.part_of or status.job, []).append(status)
     return [_one_row(rows) for rows in jobs.values()]
+
+
+def _has_failed_alone(part: JobStatus) -> bool:
+    """Tell whether a part has failed in another way than by the signals with which the end of its job stops it."""
+    return part.has_failed and bool(part.exit_reason or part.signal not in (signal.SIGTERM, signal.SIGKILL))
 
 
 def _one_row(rows: Sequence[JobStatus]) -> JobStatus:
@@ -79,7 +92,7 @@ def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
         cpu_s=sum(one.cpu_s for one in parts),
         memory_bytes=sum(one.memory_bytes for one in parts),
         node=f"{count} nodes" if count > 1 else parts[0].node,
-        reason=where + stays,
+        reason="; ".join(filter(None, (parts[0].exit_reason, where))) + stays,
     )
 
 
@@ -128,7 +141,7 @@ def size_text(count: float) -> str:
 
 def _state(status: JobStatus) -> str:
     if not status.has_ended:
-        return status.state or "?"
+        return "frozen" if status.frozen else status.state or "?"
     if status.signal:
         return signal_name(status.signal).removeprefix("SIG").lower()
     if status.was_skipped or status.outcome == "rejected":
@@ -155,7 +168,7 @@ def fold_arrays(statuses: Sequence[JobStatus], *, ended: bool) -> list[JobStatus
 def _kind(status: JobStatus) -> str:
     if status.has_ended:
         return "failed" if status.has_failed else "done"
-    return status.state
+    return "frozen" if status.frozen else status.state
 
 
 def _array_row(tasks: list[JobStatus]) -> JobStatus:
@@ -175,6 +188,7 @@ def _array_row(tasks: list[JobStatus]) -> JobStatus:
         cpu_s=sum(task.cpu_s for task in tasks),
         memory_bytes=sum(memory) if live else max(memory),
         reason=live[0].reason if live and not count["running"] else "",
+        frozen=False,
         stays="",
         command=f"{len(tasks)} tasks: {', '.join(f'{count[kind]} {kind}' for kind in kinds if count[kind])}: {tasks[0].command}",
     )
@@ -216,6 +230,8 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
     lines = [f"{'JOB':<14} {user('USER')}{'NODE':<10} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
     for status in statuses:
         note = status.reason or status.exit_reason or (status.stays and f"cannot move: {status.stays}")
+        if status.has_ended and status.part and status.part_of:
+            note = "; ".join(filter(None, (f"part p{status.part} of job {status.part_of}", note)))
         command = label(status.label or "-") + status.command + (f"   ({note})" if note else "")
         end = ended(moment(status.ended_at) if dates and status.ended_at else "-")
         usage = f"{_age(status):>8} {f'{status.cpu_s:.2f}s':>8} {size_text(status.memory_bytes):>8}"
@@ -269,6 +285,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> s
                 else f"  cannot be reached at {one.address}:{one.port}"
             )
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
+            + (f"  {withheld}" if (withheld := why_withheld(facts)) else "")
         )
     return "\n".join(lines) + "\n"
 

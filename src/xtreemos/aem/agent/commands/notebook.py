@@ -28,7 +28,7 @@ OPTIONS = {
     "node": ("NAME", "run on this node"),
     "cpus": ("N", "limit JupyterLab and its kernels to N cores"),
     "memory": ("SIZE", "the memory limit, for example 2G"),
-    "gpus": ("N", "use only nodes with at least N GPUs"),
+    "gpus": ("N", "book N GPUs for the notebooks"),
     "time": ("TIME", "the wall-clock limit, for example 8h"),
     "cwd": ("DIR", "the working directory"),
     "env": ("NAME[=VALUE]", "set an environment variable; may be repeated"),

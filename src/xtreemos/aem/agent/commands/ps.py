@@ -56,7 +56,9 @@ def parser() -> options.Parser:
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """Print the jobs."""
     if args.why is not None:
-        return await _explain(api, args, call)
+        if args.jobs or args.all or args.tree or args.label or args.since is not None:
+            parser().error("--why takes one job, and of the other options only --json")
+        return await explain(api, args.why, call, as_json=args.json)
     with_ended = args.all or args.since is not None
     by_name = bool(args.jobs) and not args.tree
     if args.jobs and args.label:
@@ -78,19 +80,17 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     return 0
 
 
-async def _explain(api: JobsApi, args: Namespace, call: Invocation) -> int:
+async def explain(api: JobsApi, job: str, call: Invocation, *, as_json: bool) -> int:
     """Explain one job. An array is represented by its first waiting task, or else by its first task."""
-    if args.jobs or args.all or args.tree or args.label or args.since is not None:
-        parser().error("--why takes one job, and of the other options only --json")
-    tasks = await _named(api, [args.why], call)
+    tasks = await _named(api, [job], call)
     status = next((task for task in tasks if task.state == "queued"), tasks[0])
-    await call.write(listings.explanation(await api.explain(status), as_json=args.json))
+    await call.write(listings.explanation(await api.explain(status), as_json=as_json))
     return 0
 
 
 async def _named(api: JobsApi, names: Sequence[str], call: Invocation) -> Sequence[JobStatus]:
     try:
-        return await api.get(names, attendance=(attendance := Attendance()))
+        return await api.get_visible(names, attendance=(attendance := Attendance()))
     except JobUnknown:
         if absent := await api.absent(attendance):
             await call.warn(absent.line("the job may be there"))

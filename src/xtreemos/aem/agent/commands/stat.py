@@ -51,7 +51,7 @@ def advice(details: JobDetails) -> list[str]:
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """Print the job's page."""
-    status = await api.get_one(args.job)
+    status = await api.get_one(args.job, all_users=True)
     details = await api.details(status)
     if status.parts:
         status = await _with_parts(api, status)

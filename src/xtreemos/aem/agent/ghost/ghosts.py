@@ -170,6 +170,10 @@ def _remove_if_dead(path: Path) -> None:
     raise AlreadyServed(f"an agent already listens on {path}", "log out first")
 
 
+def _pipe_number(fd: int | None) -> int:
+    return status.st_ino if fd is not None and stat.S_ISFIFO((status := os.fstat(fd)).st_mode) else 0
+
+
 def _same_file(one: int, two: int) -> bool:
     """Tell whether two descriptors are one pipe, socket or device, or one opening of a file (same offset and flags)."""
     a, b = os.fstat(one), os.fstat(two)
@@ -364,7 +368,11 @@ class _Ghost:
         if isinstance(first, Hello):
             merged = _same_file(named[1], named[2]) if 1 in named and 2 in named else hello.isatty[1] and hello.isatty[2]
             self._hello = replace(
-                hello, merged=merged, stdin=named.get(0), descriptors=(named[0], named[1], named[2]) if len(named) == 3 else None
+                hello,
+                merged=merged,
+                pipes=(_pipe_number(named.get(0)), _pipe_number(named.get(1))),
+                stdin=named.get(0),
+                descriptors=(named[0], named[1], named[2]) if len(named) == 3 else None,
             )
 
     async def _leave_run(self) -> None:

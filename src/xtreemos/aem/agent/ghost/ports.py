@@ -46,6 +46,8 @@ class Hello:
     isatty: tuple[bool, bool, bool] = (False, False, False)
     ignored: tuple[int, ...] = ()
     merged: bool = False
+    pipes: tuple[int, int] = (0, 0)
+    """The inode numbers of the ghost's 0 and 1; 0 for one that is no pipe."""
     stdin: int | None = None
     """A descriptor of what is the ghost's 0, if that is no terminal; with the same terms as `descriptors`."""
     descriptors: tuple[int, int, int] | None = None

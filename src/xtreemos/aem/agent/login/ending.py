@@ -18,11 +18,12 @@ from xtreemos.aem.agent.login.session import Session
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.clocks import moment
-from xtreemos.vo.errors import Revoked
+from xtreemos.vo.errors import Revoked, VoDissolved
 
 log = logging.getLogger(__name__)
 
 REVOKED_S: Final = 60.0
+UNANSWERED_S: Final = 15.0  # xosd restarts while it removes a dissolved VO
 RELIEVE_S: Final = 5.0
 PROLONG_S: Final = 30.0
 LOOK_S: Final = 30.0  # sleeps stand still while the machine does, so each is short
@@ -34,7 +35,7 @@ NOTICES_S: Final = (3600.0, 86400.0)
 class Ending:
     """Watches over the end of one session.
 
-    `is_void`: whether the VO takes it no more; `say`: tells its running programs a line; `leave`: logs out; `end`: ends the agent.
+    `is_cut`: whether it is over or has no link to the fabric; `say`: tells its running programs a line; `leave`: logs out; `end`: ends the agent.
     """
 
     def __init__(
@@ -42,17 +43,18 @@ class Ending:
         session: Session,
         ghosts: GhostServer,
         *,
-        is_void: Callable[[], bool],
+        is_cut: Callable[[], bool],
         say: Callable[[str], None],
         leave: Callable[[], Awaitable[object]],
         end: Callable[[], None],
     ) -> None:
         self._session = session
         self._ghosts = ghosts
-        self._is_void = is_void
+        self._is_cut = is_cut
         self._say = say
         self._leave = leave
         self._end = end
+        self.is_dissolved = False
 
     async def wait_over(self) -> None:
         """Log out when the session's time is over, after notice."""
@@ -78,18 +80,26 @@ class Ending:
         return next((notice_s for notice_s in NOTICES_S if self._session.left_s <= notice_s), None)
 
     async def wait_revoked(self) -> None:
-        """End a while after the VO has revoked the session and its programs have heard why: who was removed does not log out."""
-        while not (self._is_void() and not self._ghosts.ghosts and await self._is_revoked()):
-            await asyncio.sleep(REVOKED_S)
+        """End a while after the VO has revoked the session and its programs have heard why: who was removed does not log out.
+
+        The core nodes are asked whenever the fabric is away, for whatever reason. A NATS server searches for 2 s for the deleted
+        account of a dissolved VO before it refuses, so that refusal looks like a timeout.
+        """
+        while True:
+            code = await self._refusal() if self._is_cut() and not self._ghosts.ghosts else ""
+            if code in (Revoked.code, VoDissolved.code):
+                break
+            await asyncio.sleep(UNANSWERED_S if code else REVOKED_S)
+        self.is_dissolved = code == VoDissolved.code
         log.info("the session was revoked: this agent ends")
         self._end()
 
-    async def _is_revoked(self) -> bool:
+    async def _refusal(self) -> str:
         try:
             await self._session.cda.call("whoami")
         except XosError as error:
-            return error.code == Revoked.code
-        return False
+            return error.code
+        return ""
 
 
 async def relieve(path: Path, user: str = "", password: str = "") -> dict[str, Any] | None:

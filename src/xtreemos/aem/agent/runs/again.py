@@ -34,7 +34,7 @@ from xtreemos.names import array_id, array_of, job_id, task_id, task_index
 AT_ONCE = 16
 REMOVED_AT_ONCE = 4
 REPEATS_NOTE = "repeats"
-CHANGES = ("cpus", "memory_bytes", "wall_s", "where", "node", "retry", "lost_after_s", "label")
+CHANGES = ("cpus", "memory_bytes", "wall_s", "where", "node", "retry", "lost_after_s", "label", "gpus", "gpu_query")
 """What may be asked for anew: what a job gets, not what it does."""
 
 

@@ -27,7 +27,9 @@ class Host(NamedTuple):
 async def place_beside(spec: JobSpec, chosen: RunOptions, pool: NodePool, locator: Locator) -> tuple[JobSpec, Host]:
     """Return the job that runs beside the one that `--into` names, and that one. Raises as `host_of`."""
     if chosen.node or chosen.where or spec.retry or spec.reservation:
-        raise UsageError("--into says where the program runs", "leave --node, --on, --reservation, --retry and --keep away")
+        raise UsageError("--into says where the program runs", "leave --node, --on, --gpus, --reservation, --retry and --keep away")
+    if chosen.image:
+        raise UsageError("a program beside a job has that job's software", "leave --image away")
     host = await host_of(str(chosen.into), pool, locator)
     return msgspec.structs.replace(
         spec, into=host.job, node=host.node, cwd=spec.cwd if chosen.cwd else None, own_folder=chosen.cwd == "new"

@@ -23,10 +23,13 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.ghost.ports import Hello, Run
+from xtreemos.aem.agent.hints.learner import Learner
+from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
-from xtreemos.aem.agent.runs import beside, startable
+from xtreemos.aem.agent.runs import beside, executing, startable
 from xtreemos.aem.agent.runs.description import describe, within_volumes
 from xtreemos.aem.agent.runs.display import Display, has_windows
+from xtreemos.aem.agent.runs.imaging import Imaging
 from xtreemos.aem.agent.runs.keptparts import KeptParallelRun
 from xtreemos.aem.agent.runs.lines import Lines
 from xtreemos.aem.agent.runs.local import LocalNode
@@ -34,12 +37,15 @@ from xtreemos.aem.agent.runs.locating import Locator
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
 from xtreemos.aem.agent.runs.placing import Placing
+from xtreemos.aem.agent.runs.queueing import Place, Queueing
 from xtreemos.aem.agent.runs.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.runs.reserving import Reserving
+from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.manager.model import NOT_EXECUTED
+from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
@@ -69,6 +75,7 @@ ELSEWHERE = frozenset(
         "job-store-broken",
         "cannot-restore",
         "not-trusted",
+        *NOT_EXECUTED,
     }
 )
 
@@ -96,6 +103,8 @@ class AgentCore:
         carrier: Path | None = None,
         tickets: Tickets | None = None,
         registry: RegistryView | None = None,
+        learner: Learner | None = None,
+        locality: Locality | None = None,
     ) -> None:
         """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
         self.vo = vo
@@ -105,8 +114,13 @@ class AgentCore:
         self.lines = Lines(pool, carrier)
         self.registry = registry
         self.reserving = Reserving(pool, vo, user, registry)
+        self.queueing = Queueing()
+        self.unable = executing.Unable()
+        self.imaging = Imaging(vo, user, pool, tickets, registry)
         self.local = local
         self.tickets = tickets
+        self.learner = learner
+        self._locality = locality
         self._vouch = vouch
         self.runs: dict[str, RemoteRun] = {}
         self._parallel = weakref.WeakValueDictionary[str, ParallelRun]()
@@ -122,7 +136,8 @@ class AgentCore:
         """Check a command line of `xos run`, and return the job that it asks for."""
         if chosen.vo not in (None, self.vo):
             raise UsageError(f"this session is of VO {self.vo}, not {chosen.vo}", f"log in first: xos login USER@{chosen.vo}")
-        spec = describe(chosen, hello, self.vo, self.user)
+        chosen = await self.imaging.resolved(chosen, hello, self.own_job)
+        spec = await entered(self.registry, describe(chosen, hello, self.vo, self.user), keeps_folder=chosen.cwd is not None)
         if not (chosen.nodes or chosen.into) and (
             chosen.display or (chosen.display is None and has_windows(chosen.argv[0], hello.environment))
         ):
@@ -133,14 +148,22 @@ class AgentCore:
         if chosen.where:
             await self.pool.check_query(chosen.where)
         await self.reserving.check(spec)
+        if self.learner is not None and not (chosen.nodes or chosen.into):
+            spec = self.learner.with_needs(spec)
+        if self._locality is not None and not (chosen.nodes or chosen.into):
+            spec = await self._locality.with_data(spec, is_urgent=not chosen.why)
         return await within_standing(self.registry, spec)
 
     async def run(self, chosen: options.RunOptions, hello: Hello) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events."""
         spec = await self.prepare(chosen, hello)
+        remarks = [f"xos: {line}" for line in (chosen.remark, await startable.shared_cards(spec, self.pool)) if line]
         if chosen.nodes:
             own_node = hello.environment.get("XOS_NODE", "") if self.driver else ""
-            return self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin, own_node=own_node)
+            parts = self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin, own_node=own_node)
+            for line in remarks:
+                parts.say(line)
+            return parts
         placement: Placement | None
         verdicts: list[Verdict] = []
         if chosen.part:
@@ -152,6 +175,10 @@ class AgentCore:
         has_descriptors = placement is not None and placement.has_descriptors
         run = self.follow(spec, placement, no_stdin=has_descriptors or chosen.no_stdin, times=chosen.times)
         run.placing.note_options(chosen)
+        for line in remarks:
+            run.say(line)
+        if (learner := self.learner) is not None:
+            run.on_exit(lambda: learner.ran(spec, run.exit))
         if verdicts and placement is not None:
             run.placing.note_ranking(verdicts)
             run.placing.note_start(placement.node, [])
@@ -164,13 +191,23 @@ class AgentCore:
         volumes = host.volumes if self.tickets is None else self.tickets.scope_of(host.job, host.volumes)
         return spec if volumes is None or spec.volumes is not None else within_volumes(spec, volumes)
 
-    def follow_parts(self, specs: list[JobSpec], count: int, *, no_stdin: bool = False, own_node: str = "") -> Run:
+    def follow_parts(
+        self, specs: list[JobSpec], count: int, *, no_stdin: bool = False, own_node: str = ""
+    ) -> ParallelRun | KeptParallelRun:
         """Begin to place and start a parallel job, see `ParallelRun` and `KeptParallelRun`."""
         place = functools.partial(self.place, wait_for_room=False)
 
         def start(parts: list[JobSpec], driver: Driver | None) -> ParallelRun:
             run = self._parallel[parts[0].job] = ParallelRun(
-                parts, count, pool=self.pool, place=place, follow=self.follow, own=self.own, no_stdin=no_stdin, driver=driver
+                parts,
+                count,
+                pool=self.pool,
+                place=place,
+                follow=self.follow,
+                own=self.own,
+                no_stdin=no_stdin,
+                driver=driver,
+                line=self.queueing,
             )
             return run
 
@@ -222,7 +259,7 @@ class AgentCore:
         return next((run for run in (self._parallel.get(job), self.runs.get(job)) if run is not None and run.is_waiting), None)
 
     def waiting(self) -> list[JobStatus]:
-        """Return the foreground jobs of this agent that wait for their first node. No node and no manager knows of them."""
+        """Return the foreground jobs of this agent that wait for their first node. No node and no manager lists them."""
         runs: list[RemoteRun | ParallelRun] = [*self._parallel.values(), *self.runs.values()]
         return [run.placing.status(run.spec) for run in runs if run.is_waiting]
 
@@ -300,7 +337,7 @@ class AgentCore:
         if self.local is None or not self.local.name or hello.descriptors is None or spec.tty or spec.retry or chosen.no_stdin:
             return []
         try:
-            verdicts = self.pool.verdicts(await self.pool.candidates(spec.where, spec.node), (), Request.of(spec))
+            verdicts = self.pool.verdicts(await self._candidates(spec), (), self.unable.request(spec))
         except (NoNode, Unreachable):
             return []  # `place` looks again, and has the patience for daemons that are just starting anew
         return verdicts if verdicts and verdicts[0].node == self.local.name else []
@@ -313,7 +350,8 @@ class AgentCore:
         if ticket is None:
             return None
         try:
-            return await self._start_on(spec, 1, self.local.name, log.info, ticket)  # its user hears nothing before it runs
+            order = Place(self.queueing, spec, may_wait=True).order
+            return await self._start_on(spec, 1, self.local.name, log.info, order, ticket)  # its user hears nothing before it runs
         except XosError as error:
             if error.code not in ELSEWHERE or not error.definite:
                 raise
@@ -322,22 +360,35 @@ class AgentCore:
     async def place(self, spec: JobSpec, attempt: int, avoid: frozenset[str], say: Say, *, wait_for_room: bool = True) -> Placement:
         """Find a node that takes this attempt and start it there; one of `avoid`, which lost the attempt before, only if no other does.
 
-        Waits while every matching node is full, and up to LOST_S for nodes that are away (the user is told); gives up at once
-        when none matches or all refuse. Without `wait_for_room` it raises the refusal of a full node.
+        Waits for its turn while every matching node is full, and up to LOST_S for nodes that are away (the user is told); gives up
+        at once when none matches or all refuse. Without `wait_for_room` it raises the refusal of a full node.
 
         Raises:
             NoNode, or what the last node said. Definite: not started.
         """
+        place = Place(self.queueing, spec, may_wait=wait_for_room)
+        try:
+            return await self._search(spec, attempt, avoid, say, place, wait_for_room=wait_for_room)
+        finally:
+            place.leave()
+
+    async def _search(
+        self, spec: JobSpec, attempt: int, avoid: frozenset[str], say: Say, place: Place, *, wait_for_room: bool
+    ) -> Placement:
         patience = Patience(time.monotonic(), LOST_S, lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
         while True:
+            if place.node and (placement := await self._take_turn(spec, attempt, say, place)) is not None:
+                placing.note_start(placement.node, [one for one in patience.refusals if one[0] != placement.node])
+                return placement
             found, silence = await self._look(spec, avoid, placing)
+            unable = {node: error for node, error in patience.refusals if error.code in NOT_EXECUTED}
             if silence is not None:
                 placement, refusals = None, await self._silence(spec, silence, patience)
             else:
-                placement, refusals = await self._try_each(spec, attempt, found, say)
+                placement, refusals = await self._try_each(spec, attempt, found, say, place.order, unable)
                 if placement is None and (further := await self._look_further(spec, found, avoid)):
-                    placement, more = await self._try_each(spec, attempt, further, say)
+                    placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
                     found, refusals = found + further, refusals + more
             if placement is not None:
                 placing.note_start(placement.node, refusals)
@@ -348,24 +399,45 @@ class AgentCore:
                 say(line)
             if not patience.lasts(refusals, time.monotonic()):
                 raise _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
-            placing.note_refusals(patience.refusals)
-            if line := patience.line(time.monotonic()):
+            placing.note_refusals(patience.refusals, place.why)
+            if line := patience.line(time.monotonic(), place.why):
                 say(line)
-            await asyncio.sleep(LOOK_AGAIN_S)
+            if spec.pipes is not None:  # only now, because free cores on any node are better than shared ones
+                spec = msgspec.structs.replace(spec, pipes=msgspec.structs.replace(spec.pipes, may_share=True))
+            await place.wait(refusals, LOOK_AGAIN_S)
+
+    async def _take_turn(self, spec: JobSpec, attempt: int, say: Say, place: Place) -> Placement | None:
+        """Start a job on the node that keeps room for it. If the node does not take it after all, the turn is over."""
+        try:
+            named = [one for one in await self.pool.candidates(spec.where, place.node) if one.node == place.node]
+        except (NoNode, Unreachable) as error:
+            log.info("node %s, which keeps room for %s, does not answer: %s", place.node, spec.job, error)
+            named = []
+        placement, refusals = await self._try_each(spec, attempt, named, say, Order.TURN, {})
+        if placement is None:
+            place.miss(refusals if named else [(place.node, NoNode(f"node {place.node} does not answer"))])
+        return placement
 
     async def _look(self, spec: JobSpec, avoid: frozenset[str], placing: Placing) -> tuple[list[Candidate], XosError | None]:
         """Return the nodes that say they match, best first, or why there is none."""
         try:
-            found = await self.pool.candidates(spec.where, spec.node)
+            found = await self._candidates(spec)
         except (NoNode, Unreachable) as error:
             return [], error
-        placing.note_ranking(self.pool.verdicts(found, avoid, Request.of(spec)))
+        placing.note_ranking(self.pool.verdicts(found, avoid, self.unable.request(spec)))
         return in_order(found, placing.verdicts), None
+
+    async def _candidates(self, spec: JobSpec) -> list[Candidate]:
+        """Return the nodes that have answered first; for a job with large files all nodes, if those with its data are not among them."""
+        found = await self.pool.candidates(spec.where, spec.node)
+        if spec.data is None or any(one.node in spec.data.nodes for one in found):
+            return found
+        return found + await self._look_further(spec, found, frozenset())
 
     async def _look_further(self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str]) -> list[Candidate]:
         """Return more nodes to try, after those that answered first have all refused."""
         try:
-            return await self.pool.further(spec.where, Request.of(spec), {one.node for one in tried}, avoid)
+            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid)
         except Unreachable as error:
             log.info("no further nodes for %s: %s", spec.job, error)
             return []
@@ -383,27 +455,34 @@ class AgentCore:
         return []
 
     async def _try_each(
-        self, spec: JobSpec, attempt: int, candidates: list[Candidate], say: Say
+        self, spec: JobSpec, attempt: int, candidates: list[Candidate], say: Say, order: Order, unable: dict[str, XosError]
     ) -> tuple[Placement | None, list[tuple[str, XosError]]]:
-        refusals: list[tuple[str, XosError]] = []
-        for one in candidates:
+        """`unable`: the nodes that could not execute the program earlier in this search. They are not asked again."""
+        refusals = [(one.node, unable[one.node]) for one in candidates if one.node in unable]
+        for one in (one for one in candidates if one.node not in unable):
             try:
                 self.pool.check_open(one)
-                return await self._start_on(spec, attempt, one.node, say), refusals
+                return await self._start_on(spec, attempt, one.node, say, order), refusals
             except XosError as error:
                 if error.code not in ELSEWHERE or not error.definite:
                     raise
                 refusals.append((one.node, error))
-                if error.code != "node-full":
+                if error.code not in (*FULL, *NOT_EXECUTED):
                     self.pool.forget(one.node)
         return None, refusals
 
-    async def _start_on(self, spec: JobSpec, attempt: int, node: str, say: Say, ticket: str = "") -> Placement:
+    async def _start_on(
+        self, spec: JobSpec, attempt: int, node: str, say: Say, order: Order = Order.OUTSIDE, ticket: str = ""
+    ) -> Placement:
         with self.tickets.starting(spec.job, node, spec.volumes) if self.tickets is not None else contextlib.nullcontext():
-            return await self._send(spec, attempt, node, say, ticket)
+            try:
+                return await self._send(spec, attempt, node, say, order, ticket)
+            except XosError as error:
+                self.unable.note(spec, node, error)
+                raise
 
-    async def _send(self, spec: JobSpec, attempt: int, node: str, say: Say, ticket: str) -> Placement:
-        params: dict[str, Any] = {"attempt": attempt}
+    async def _send(self, spec: JobSpec, attempt: int, node: str, say: Say, order: Order, ticket: str) -> Placement:
+        params: dict[str, Any] = {"attempt": attempt, "order": order.value}
         if ticket:
             params["fds"] = ticket
         while True:
@@ -501,11 +580,14 @@ def _no_node(refusals: Refusals, lost: list[str]) -> XosError:
         return NodeDied(f"{' and '.join(lost)} did not come back, and no other node can take the program", "see `xos nodes`")
     if not refusals:
         return NoNode("no node of the VO takes programs now", "see `xos nodes`")
-    error = refusals[-1][1]
+    if (error := executing.nowhere(refusals)) is not None:
+        return error
+    error = next((error for _node, error in reversed(refusals) if error.code not in NOT_EXECUTED), refusals[-1][1])
     if len(refusals) == 1:
         return error
     reasons = {error.message for _node, error in refusals}
     if len(reasons) == 1:
         return error
     rows = "; ".join(f"{node}: {error.message}" for node, error in refusals[:3])
+    rows += f"; and {len(refusals) - 3} more" if len(refusals) > 3 else ""
     return RemoteError({**error.to_wire(), "message": f"none of {len(refusals)} nodes takes the program ({rows})"})

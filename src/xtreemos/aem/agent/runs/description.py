@@ -9,11 +9,11 @@ import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.course import Course
-from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Winsize, both, carried_env, carried_limits, volume_at
+from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Pipes, Winsize, both, carried_env, carried_limits, volume_at
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import holds
 from xtreemos.errors import UsageError
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, gpus
 from xtreemos.foundation.words import text_of
 from xtreemos.names import array_id, job_id, unix_name
 
@@ -28,6 +28,8 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
     terminal = bool(hello.tty and hello.tty.raw_allowed) if chosen.force_tty is None else chosen.force_tty
     size = Winsize(hello.tty.rows, hello.tty.cols) if hello.tty else Winsize(24, 80)
     where = holds.within(both(chosen.where, chosen.needs) if chosen.needs else chosen.where, user, chosen.reservation)
+    if chosen.image_ref is not None:
+        where = both(where, chosen.image_ref.query)
     kept = chosen.keep_s is not None
     spec = JobSpec(
         job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
@@ -60,13 +62,23 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         drop_connections=chosen.drop_connections,
         adopts=chosen.adopt,
         reservation=chosen.reservation,
+        image=chosen.image_ref,
+        gpus=gpus_of(chosen),
+        gpu_query=chosen.gpu_query,
+        within=chosen.within,
         label=chosen.label,
         command=chosen.command,
         notes=chosen.notes,
         requeue_signal=chosen.requeue_signal,
+        pipes=Pipes(*hello.pipes) if any(hello.pipes) and not detached else None,
         course=Course(at_once=chosen.at_once, begin_at=chosen.begin_at) if chosen.at_once or chosen.begin_at else None,
     )
     return spec if chosen.files is None else within_volumes(spec, filescope.parse(chosen.files, user))
+
+
+def gpus_of(chosen: RunOptions) -> int:
+    """Return how many cards a command line books: those of `--gpus`, or else those that its `--on` demands."""
+    return max(gpus.count_in(chosen.where), gpus.count_in(chosen.needs)) if chosen.gpus is None else chosen.gpus
 
 
 def within_volumes(spec: JobSpec, volumes: filescope.Scope) -> JobSpec:

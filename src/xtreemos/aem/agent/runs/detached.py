@@ -8,14 +8,17 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.agent.hints.learner import Learner
+from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs.silence import Silence
+from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.client import JobsClient
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import LISTED_S, PartsEnd, features_needed
+from xtreemos.aem.manager.model import LISTED_S, PartsEnd, Turn, TurnWish, features_needed
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.status import ExitRecord, JobStatus
@@ -26,7 +29,17 @@ from xtreemos.names import task_index
 class Detached:
     """One session's line to the manager of detached jobs."""
 
-    def __init__(self, fabric: Fabric, session: Session, tickets: Tickets, registry: RegistryView) -> None:
+    def __init__(
+        self,
+        fabric: Fabric,
+        session: Session,
+        tickets: Tickets,
+        registry: RegistryView,
+        learner: Learner | None = None,
+        locality: Locality | None = None,
+    ) -> None:
+        self._learner = learner
+        self._locality = locality
         self._registry = registry
         self._session = session
         self._tickets = tickets
@@ -44,21 +57,43 @@ class Detached:
         elif spec.course is not None:
             await self.check_manager()
         await self._client.check_room(spec.count)
-        spec = await within_standing(self._registry, spec)
+        spec = await within_standing(self._registry, await entered(self._registry, spec))
         is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
         spec = msgspec.structs.replace(spec, files=b"" if is_notice else self._tickets.for_job(spec.job, spec.volumes))
+        if self._learner is not None:
+            spec = self._learner.with_needs(spec)
+        if self._locality is not None:
+            spec = await self._locality.with_data(spec, is_urgent=False)
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
-        return await self._client.submit(record)
+        job = await self._client.submit(record)
+        if self._learner is not None:
+            self._learner.submitted(spec)
+        return job
+
+    def _seen(self, views: Iterable[dict[str, Any]]) -> list[JobStatus]:
+        statuses = [JobStatus.from_manager(view) for view in views]
+        if self._learner is not None:
+            self._learner.saw(statuses)
+        return statuses
+
+    async def turn(self, wish: TurnWish) -> Turn:
+        """See `JobsClient.turn`."""
+        return await self._client.turn(wish)
 
     async def statuses(self, *, everybody: bool = False, ended_since: float | None = None) -> list[JobStatus]:
         """Return the user's detached jobs, or for an administrator those of all users: also those that ended within a day or since then."""
         since_at = time.time() - LISTED_S if ended_since is None else min(ended_since, time.time() - LISTED_S)
         views = await self._client.list_jobs(everybody=everybody, ended=True, since_at=since_at)
-        return [JobStatus.from_manager(view) for view in views]
+        return self._seen(views)
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         """Return those of `jobs` that are detached jobs of the user."""
-        return [JobStatus.from_manager(view) for view in await self._client.known(jobs)]
+        return self._seen(await self._client.known(jobs))
+
+    async def of_others(self, array: str) -> list[JobStatus]:
+        """Return other users' detached jobs whose ids begin as those of `array`. The manager shows them only to an administrator."""
+        views = await self._client.list_jobs(everybody=True, ended=True, array=array)
+        return [JobStatus.from_manager(view) for view in views if view["user"] != self._session.credentials.name]
 
     async def check_manager(self) -> None:
         """Raise OldManager if the VO's manager knows no `JobSpec.course`."""
@@ -74,7 +109,7 @@ class Detached:
 
     async def flow(self, flow: str) -> list[JobStatus]:
         """Return the latest job of each task of a flow."""
-        return [JobStatus.from_manager(view) for view in await self._client.flow(flow)]
+        return self._seen(await self._client.flow(flow))
 
     async def tasks(self, array: str) -> list[str]:
         """Return the job ids of an array's tasks in order; [] if the manager knows none that are the user's."""
@@ -101,4 +136,4 @@ class Detached:
                 await say(line)
 
         ended = self._client.wait_jobs(jobs, every=True, hear=hear)
-        return {view["job"]: JobStatus.from_manager(view).exit or {} async for view in ended}
+        return {view["job"]: self._seen([view])[0].exit or {} async for view in ended}

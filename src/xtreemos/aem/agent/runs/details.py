@@ -8,11 +8,14 @@ from typing import Final
 import msgspec
 
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.scheduling.explanation import ahead_of
+from xtreemos.aem.scheduling.rank import most_free_cores, most_free_slots
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Notice, Trail
 from xtreemos.errors import XosError
 
 ASK_S: Final = 5.0
+_BY_ROOM: Final = ("", most_free_slots.__name__, most_free_cores.__name__)
 
 
 class Asked(msgspec.Struct, frozen=True):
@@ -56,6 +59,8 @@ def why_there(status: JobStatus, details: JobDetails) -> str:
     among, asked = status.among, details.asked
     if not status.node:
         return ""
+    if (among or 0) > 1 and status.won_by is not None and status.won_by[0] not in _BY_ROOM:
+        return ahead_of(status.won_by[1], status.won_by[0])
     if among is not None:
         return {0: "you named it", 1: "no other node fitted and had room"}.get(
             among, f"it had the most room of {among} nodes that fitted"

@@ -1,4 +1,4 @@
-"""Collects the facts for `xos run --why`, `xos ps --why` and `far --why`. `scheduling/explanation.py` puts them into words."""
+"""Collects the facts for `xos why`, `xos run --why`, `xos ps --why` and `far --why`. `scheduling/explanation.py` puts them into words."""
 
 from __future__ import annotations
 
@@ -7,9 +7,12 @@ import logging
 from collections.abc import Sequence
 from typing import NamedTuple
 
+import msgspec
+
 from xtreemos.aem.agent.ghost.ports import Hello
-from xtreemos.aem.agent.runs import parallel, startable
+from xtreemos.aem.agent.runs import objecting, parallel, startable
 from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.description import describe
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.details import details_of, why_there
 from xtreemos.aem.agent.runs.finding import ASK_S
@@ -17,18 +20,22 @@ from xtreemos.aem.agent.runs.needs import needs_of
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate, NoNode
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, to_wire
+from xtreemos.aem.manager.model import REASON_CHARS_MAX
 from xtreemos.aem.options import RunOptions
-from xtreemos.aem.scheduling.explanation import Explanation, Need, group_others, why_none, why_won
-from xtreemos.aem.scheduling.fit import not_matching
+from xtreemos.aem.scheduling.explanation import Explanation, Need, Refused, ahead_of, group_others, why_none, why_won
+from xtreemos.aem.scheduling.fit import memory_remark, not_matching
 from xtreemos.aem.scheduling.model import Obstacle, Request, Scorer
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import RemoteError, UsageError
+from xtreemos.errors import PermissionRefused, RemoteError, UsageError, XosError
+from xtreemos.foundation import attested, query
+from xtreemos.names import check_user
 
 log = logging.getLogger(__name__)
 
 NAMED = "you named it"
+CHECKED_MAX = 16
 
 
 class _Survey(NamedTuple):
@@ -52,29 +59,103 @@ async def _survey(core: AgentCore, request: Request) -> _Survey:
     )
 
 
-async def _needs(core: AgentCore, spec: JobSpec, options: RunOptions | None) -> list[Need]:
-    return needs_of(spec, options, core.own_job, await core.registry.standing_on_to_show() if core.registry else "")
+async def _own_standing(core: AgentCore) -> str:
+    return await core.registry.standing_on_to_show() if core.registry else ""
 
 
-async def of_command(core: AgentCore, options: RunOptions, caller: Hello) -> Explanation:
-    """Say where `xos run` would start a job now. Nothing is started. Raises what `xos run` raises before it looks for a node."""
+def _needs(core: AgentCore, spec: JobSpec, options: RunOptions | None, standing: str) -> list[Need]:
+    needs = needs_of(spec, options, core.own_job, standing)
+    theirs = f"the standing --on of {spec.user}"
+    return [
+        dataclasses.replace(one, said_by=theirs) if one.source == "standing-on" and spec.user != core.user else one for one in needs
+    ]
+
+
+async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing: str) -> objecting.Answers:
+    """Return who refuses a job on which node: its user by the standing `--on`, and the others as the nodes that could fit say."""
+    verdicts = core.pool.verdicts(survey.matching, (), Request.of(spec))
+    possible = [one.node for one in verdicts if spec.node in (None, one.node) and not (one.refusal and one.refusal.is_permanent)]
+    answers = await objecting.ask_nodes(core.pool, spec, possible)
+    if standing and core.registry and query.narrowed(spec.where, standing) == spec.where:
+        whose = "your standing --on" if spec.user == core.user else f"the standing --on of {spec.user}"
+        own = Refused(f"{whose} excludes it", ("user",), "a wider `xos vo standing-on`, which holds for new jobs")
+        registered, asked = await core.registry.attested_to_show(), query.parse(standing)
+        for one in survey.excluded:
+            if (
+                spec.node in (None, one.node)
+                and one.node in registered
+                and not attested.allows(asked, one.node, registered[one.node])
+            ):
+                answers.refused[one.node] = own
+    return answers
+
+
+async def _job_of(core: AgentCore, options: RunOptions, caller: Hello, would: str | None) -> tuple[JobSpec, str]:
+    """Return the job that a command line asks for, and its user's standing `--on`. Another user's job has no learned needs."""
+    user = core.user if would is None else check_user(would.removesuffix(f"@{core.vo}"))
+    if user == core.user:
+        return await core.prepare(options, caller), await _own_standing(core)
+    if core.own_job is not None or core.registry is None:
+        raise PermissionRefused("only an administrator may ask for another user", "ask where you are logged in")
+    standing = await core.registry.standing_on_of(user)
+    spec = describe(await core.imaging.resolved(options, caller, None), caller, core.vo, user)
+    if spec.within:
+        raise UsageError("--would does not go with a temporary VO", "its members can ask for themselves")
+    if options.where:
+        await core.pool.check_query(options.where)
+    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing)), standing
+
+
+async def of_command(core: AgentCore, options: RunOptions, caller: Hello, would: str | None = None) -> Explanation:
+    """Say where `xos run` would start a job now, of the user who `would` run it. Raises what `xos run` raises before it looks for a node."""
     if options.into is not None:
         raise UsageError("--why does not go with --into", "`xos ps --why JOB` explains where that job runs")
-    spec = await core.prepare(options, caller)
+    problems = await core.learner.read_briefly() if core.learner else []
+    spec, standing = await _job_of(core, options, caller, would)
     spec = core.own(parallel.parts_of(spec, options)[0] if options.nodes else spec)
     request = Request.of(spec)
     survey = await _survey(core, request)
-    first: Sequence[Scorer] = parallel.neighbours_first(request, survey.matching, options.nodes) if options.nodes else ()
-    verdicts = core.pool.verdicts(survey.matching, (), request, first) + survey.excluded
+    refused, unasked = await _objections(core, spec, survey, standing)
+    willing = [one for one in survey.matching if one.node not in refused]
+    if spec.user == core.user:  # the check reads the user's files
+        request = await _with_unable(core, spec, request, willing)
+    first: Sequence[Scorer] = parallel.neighbours_first(request, willing, options.nodes) if options.nodes else ()
+    verdicts = core.pool.verdicts(willing, (), request, first) + survey.excluded
     if options.nodes:
-        winners, reason = _choose_parts(core, request, survey.matching, options.nodes)
+        winners, reason = _choose_parts(core, request, willing, options.nodes)
     else:
         winners, reason = [one.node for one in verdicts if one.refusal is None][:1], why_none(verdicts)
     scorer = None
     if winners:
         scorer, reason = (None, NAMED) if spec.node else why_won(verdicts, winners, (*first, *SCORERS))
-    others = group_others(verdicts, winners, {}, survey.silent)
-    return Explanation(needs=await _needs(core, spec, options), nodes=winners, scorer=scorer, reason=reason, others=others)
+    usable = {one.node: one.state().capacity.memory_bytes for one in survey.matching}
+    reason = "; ".join(filter(None, [reason, *(memory_remark(node, spec.memory_bytes, usable[node]) for node in winners)]))
+    others = group_others(verdicts, winners, refused, survey.silent)
+    needs = _needs(core, spec, options, standing)
+    return Explanation(needs=needs, problems=problems, nodes=winners, scorer=scorer, reason=reason, others=others, unasked=unasked)
+
+
+async def _with_unable(core: AgentCore, spec: JobSpec, request: Request, found: Sequence[Candidate]) -> Request:
+    """Ask the nodes whether they can execute the program, the best first, until enough can. So only nodes that a start would try get a ticket."""
+    wanted = spec.part.count if spec.part is not None and spec.part.each else 1
+    request = request._replace(unable=core.unable.request(spec).unable)
+    unable = dict(request.unable)
+    for verdict in core.pool.verdicts(found, (), request)[:CHECKED_MAX]:
+        if not wanted or (verdict.refusal is not None and verdict.refusal.is_permanent and verdict.node not in unable):
+            continue
+        unable[verdict.node] = await _why_unable(core, spec, verdict.node)
+        wanted -= not unable[verdict.node]
+    return request._replace(unable=tuple(row for row in unable.items() if row[1]))
+
+
+async def _why_unable(core: AgentCore, spec: JobSpec, node: str) -> str:
+    try:
+        await core.pool.verify(node, spec.where)
+        answer = await core.pool.call(node, "program.check", {"spec": to_wire(await core.with_files(spec, node))})
+        return "".join(filter(str.isprintable, msgspec.convert(answer, dict[str, str]).get("reason", "")[:REASON_CHARS_MAX]))
+    except (XosError, msgspec.ValidationError) as error:  # such as a node of an earlier version
+        log.info("node %s does not check the program: %s", node, error)
+        return ""
 
 
 def _choose_parts(core: AgentCore, request: Request, found: Sequence[Candidate], count: int) -> tuple[list[str], str]:
@@ -91,20 +172,31 @@ async def of_job(core: AgentCore, detached: Detached, status: JobStatus) -> Expl
     run = core.runs.get(status.job) or core.waiting_run(status.job)
     placing = run.placing if run else Placing()
     spec = await _submission(detached, status) if status.detached else run.spec if run and run.spec.submitted_at else None
-    known = Explanation(job=status.job, state=status.state, needs=await _needs(core, spec, placing.options) if spec else ())
+    standing = await _own_standing(core) if spec else ""
+    needs = _needs(core, spec, placing.options, standing) if spec else ()
+    remark = status.reason or status.exit_reason if status.node and status.state != "queued" else ""
+    known = Explanation(
+        job=status.job, state=status.state, frozen=status.frozen and not status.has_ended, remark=remark, needs=needs
+    )
     if status.state == "queued":
         if spec is None:
             return dataclasses.replace(known, reason=status.reason)
         request = Request.of(spec)
         survey = await _survey(core, request)
         verdicts = core.pool.verdicts(survey.matching, (), request) + survey.excluded
-        return dataclasses.replace(known, reason=status.reason, others=group_others(verdicts, (), placing.refused, survey.silent))
+        refused, unasked = await _objections(core, spec, survey, standing)
+        others = group_others(verdicts, (), {**placing.refused, **refused}, survey.silent, waits=True)
+        return dataclasses.replace(known, reason=status.reason, others=others, unasked=unasked)
     if not status.node:
         return dataclasses.replace(known, reason=status.reason or status.exit_reason)
     if spec is not None and placing.node == status.node:
         scorer, reason = (None, NAMED) if spec.node else why_won(placing.verdicts, [status.node], SCORERS, placing.refused)
         others = group_others(placing.verdicts, [status.node], placing.refused)
         return dataclasses.replace(known, nodes=[status.node], scorer=scorer, reason=reason, others=others)
+    if status.won_by is not None and (status.among or 0) > 1:
+        scorer, rival = status.won_by
+        reason = f"{ahead_of(rival, scorer)}; {status.among} nodes fitted"
+        return dataclasses.replace(known, nodes=[status.node], scorer=scorer or None, reason=reason)
     return dataclasses.replace(
         known, nodes=[status.node], reason=why_there(status, await details_of(core.pool, status, trail=False))
     )

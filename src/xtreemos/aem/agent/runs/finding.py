@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
+from xtreemos import urls
 from xtreemos.aem.agent.ghost.ports import Run
 from xtreemos.aem.agent.runs import locating
 from xtreemos.aem.agent.runs.core import AgentCore
@@ -15,9 +16,9 @@ from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, Unreachable, UsageError, XosError
+from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
-from xtreemos.names import array_of, check_job, is_job
+from xtreemos.names import array_of, check_job, is_job, split_name
 
 ASK_S: Final = 1.0
 LIST_S: Final = 5.0
@@ -150,6 +151,23 @@ class JobFinder:
                 raise _unknown(one.word)
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
         return mark_arrays([found[job] for job in jobs if job in found], arrays)
+
+    async def of_others(self, name: str) -> list[JobStatus]:
+        """Return another user's detached job, task or array as an administrator's listing has it; [] if there is none."""
+        job, array = split_name(urls.short(name, "jobs", lambda: self._core.vo))
+        found = mark_arrays(await self._detached.of_others(array or array_of(job)))
+        return [status for status in found if not job or status.job == job]
+
+    async def why_not_signalled(self, name: str) -> PermissionRefused | None:
+        """Return the error for another user's foreground job that an administrator's listing has; None if there is none."""
+        job, _array = split_name(urls.short(name, "jobs", lambda: self._core.vo))
+        for status in await self.statuses(all_users=True, jobs=[job]) if job else ():
+            if status.job == job and status.user != self._core.user and not status.detached:
+                return PermissionRefused(
+                    f"job {name} is a foreground job of {status.user}, and an administrator can end only detached jobs",
+                    f"ask {status.user} or the owner of node {status.node}; `xos vo suspend {status.user}` ends all sessions and jobs of that member",
+                )
+        return None
 
     async def find(self, job: str, name: str = "", *, past: bool = False) -> JobStatus:
         """Return a job by its id, with `past` also an ended foreground job. Raises JobUnknown, which calls the job `name`."""

@@ -186,6 +186,10 @@ class KeptParallelRun:
                 await self._events.put(event)
         return event.exit
 
+    def say(self, text: str) -> None:
+        """Tell the user something before the first event."""
+        self._events.put_nowait(Message(text))
+
     async def _say(self, text: str) -> None:
         await self._events.put(Message(f"xos: {text}"))
 

@@ -24,17 +24,21 @@ from xtreemos.aem.course import Course, by_itself
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
 from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
+from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import ExitRecord, JobStatus
+from xtreemos.aem.verdict import plain
 from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError
+from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id, task_id, task_index
 
 LOOK_S = 0.05
 SAY_AFTER_S = 3.0
 ASK_S = 60.0  # the volume's server may be changing its node
+NOTE_CHARS_MAX = 1000
 NOT_HERE = "job-not-here"
 
 T = TypeVar("T")
@@ -80,11 +84,15 @@ async def _with_job(word: str, work: Callable[[], Awaitable[T]], doing: str, say
     answer = asyncio.ensure_future(settled(work))
     try:
         if not (await asyncio.wait([answer], timeout=SAY_AFTER_S))[0]:
-            await say(f"job {word} is being {doing}; waiting for that")
+            await say(f"job {word} is being {doing} as you asked; a large job takes a while")
         return await answer
     except RemoteError as error:
         said = f"job {word} is not {doing}, and runs on where it is: {error.message}"
-        raise error if error.code == NOT_HERE else RemoteError({**error.wire, "message": said}) from None
+        raise (
+            error
+            if error.code == NOT_HERE or error.message.endswith(GONE_MEANWHILE)
+            else RemoteError({**error.wire, "message": said})
+        ) from None
     finally:
         answer.cancel()
 
@@ -114,9 +122,13 @@ class Moving:
             raise NotFound(f"no parallel job {word} of yours has a part p{index} that runs", "see `xos ps`")
         return status
 
-    async def _call(self, status: JobStatus, method: str, params: dict[str, Any]) -> Any:
+    async def _call(self, status: JobStatus, method: str, params: dict[str, Any], warn: Warn) -> Any:
+        """Ask a job's node, and pass on what it says meanwhile."""
         with contextlib.closing(await self._core.pool.open(status.node, method, {"job": status.job, **params})) as call:
-            return await call.result()
+            while (frame := await call.receive()).kind is not Kind.RESULT:
+                if isinstance(frame.body, dict) and "note" in frame.body:
+                    await warn(plain(str(frame.body["note"]))[:NOTE_CHARS_MAX])
+            return frame.body
 
     async def migrate(self, name: str, node: str | None, *, part: int | None, drop_connections: bool, warn: Warn) -> Migration:
         """Migrate a job, and return when it runs on its new node."""
@@ -125,7 +137,7 @@ class Moving:
             await self._check_exists(node)
         status = await (self._running(name) if part is None else self._part(name, part))
         called = name if part is None else f"{name} (p{part})"
-        moved = await _with_job(called, lambda: self._call(status, "job.move", params), "moved", warn)
+        moved = await _with_job(called, lambda: self._call(status, "job.move", params, warn), "moved", warn)
         await _wait_there(self._core.pool, status.job, moved["node"])
         return cast("Migration", {"job": status.job, "from": status.node, **moved})
 
@@ -138,7 +150,7 @@ class Moving:
     async def checkpoint(self, name: str, *, drop_connections: bool, warn: Warn) -> Checkpoint:
         """Checkpoint a running job."""
         status = await self._running(name)
-        return cast("Checkpoint", await _with_job(name, lambda: self._save(status, drop=drop_connections), "saved", warn))
+        return cast("Checkpoint", await _with_job(name, lambda: self._save(status, warn, drop=drop_connections), "saved", warn))
 
     async def checkpoints(self) -> list[Checkpoint]:
         """Return the user's checkpoints."""
@@ -148,14 +160,14 @@ class Moving:
         """Remove a checkpoint."""
         await self._ask("checkpoint.remove", {"id": check_checkpoint(checkpoint)})
 
-    async def _save(self, status: JobStatus, *, drop: bool) -> Any:
+    async def _save(self, status: JobStatus, warn: Warn, *, drop: bool) -> Any:
         """Save a job; with any part of a parallel one, or its driver, all parts."""
         run = self._core.runs.get(status.job)
         job = run.spec.part.of if run is not None and run.spec.part is not None else status.part_of
         if status.parts or is_driver(status.wrapper or status.command):
             job = status.job
         if job is None:
-            return await self._call(status, "job.save", {"drop_connections": drop})
+            return await self._call(status, "job.save", {"drop_connections": drop}, warn)
         parts = await self._parts(job)
         return (await save_parts(self._core.pool, parts, checkpoint_id(os.urandom(8)), self.remove_checkpoint)).row
 

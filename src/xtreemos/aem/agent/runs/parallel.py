@@ -18,6 +18,7 @@ import msgspec
 
 from xtreemos.aem import redirect
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
+from xtreemos.aem.agent.runs import executing, queueing
 from xtreemos.aem.agent.runs.locating import Disputed, claims_of
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
@@ -42,7 +43,7 @@ LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must not try again at the same moment
 TELL_S = 2.0
-REPORT_S = 3.0  # an end of the parts that changes nothing but the figures does not wait longer for the manager
+REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
 TELL_AGAIN_S = 1.0
 TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
@@ -117,8 +118,11 @@ def choose(
         why = f"; {explain(reasons.items())}" if reasons else ""
         why += f'; {len(usable) - len(found)} more have other "{PARTS_FACT}"' if len(found) < len(usable) else ""
         raise NoNode(f"the job wants {count} nodes, and {len(found)} can take it{why}", "see `xos nodes`")
+    must_ask = request.depth and request.resources.gpus  # only a node knows whether the job's own ancestors hold its cards
     busy = {
-        one.node: f"it {misfits[one.node].reason}" for one in usable if one.node in misfits and not _may_fit_unseen(request, one)
+        one.node: f"it {misfits[one.node].reason}"
+        for one in usable
+        if one.node in misfits and not (must_ask or _may_fit_unseen(request, one))
     }
     if len(free := of_one_range([one for one in usable if one.node not in busy])) < count:
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
@@ -137,6 +141,13 @@ def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
         for index in range(chosen.nodes)
     ]
     return named([msgspec.structs.replace(other if part.index else first, part=part) for part in parts], spec.job)
+
+
+def charged(spec: JobSpec, *, of_driver: bool) -> JobSpec:
+    """Return a job's child with `Part.is_charged` set, if it is a part. `of_driver`: the parent holds a detached parallel job."""
+    if spec.part is None:
+        return spec
+    return msgspec.structs.replace(spec, part=msgspec.structs.replace(spec.part, is_charged=spec.part.is_late or not of_driver))
 
 
 def named(specs: Sequence[JobSpec], job: str) -> list[JobSpec]:
@@ -165,11 +176,11 @@ class Driver:
     """Records a text for `xos stat`, and whether that is advice on how to go on."""
 
     async def report(self, **fields: Any) -> bool:
-        """Tell the manager how the parts ended; return whether it has heard. A manager of an earlier release does not listen."""
+        """Tell the manager that the parts started, or how they ended; return whether it has heard. A manager of an earlier release does not listen."""
         end = PartsEnd(job=self.job, attempt=self.attempt, **fields)
         while True:
             try:
-                async with asyncio.timeout(REPORT_S if end.how == "ended" else None):
+                async with asyncio.timeout(REPORT_S if end.how in ("started", "ended") else None):
                     await self.send(end)
             except (XosError, TimeoutError) as error:
                 log.info("the manager has not heard of the parts of %s: %s", self.job, error)
@@ -189,7 +200,7 @@ def _ending(record: Mapping[str, Any]) -> str:
 class ParallelRun:
     """See aem/agent/ghost/ports.py, Run. `follow` makes the run of a part that is placed; `own`: see `AgentCore.own`.
 
-    `place` must raise the refusal of a full node, not wait for room.
+    `place` must raise the refusal of a full node, not wait for room. A foreground job waits for its turn on `line`.
 
     `specs`: of the parts in their order, from part 0 on. Of a job that goes on from a checkpoint some of the `count` may be gone.
     """
@@ -205,8 +216,10 @@ class ParallelRun:
         own: Callable[[JobSpec], JobSpec],
         no_stdin: bool,
         driver: Driver | None = None,
+        line: queueing.Queueing | None = None,
     ) -> None:
         self._driver = driver
+        self._line = line or queueing.Queueing()
         self._records: dict[int, dict[str, Any]] = {}
         self._how: dict[str, str] = {}
         """The fields `how` and `reason` of the driver's report, if the parts have not simply ended."""
@@ -272,6 +285,8 @@ class ParallelRun:
             if not await self._place_all():
                 await self._end({"code": EXIT_TRY_LATER}, signal.SIGKILL)
                 return
+            if self._driver is not None:
+                self._beside.start(self._driver.report(how="started"), f"report the start of {self.token}")
             roster = self._roster().to_wire()
             await asyncio.gather(
                 *(self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S) for run in self._runs.values())
@@ -305,7 +320,15 @@ class ParallelRun:
 
         The job books nothing while it waits, so waiting jobs cannot block each other. Returns False if it waits in the manager's queue.
         """
-        request, refused, full = Request.of(self._specs[0]), dict[str, str](), list[str]()
+        first = self._own(self._specs[0])  # only as a child may a part use the slot and the booking of its parent
+        turn = queueing.Place(self._line, first, may_wait=True, parts=len(self._specs))
+        try:
+            return await self._search(Request.of(first), turn)
+        finally:
+            turn.leave()
+
+    async def _search(self, request: Request, turn: queueing.Place) -> bool:
+        refused, full, errors = dict[str, str](), list[str](), dict[str, XosError]()
         say_at_s: float | None = time.monotonic() + SAY_AFTER_S
         is_refused = False  # by a node that is there, and for another reason than room
         bear_until_s = 0.0  # a job that waits outlasts the restart of a node's daemon
@@ -318,7 +341,7 @@ class ParallelRun:
                 if not is_refused and await self._waits_in_queue(missing.message):
                     return False
                 if time.monotonic() >= bear_until_s:
-                    raise
+                    raise executing.of_parts(errors, missing) from None
             else:
                 if isinstance(choice, TooFewFree):
                     why = choice.text
@@ -327,7 +350,7 @@ class ParallelRun:
                 else:
                     node, error = refusal
                     if error.code not in FULL:
-                        refused[node] = error.message
+                        refused[node], errors[node] = error.message, error
                         is_refused = is_refused or error.code not in (*AWAY, "node-leaves", "not-matching")
                         continue
                     full = [*(other for other in full if other != node), node]
@@ -336,18 +359,18 @@ class ParallelRun:
             if why and await self._waits_in_queue(why):
                 return False
             if why:
-                self.placing.note_wait(why)
+                self.placing.note_wait(why + turn.why)
             if why and say_at_s is not None and time.monotonic() >= say_at_s:
-                self._say(f"xos: {why}; waiting (Ctrl-C gives up)")
+                self.say(f"xos: {why}{turn.why}; waiting (Ctrl-C gives up)")
                 say_at_s = None
-            await asyncio.sleep(CHOOSE_AGAIN_S * random.uniform(0.5, 1.5))  # jitter
+            await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
 
     async def _start_parts(self, nodes: Sequence[str]) -> tuple[str, XosError] | None:
         """Start one part on each node, or none. Return the node that refused and its error, or None if all have started."""
         for wish, node in zip(self._specs, nodes, strict=True):
             spec = self._own(msgspec.structs.replace(wish, node=node))
             try:
-                placed = await self._place(spec, 1, frozenset(), self._say)
+                placed = await self._place(spec, 1, frozenset(), self.say)
             except XosError as error:
                 if error.code in NO_NODE_HELPS:
                     raise
@@ -367,7 +390,8 @@ class ParallelRun:
         self.token = job_id(os.urandom(8)) if runs else self.token  # a node takes a name once
         self._specs = named(self._specs, self.token)
 
-    def _say(self, text: str) -> None:
+    def say(self, text: str) -> None:
+        """Tell the user something, unless too many events wait already."""
         with contextlib.suppress(asyncio.QueueFull):
             self._events.put_nowait(Message(text))
 
@@ -517,7 +541,7 @@ async def add_part(
 
 def is_driver(command: str) -> bool:
     """Tell by its command in a listing whether a job holds a detached parallel job."""
-    return command.startswith((f"{DRIVER} run --nodes=", redirect.OF_DRIVER))
+    return command.startswith((f"{DRIVER} run --nodes=", redirect.OF_DRIVER, redirect.OF_DRIVER_IN_IMAGE))
 
 
 async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, JobStatus]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 
 from xtreemos.aem import released_texts
+from xtreemos.aem.manager.model import NOT_EXECUTED
 from xtreemos.aem.scheduling.fit import explain
 from xtreemos.errors import RemoteError, TryLater, XosError
 
 FULL = frozenset({"node-full"})
 AWAY = frozenset({"unreachable", "no-connection", "nodes-silent", "try-later", "jobd-restarted"})
-NO_FOLDER = frozenset({"folder-missing"})
+NO_FOLDER = frozenset({"folder-missing", *NOT_EXECUTED})
 SAY_AFTER_S = 1.0
 
 Refusals = list[tuple[str, XosError]]
@@ -29,7 +30,7 @@ def _is_reserved(error: XosError) -> bool:
 
 class Patience:
     """One search: full nodes are waited for without end, nodes that were there and are away for `away_s`, the others not at all.
-    If those that are known lack the program's folder, all are asked once more: some may not have answered in time.
+    If those that are known lack the program or its folder, all are asked once more: some may not have answered in time.
     """
 
     def __init__(self, now_s: float, away_s: float, lost: Iterable[str] = ()) -> None:
@@ -70,14 +71,15 @@ class Patience:
             self._away_since_s = now_s if self._away_since_s is None else self._away_since_s
             return now_s - self._away_since_s <= self._away_s
         self.refusals = refusals
-        if codes != NO_FOLDER or self._asked_for_folder:
+        if not codes or not codes <= NO_FOLDER or self._asked_for_folder:
             return False
         self._asked_for_folder = True
         return True
 
-    def line(self, now_s: float) -> str | None:
-        """Return what the user should read now: once, and not for a short wait."""
-        if self._said or now_s - self._begun_s <= SAY_AFTER_S or {error.code for _node, error in self.refusals} == NO_FOLDER:
+    def line(self, now_s: float, turn: str = "") -> str | None:
+        """Return what the user should read now: once, and not for a short wait. `turn`: see `queueing.Place.why`."""
+        codes = {error.code for _node, error in self.refusals}
+        if self._said or now_s - self._begun_s <= SAY_AFTER_S or (codes and codes <= NO_FOLDER):
             return None
         self._said = True
         if not self.some_were_there and (held := [error.message for _node, error in self.refusals if _is_reserved(error)]):
@@ -85,6 +87,6 @@ class Patience:
         if not self.some_were_there:
             full = sum(error.code in FULL for _node, error in self.refusals)
             reasons = explain((node, about(node, error)) for node, error in self.refusals)
-            return f"xos: all {full} matching nodes are full ({reasons}); waiting (Ctrl-C gives up)"
+            return f"xos: all {full} matching nodes are full ({reasons}){turn}; waiting (Ctrl-C gives up)"
         nodes = ", ".join(node for node, error in self.refusals if error.code in AWAY)
         return f"xos: no contact with {nodes}; waiting (Ctrl-C gives up)"

@@ -41,11 +41,11 @@ class Placing:
         self.node, self.reason = node, ""
         self.refused = {name: about(name, error) for name, error in refusals}
 
-    def note_refusals(self, refusals: Refusals) -> None:
-        """Note that the job waits after these refusals."""
+    def note_refusals(self, refusals: Refusals, turn: str = "") -> None:
+        """Note that the job waits after these refusals. `turn`: see `queueing.Place.why`."""
         self.refused = {name: about(name, error) for name, error in refusals}
         summary = "no node has room" if any(error.code in FULL for _node, error in refusals) else "no node that matches answers"
-        self.note_wait(f"{summary} ({explain(self.refused.items())})" if refusals else summary)
+        self.note_wait(f"{summary} ({explain(self.refused.items())}){turn}" if refusals else summary)
 
     def note_wait(self, why: str) -> None:
         """Note that the job waits."""

@@ -48,6 +48,7 @@ from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
 from xtreemos.foundation.words import readable
+from xtreemos.images.model import remark_on_missing_program
 
 log = logging.getLogger(__name__)
 
@@ -393,6 +394,8 @@ class RemoteRun:
             hook()
         if record.get("reason") and record["reason"] not in SAID_ALREADY:
             await self._events.put(Message(f"xos: job {self.spec.job}: {record['reason']}"))
+        if record.get("reason") == REASON_NOT_FOUND and (image := self.spec.image):
+            await self._events.put(Message(f"xos: {remark_on_missing_program(image.name, self.placement.node)}"))
         if self._checkpoint and not keep.ended_well(record):
             await self._events.put(Message(f"xos: {keep.how_to_go_on(self._checkpoint)}"))
         if self._times:

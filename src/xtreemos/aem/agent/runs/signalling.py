@@ -62,9 +62,16 @@ class Signaller:
 
     # -- named jobs ------------------------------------------------------------------------------------------------------
 
-    async def to_named(self, names: Sequence[str], number: int, *, all_processes: bool) -> AsyncIterator[Signalled]:
+    async def to_named(
+        self, names: Sequence[str], number: int, *, all_processes: bool, all_users: bool = False
+    ) -> AsyncIterator[Signalled]:
         """Send a signal to jobs, and yield a result for each name, in order. One failure does not stop the other names."""
-        for name, found in (await self._targets(names)).items():
+        targets = await self._targets(names)
+        for name in targets if all_users else ():
+            if isinstance(targets[name], NotFound):
+                theirs = _to_signal(await self._finder.of_others(name))
+                targets[name] = theirs or await self._finder.why_not_signalled(name) or targets[name]
+        for name, found in targets.items():
             reached, warnings = list[JobStatus](), list[str]()
             error = found if isinstance(found, XosError) else None
             try:
@@ -90,7 +97,7 @@ class Signaller:
         for name, one in named.items():
             try:
                 statuses = [listed.get(job) or await self._finder.find(job, name) for job in one.jobs]
-                found[name] = [status for status in statuses if not status.has_ended] or statuses[:1]
+                found[name] = _to_signal(statuses)
             except XosError as error:
                 found[name] = error
         return {name: found[name] for name in names}
@@ -161,6 +168,11 @@ class Signaller:
         if not done:
             raise NotFound(f"no job of yours lives in the tree of {jobs[0]}", "see `xos ps --tree`")
         return errors
+
+
+def _to_signal(statuses: list[JobStatus]) -> list[JobStatus]:
+    """Return the jobs that have not ended, or else one job whose end the user is told."""
+    return [status for status in statuses if not status.has_ended] or statuses[:1]
 
 
 async def _discard(_line: str) -> None:

@@ -1,6 +1,6 @@
 """Refuses a detached job that would wait for ever: its `--on` excludes its `--node`, or its `--files` names no volume.
 
-Warns of one that no present node can take. A job without any demands causes no call.
+Warns of one that no present node can take. A job without any demands causes no call to a node, unless the VO has rules.
 """
 
 from __future__ import annotations
@@ -12,14 +12,15 @@ from collections.abc import Iterable
 import msgspec
 
 from xtreemos.aem.agent.login.tickets import Tickets
+from xtreemos.aem.agent.runs import objecting
 from xtreemos.aem.agent.runs.remote import ANSWER_S
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.scheduling.fit import explain, fits
+from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import XosError
-from xtreemos.foundation import attested, attributes, filescope, query
+from xtreemos.foundation import attested, attributes, filescope, gpus, query
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
 log = logging.getLogger(__name__)
@@ -64,15 +65,56 @@ async def check_volumes(spec: JobSpec, pool: NodePool, tickets: Tickets | None) 
 
 
 def with_limits_of_parts(spec: JobSpec) -> JobSpec:
-    """Return a detached parallel job with the cores and memory that each part needs, and any other job unchanged."""
+    """Return a detached parallel job with the cores, memory and GPUs that each part needs, and any other job unchanged."""
     parts = spec.course and spec.course.parts
-    return msgspec.structs.replace(spec, cpus=parts.cpus, memory_bytes=parts.memory_bytes) if parts else spec
+    if not parts:
+        return spec
+    return msgspec.structs.replace(
+        spec, cpus=parts.cpus, memory_bytes=parts.memory_bytes, gpus=parts.gpus, gpu_query=parts.gpu_query
+    )
 
 
 async def warnings(specs: Iterable[JobSpec], pool: NodePool, registry: RegistryView | None) -> list[str]:
-    """Return the different results of `why_no_node` for many jobs. Jobs with equal demands are judged once."""
-    kinds = {(Request.of(spec)._replace(wall_s=None), spec.course and spec.course.parts): spec for spec in specs}
-    return list(dict.fromkeys(filter(None, [await why_no_node(spec, pool, registry) for spec in kinds.values()])))
+    """Return the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands are judged once."""
+    kinds = {(Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts): spec for spec in specs}
+    lines = [
+        await why_no_node(spec, pool, registry) or await why_refused(spec, pool, registry) or await shared_cards(spec, pool)
+        for spec in kinds.values()
+    ]
+    return list(dict.fromkeys(filter(None, lines)))
+
+
+async def why_refused(spec: JobSpec, pool: NodePool, registry: RegistryView | None) -> str:
+    """Return the warning for a job that all nodes refuse in a VO with rules; "" for any other. Usually one node is asked."""
+    if registry is None or not await registry.has_rules():
+        return ""
+    spec = await _narrowed(with_limits_of_parts(spec), registry)
+    try:
+        nodes = [one.node for one in await pool.candidates(spec.where, spec.node)]
+        if not (await objecting.ask_nodes(pool, spec, nodes[:1])).refused:
+            return ""
+        nodes = [one.node for one in await _all_matching(spec, pool)]
+    except XosError as error:
+        log.info("nobody says which nodes there are: %s", error)
+        return ""
+    refused = (await objecting.ask_nodes(pool, spec, nodes)).refused
+    if not refused or len(refused) < len(nodes):
+        return ""
+    why = explain((node, one.reason) for node, one in refused.items())
+    return f"all nodes refuse the job ({why}); it waits in the queue until that changes"
+
+
+async def shared_cards(spec: JobSpec, pool: NodePool) -> str:
+    """Return the warning for a job with GPUs that may get a node of an earlier release, which books no cards; "" for any other."""
+    if not with_limits_of_parts(spec).gpu_count:
+        return ""
+    try:
+        found = await pool.candidates(spec.where, spec.node)
+    except XosError as error:
+        log.info("nobody says which nodes have GPUs: %s", error)
+        return ""
+    earlier = names_text(sorted(one.node for one in found if gpus.CARDS not in one.facts))
+    return earlier and f"on {earlier} all jobs share the GPUs, as in earlier releases; `--on {gpus.CARDS}` avoids such nodes"
 
 
 async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | None) -> str:
@@ -80,8 +122,7 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
 
     Such a job is accepted all the same, because a node that fits may be switched off.
     """
-    if registry is not None:
-        spec = msgspec.structs.replace(spec, where=query.narrowed(spec.where, await registry.standing_on_to_show()))
+    spec = await _narrowed(spec, registry)
     request, parts = Request.of(with_limits_of_parts(spec)), spec.course and spec.course.parts
     if not (parts or spec.cpus or spec.memory_bytes or spec.where or spec.node):
         return ""
@@ -94,7 +135,7 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         with contextlib.suppress(NoNode):  # the answer is usually cached, but may leave nodes out
             if len(known := await pool.candidates(spec.where, spec.node)) - len(misfits(known)) >= count:
                 return ""
-        found = [one for one in await pool.ask(spec.where, ALL_NODES, GATHER_S) if spec.node in (None, one.node)]
+        found = await _all_matching(spec, pool)
         mismatch = "" if found or parts else await _why_none_matches(spec, pool)
     except XosError as error:
         log.info("nobody says which nodes there are: %s", error)
@@ -108,6 +149,17 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
     )
     why = explain(unfit.items()) or mismatch
     return f"{what}{f' ({why})' if why else ''}; it waits in the queue until that changes"
+
+
+async def _narrowed(spec: JobSpec, registry: RegistryView | None) -> JobSpec:
+    """Return the job within its user's standing `--on`, as far as that is known."""
+    if registry is None:
+        return spec
+    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, await registry.standing_on_to_show()))
+
+
+async def _all_matching(spec: JobSpec, pool: NodePool) -> list[Candidate]:
+    return [one for one in await pool.ask(spec.where, ALL_NODES, GATHER_S) if spec.node in (None, one.node)]
 
 
 async def _why_none_matches(spec: JobSpec, pool: NodePool) -> str:

@@ -17,10 +17,11 @@ import msgspec
 from xtreemos.aem import jsdl, redirect
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.core import AgentCore
-from xtreemos.aem.agent.runs.description import describe, within_volumes
+from xtreemos.aem.agent.runs.description import describe, gpus_of, within_volumes
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.named import resolve
 from xtreemos.aem.agent.runs.parallel import DRIVER, is_driver
+from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.course import CHECK_S, Condition, Course, Parts, When
 from xtreemos.aem.discovery.nodes import NodePool, NoNode
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Input, JobSpec, both, is_everywhere
@@ -28,7 +29,7 @@ from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import holds
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
-from xtreemos.foundation import documents, filescope
+from xtreemos.foundation import documents, filescope, gpus, query
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id, task_index
 
@@ -55,14 +56,17 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
     Raises:
         UsageError: the options or the document are off. NotFound: there is no such job to wait for.
     """
-    script = None
+    script, stated_in = None, ("option", "option")
     if names_document(chosen):
+        stated_in = "document", "the JSDL document, or an option"
         data = await asyncio.to_thread(documents.read, os.path.join(hello.cwd, bytes_of(chosen.argv[0])), chosen.argv[0])
         chosen, script = _with_document(chosen, jsdl.read(data, chosen.argv[0]))
+    chosen = await core.imaging.resolved(chosen, hello, core.own_job)
     parts, is_kept = None, chosen.keep_s is not None
     if is_parallel := bool(chosen.nodes):
         describe(chosen, hello, core.vo, core.user, detached=True)  # refuses the limits that no part could have
-        parts = Parts(chosen.nodes, chosen.cpus, chosen.memory_bytes) if await _queues_parts(detached) else None
+        each = Parts(chosen.nodes, chosen.cpus, chosen.memory_bytes, gpus_of(chosen), chosen.gpu_query)
+        parts = each if await _queues_parts(detached) else None
         if is_kept and parts is None:
             raise TryLater("--keep with --nodes needs a job manager of this version, and none answers", "see `xos nodes`")
         chosen = _as_driver(chosen)
@@ -72,13 +76,15 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
             chosen.output,
             append=chosen.always or (is_kept and chosen.keep_s is None),
             is_driver=chosen.argv[0] == DRIVER,
+            in_image=chosen.image_ref is not None,
         )
         chosen = dataclasses.replace(chosen, argv=argv, command=chosen.command or " ".join(chosen.argv))
     if chosen.always and is_kept:
         raise UsageError("--always starts a program anew and --keep goes on where it was", "choose one")
     if chosen.check_s != CHECK_S and not chosen.check:
         raise UsageError("--check-every says how often --check runs", "add --check COMMAND")
-    spec = describe(chosen, hello, core.vo, core.user, detached=True)
+    spec = msgspec.structs.replace(describe(chosen, hello, core.vo, core.user, detached=True), stated_in=stated_in)
+    spec = await entered(core.registry, spec, keeps_folder=chosen.cwd is not None)
     if is_parallel:
         spec = msgspec.structs.replace(spec, env=spec.env | {DRIVER_VARIABLE: spec.job})
     if chosen.notify:
@@ -140,30 +146,52 @@ def has_keep(spec: JobSpec) -> bool:
     return spec.keep_s is not None or any(word.partition("=")[0] == "--keep" for word in words)
 
 
+def options_of_driver(spec: JobSpec) -> dict[str, str] | None:
+    """Return the options with which a detached parallel job starts its parts; None for any other job."""
+    if (place := _driver_words(spec)) is None:
+        return None
+    return {option: value for option, _sign, value in (word.partition("=") for word in spec.argv[place])}
+
+
 def with_new_limits(spec: JobSpec, asked: Mapping[str, Any]) -> JobSpec:
     """Return a job with other values of these fields. The cores, memory and query of a parallel job are those of its parts.
 
     Raises:
         UsageError: a value is out of bounds, or a parallel job is given a node.
     """
+    parts = spec.course and spec.course.parts
+    count, wanted = (parts.gpus, parts.gpu_query) if parts else (spec.gpu_count, spec.gpu_query)
+    if anew := gpus.count_in(asked.get("where")):
+        earlier = gpus.nodes_with(count, wanted)
+        count, wanted = asked.get("gpus", anew), asked.get("gpu_query", "")
+        if "gpus" in asked and asked["where"] == (nodes := gpus.nodes_with(count, wanted)):  # another `--gpus` takes no `--on` away
+            others = re.sub(rf"\b{earlier}\b", nodes, spec.where or "")
+            asked = {**asked, "where": query.narrowed(others, nodes)}
+    elif count and "where" in asked:  # another `--on` takes no card away
+        asked = {**asked, "where": both(asked["where"], gpus.nodes_with(count, wanted))}
+    if spec.image is not None and "where" in asked:
+        asked = {**asked, "where": both(asked["where"], spec.image.query)}
     changed = msgspec.structs.replace(spec, **asked)
     if (place := _driver_words(spec)) is None:
-        return changed
+        return msgspec.structs.replace(changed, gpus=count, gpu_query=wanted) if count else changed
     if "node" in asked:
         raise UsageError("a parallel job takes no --node", "choose its nodes with --on")
     new = {option: asked[name] for option, name in _OF_PARTS.items() if name in asked}
+    new |= {"--gpus": gpus.request_text(count, wanted)} if anew else {}
     at, end = place.start, place.stop
     words = [word for word in spec.argv[at:end] if word.partition("=")[0] not in new]
     course = spec.course
     if course is not None and course.parts is not None:
-        parts = Parts(course.parts.count, changed.cpus or course.parts.cpus, changed.memory_bytes or course.parts.memory_bytes)
-        course = msgspec.structs.replace(course, parts=parts)
+        cpus, memory_bytes = changed.cpus or course.parts.cpus, changed.memory_bytes or course.parts.memory_bytes
+        course = msgspec.structs.replace(course, parts=Parts(course.parts.count, cpus, memory_bytes, count, wanted))
     return msgspec.structs.replace(
         changed,
         argv=[*spec.argv[:at], *words, *(f"{option}={value}" for option, value in new.items()), *spec.argv[end:]],
         where=both(asked["where"], _FOR_DRIVER) if "where" in asked else spec.where,
         cpus=spec.cpus,
         memory_bytes=spec.memory_bytes,
+        gpus=0,
+        gpu_query="",
         course=course,
     )
 
@@ -172,6 +200,7 @@ def _as_driver(chosen: RunOptions) -> RunOptions:
     """Return the options of the job that holds a detached parallel job: it runs `xos run --nodes`, so the parts are its children."""
     values = {"--nodes": chosen.nodes, **{option: getattr(chosen, name) for option, name in _OF_PARTS.items()}}
     words = [f"{option}={value}" for option, value in values.items() if value is not None]
+    words += [f"--gpus={gpus.request_text(chosen.gpus, chosen.gpu_query)}"] if chosen.gpus else []
     words += [f"--env={row.partition('=')[0]}" for row in chosen.env]
     words += [option for option, is_set in {"--each": chosen.each, "--lose-part": chosen.lose_part}.items() if is_set]
     words += [] if chosen.keep_s is None else [f"--keep={chosen.keep_s}s" if chosen.keep_s else "--keep"]
@@ -184,6 +213,8 @@ def _as_driver(chosen: RunOptions) -> RunOptions:
         where=both(chosen.where, _FOR_DRIVER),
         cpus=None,
         memory_bytes=None,
+        gpus=0,
+        gpu_query="",
         nodes=0,
         keep_s=None,
         retry=chosen.retry or (0 if chosen.keep_s is None else RETRY_MAX),
@@ -247,7 +278,7 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     specs = [
         JobSpec(
             job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=NOTICE, command="notification of --notify", detached=True, retry=3, where=holds.outside(like).where, submitted_at=time.time(),
-            env={name: like.env[name] for name in _FOR_NOTICES if name in like.env}, wall_s=NOTICE_S, memory_bytes=NOTICE_BYTES,
+            env={name: like.env[name] for name in _FOR_NOTICES if name in like.env}, wall_s=NOTICE_S, memory_bytes=NOTICE_BYTES, gpus=0,
             input=Input(data=json.dumps({**_target(target, like.env.get("XOS_SMTP", "")), "flow": flow}).encode()),
             course=Course(after=dict.fromkeys(jobs, "any"), told=True),
         )

@@ -10,8 +10,8 @@ from typing import Final
 
 from xtreemos.aem.scheduling.model import Attribute
 
-MODULES: Final = [
-    "gpus",
+MODULES: Final[list[str]] = [
+    # one name a line
 ]
 ATTRIBUTES: Final[tuple[Attribute, ...]] = tuple(importlib.import_module(f"{__name__}.{name}").ATTRIBUTE for name in MODULES)
 

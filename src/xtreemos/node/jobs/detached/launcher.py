@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -11,8 +12,9 @@ from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import Cause
+from xtreemos.aem.manager.model import AWAY_S, Cause
 from xtreemos.aem.manager.signed import Submission
+from xtreemos.aem.scheduling.tenants import Absence
 from xtreemos.errors import RemoteError
 from xtreemos.foundation import clocks
 from xtreemos.foundation.jobd.reasons import REASON_TIME
@@ -30,6 +32,9 @@ from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
+
+FROZEN_S_MAX = 23 * 3600.0
+"""The manager allows 24 h (`access.START_S_MAX`), which includes the job's wait on the node."""
 
 
 class Launcher(JobHook, Component):
@@ -52,7 +57,9 @@ class Launcher(JobHook, Component):
         self._reservations = reservations
         self._see_folder = see_folder
         self._arrays = Arrays(jobs)
+        self._absence = Absence(AWAY_S)
         self.by_vo: dict[str, NodeJobs] = {}
+        jobs.ledger.follow_demand(lambda: {vo: detached.wanted() for vo, detached in self.by_vo.items()}, self._has_line)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         jobs, vo = self._jobs, runtime.vo
@@ -63,12 +70,14 @@ class Launcher(JobHook, Component):
             signal=functools.partial(self._signal, vo),
             capacity=functools.partial(jobs.ledger.capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
-            draining=lambda: self._availability.takes_none(vo),
+            draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo),
             clock_s=clocks.boot_clock_s,
             wall_at=time.time,
             told_time=runtime.hear_time,
             has_arrived=lambda job, attempt, word: jobs.arrival(vo, job, attempt, word) is not None,
+            may_offer=self._may_offer,
             book=lambda: self._reservations.book(vo),
+            frozen_s=self._frozen_s,
         )
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         contact = ContactFile(jobs.paths.private / f"contact-{vo}", boot)
@@ -85,6 +94,24 @@ class Launcher(JobHook, Component):
         for detached in self.by_vo.values():
             detached.wake()
 
+    def _may_offer(self) -> bool:
+        is_known = [vo in self.by_vo and self.by_vo[vo].knows_demand for vo in self._node.config.vos]
+        return self._absence.may_offer(is_known, clocks.boot_clock_s())
+
+    def _frozen_s(self, job: str, attempt: int) -> float:
+        running = self._jobs.live.get(f"{job}.{attempt}")
+        return running.suspension.total_s(time.time()) if running is not None else 0.0
+
+    def may_freeze(self, running: Running) -> bool:
+        """Tell whether a job keeps its files if it stands still any longer: the manager ends the access of a job with `--time`."""
+        if not running.detached or not running.use.ends_at or running.vo not in self.by_vo:
+            return True
+        return self.by_vo[running.vo].manager_credits_freezes and running.suspension.total_s(time.time()) < FROZEN_S_MAX
+
+    def manager_knows_programs(self, vo: str) -> bool:
+        """Tell whether a VO's manager ends a job whose program no node can execute."""
+        return vo in self.by_vo and self.by_vo[vo].manager_knows_programs
+
     async def recover(self, known: KnownToJobd, life: str) -> None:
         for detached in self.by_vo.values():
             await detached.recover(known, life)
@@ -93,16 +120,32 @@ class Launcher(JobHook, Component):
         if running.detached and running.is_attempt:
             assert running.exit is not None
             await self.by_vo[running.vo].ended(running.job, running.attempt, running.exit | self._remarks(running), cause)
+        self._wake_waiting()
+
+    async def before_start(self, running: Running) -> None:
+        if not running.detached:
+            self._wake_waiting()
+
+    def _wake_waiting(self) -> None:
+        """Tell the managers whose jobs wait that the free room has changed. The others hear it with the next heartbeat."""
+        for detached in self.by_vo.values():
+            if detached.wanted():
+                detached.wake()
+
+    def _has_line(self, vo: str) -> bool:
+        return vo in self.by_vo and self.by_vo[vo].has_line
 
     def _remarks(self, running: Running) -> dict[str, Any]:
-        """Return what the node adds to jobd's exit record: the sizes of the output, and the reservation whose end has ended the job."""
-        remarks: dict[str, Any] = {}
+        """Return what the node adds to jobd's exit record: the sizes of the output, and why the node has ended the job."""
+        remarks: dict[str, Any] = dict(running.sampled)
         with contextlib.suppress(FileNotFoundError):  # the program never ran
-            spool = self._jobs.paths.jobs / running.key / "spool"
-            remarks["output_bytes"] = [(spool / name).stat().st_size for name in SPOOL_NAMES.values()]
+            spool = f"{self._jobs.paths.jobs}/{running.key}/spool"
+            remarks["output_bytes"] = [os.stat(f"{spool}/{name}").st_size for name in SPOOL_NAMES.values()]
         held = running.use.reservation
         if held and (running.exit or {}).get("reason") == REASON_TIME and self._reservations.is_over(held):
             remarks["reservation"] = held
+        if running.why and not (running.exit or {}).get("reason"):
+            remarks["reason"] = running.why
         return remarks
 
     async def _admit(self, submission: Submission, _attempt: int) -> None:

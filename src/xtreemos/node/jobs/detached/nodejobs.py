@@ -47,6 +47,8 @@ from xtreemos.aem.pace import Pace
 from xtreemos.aem.scheduling.fairshare import next_on_node
 from xtreemos.aem.scheduling.family import lent_to
 from xtreemos.aem.scheduling.holds import Book
+from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.tenants import Wanted
 from xtreemos.errors import NotFound, TryLater, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
@@ -80,6 +82,7 @@ class Hooks:
     `signal(job, attempt, signal, tree)`: to the program, or to all its processes; NotFound is fine.
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
+    `may_offer()`: whether the next report may offer room; see `tenants.Absence`.
     `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts).
     """
 
@@ -95,6 +98,8 @@ class Hooks:
     told_time: Callable[[float, float], None] = lambda _now_at, _clock_s: None
     has_arrived: Callable[[str, int, str], bool] = lambda _job, _attempt, _word: False
     book: Callable[[], Book | None] = lambda: None
+    may_offer: Callable[[], bool] = lambda: True
+    frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
 
 
 @dataclass(slots=True, eq=False)
@@ -180,6 +185,14 @@ class NodeJobs:
         self._tasks: asyncio.TaskGroup | None = None
         self._want_facts = True
         self._manager_moves = False
+        self._wanted: tuple[Wanted, ...] = ()
+        self._replied_s = -math.inf
+        self._is_in_dialogue = False
+        """The last reply followed another within AWAY_S."""
+        self.manager_credits_freezes = True
+        """False once a manager of an earlier version has answered."""
+        self.manager_knows_programs = True
+        """The same."""
         self._ahead: tuple[int, float] | None = None
         """See `Report.ahead`."""
         self._empty_s = -math.inf
@@ -248,6 +261,22 @@ class NodeJobs:
     def may_move(self) -> bool:
         """Whether the manager is there, and would follow a job that moves."""
         return self._manager_moves and self._hooks.clock_s() - self._contact_s < model.AWAY_S
+
+    @property
+    def has_line(self) -> bool:
+        """Whether accepted jobs wait here for a slot."""
+        return bool(self._pending)
+
+    @property
+    def knows_demand(self) -> bool:
+        """Whether `wanted` is current. The first reply after a silence is not: the manager had not yet tried its jobs on this node."""
+        return self._is_in_dialogue and self._hooks.clock_s() - self._replied_s < model.AWAY_S
+
+    def wanted(self) -> tuple[Wanted, ...]:
+        """Return the jobs that wait for room here: those in the node's own line, then those of which the manager has just told."""
+        told = self._wanted if self._hooks.clock_s() - self._contact_s < model.AWAY_S else ()
+        first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
+        return told if first is None else (Wanted(Request.of(first.spec).resources, len(self._pending)), *told)
 
     async def wait_idle(self) -> None:
         """Wait until no attempt is held and the manager has confirmed how each ended; for a node that drains: else new ones come."""
@@ -337,6 +366,8 @@ class NodeJobs:
             if is_new and start.arrives:
                 self._check_arrived(start)
             elif is_new:
+                if not judged.admitted and self._hooks.draining():  # nothing waits between the further tasks of one record
+                    raise TryLater(f"node {self._node} takes no new jobs")
                 self._check_room(len(spec.ancestors))
                 if not judged.admitted:
                     await self._hooks.admit(submission, start.attempt)
@@ -353,9 +384,8 @@ class NodeJobs:
             raise NotFound(f"node {self._node} went down meanwhile")
 
     def _check_room(self, depth: int) -> None:
-        if self._hooks.draining():
-            raise TryLater(f"node {self._node} takes no new jobs")
-        if len(self._held) >= self._offered_slots() + AHEAD_MAX and not lent_to(depth, self._hooks.capacity().drivers):
+        beyond = len(self._held) - AHEAD_MAX
+        if beyond >= 0 and beyond >= self._offered_slots() and not lent_to(depth, self._hooks.capacity().drivers):
             raise TryLater(f"node {self._node} is full")
 
     def _offered_slots(self) -> int:
@@ -481,6 +511,8 @@ class NodeJobs:
         while True:
             await pace.wait()
             self._wake_report.clear()
+            if self._pending:
+                self._wake_launch.set()  # room that was kept for another VO may be free by now
             try:
                 more = await self._report_once()
             except (Unreachable, model.BadMessage) as error:
@@ -489,12 +521,14 @@ class NodeJobs:
                 continue
             if not more:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(model.BEAT_S if self._held else model.IDLE_BEAT_S):
+                    async with asyncio.timeout(model.BEAT_S if self._held or self._wanted else model.IDLE_BEAT_S):
                         await self._wake_report.wait()
 
     async def _report_once(self) -> bool:
         """Send one report; return whether more waits in the outbox."""
-        report = self._report(await self._look_for_ends())
+        ended = await self._look_for_ends()
+        offers = self._hooks.may_offer()
+        report = self._report(ended, offers=offers)
         raw = await self._port.ask_manager(subjects.beat(self._node), encode(report), REPORT_S_MAX)
         now_s, now_at = self._hooks.clock_s(), self._hooks.wall_at()
         reply = decode(raw, ReportReply)
@@ -503,11 +537,14 @@ class NodeJobs:
             return False  # an older manager than one that we heard of
         self._hear(report.clock_s)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
-        self._want_facts, self._manager_moves = reply.want_facts, reply.moves
+        self._want_facts, self._manager_moves, self._wanted = reply.want_facts, reply.moves, reply.wanted
+        self._is_in_dialogue, self._replied_s = now_s - self._replied_s < model.AWAY_S, now_s
+        self.manager_credits_freezes, self.manager_knows_programs = reply.credits_freezes, reply.knows_programs
         if reply.acks:
             await self._commit.do(self._store.acknowledge, self._vo, reply.acks)
         leaves = self._hooks.draining() and bool(reply.acks)  # `wait_idle` waits for a look at what is left
-        return leaves or reply.want_facts or len(report.ended) == model.REPORT_ENDED_MAX
+        withheld = not offers and (not self._is_in_dialogue or self._hooks.may_offer())
+        return leaves or withheld or reply.want_facts or len(report.ended) == model.REPORT_ENDED_MAX
 
     def _compare_clocks(self, reply: ReportReply, now_s: float, now_at: float, took_s: float) -> None:
         """Learn from an answer that came at `now_s`, and took so long, how our clock differs from the manager's, and what most clocks say."""
@@ -531,20 +568,23 @@ class NodeJobs:
             self._idle.set()
         return ended
 
-    def _report(self, ended: list[Ended]) -> Report:
+    def _report(self, ended: list[Ended], *, offers: bool) -> Report:
         facts_id, facts = self._hooks.facts()
         capacity = self._hooks.capacity()
-        ahead = min(capacity.slots, AHEAD_MAX)
+        slots = capacity.slots if offers else 0
+        ahead = min(slots, AHEAD_MAX)
         return Report(
             node=self._node,
             store=self._store.store_id,
             clock_id=self._clock_id,
             clock_s=self._hooks.clock_s(),
-            capacity=msgspec.structs.replace(capacity, slots=capacity.slots + ahead, ahead=ahead),
+            capacity=msgspec.structs.replace(capacity, slots=slots + ahead, ahead=ahead),
             draining=self._hooks.draining(),
             facts_id=facts_id,
             facts=facts if self._want_facts else None,
-            live=[Live(job, number, held.started_at) for (job, number), held in self._held.items()],
+            live=[
+                Live(job, number, held.started_at, self._hooks.frozen_s(job, number)) for (job, number), held in self._held.items()
+            ],
             ended=ended,
             ahead=self._ahead,
             book=self._hooks.book(),
@@ -576,7 +616,10 @@ class NodeJobs:
         keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo), age_s)
         if not keys:
             return
-        why = f"node {self._node} was cut off from the VO for {model.LEASE_S:g} s"
+        await self.give_up(keys, f"node {self._node} was cut off from the VO for {model.LEASE_S:g} s")
+
+    async def give_up(self, keys: list[Key], why: str) -> None:
+        """Kill attempts and report them as lost, so that the manager starts them again if their users allow that."""
         running = await self._commit.do(self._store.mark_fenced, keys, why, self._hooks.wall_at())
         waiting = [key for key in running if key in self._held and not self._held[key].launched]
         for key in keys:

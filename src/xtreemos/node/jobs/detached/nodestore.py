@@ -15,7 +15,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum
@@ -424,6 +424,42 @@ class NodeStore:
     def _select(self, where: str, values: tuple[Any, ...]) -> list[Attempt]:
         with self._lock:
             return [_attempt(row) for row in self._db.execute(f"SELECT {_COLUMNS} FROM attempt WHERE {where}", values)]  # noqa: S608  # our own text
+
+    def keys_of(self, vo: str) -> list[tuple[str, int]]:
+        """Return (job, attempt) of all rows of a VO."""
+        with self._lock:
+            return list(self._db.execute("SELECT job, attempt FROM attempt WHERE vo = ?", (vo,)))
+
+    def settled_of(self, vo: str, users: Collection[str]) -> list[tuple[str, tuple[str, int], bool]]:
+        """Return (user, (job, attempt), whether it has ended and its manager knows that) of all rows of these users."""
+        query = "SELECT user, job, attempt, state IN ('ended', 'refused') AND NOT outbox FROM attempt WHERE vo = ?"
+        with self._lock:
+            return [
+                (user, (job, attempt), bool(done)) for user, job, attempt, done in self._db.execute(query, (vo,)) if user in users
+            ]
+
+    def forget(self, keys: Iterable[tuple[str, int]]) -> None:
+        """Delete attempts, and overwrite their bytes in the file."""
+        with self.batch():
+            [before] = self._db.execute("PRAGMA secure_delete").fetchone()
+            self._db.execute("PRAGMA secure_delete = ON")
+            self._db.executemany("DELETE FROM attempt WHERE job = ? AND attempt = ?", keys)
+            self._db.execute(f"PRAGMA secure_delete = {'FAST' if before > 1 else before}")
+
+    def empty_log(self) -> None:
+        """Empty the write-ahead log, which holds earlier versions of rows."""
+        with self._lock:
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
+
+    def forget_vo(self, vo: str) -> None:
+        """Erase a VO's attempts and the token of its manager: a later VO of that name counts its tokens from the beginning."""
+        with self._lock:
+            with self.batch():
+                self._db.execute("DELETE FROM attempt WHERE vo = ?", (vo,))
+                self._db.execute("DELETE FROM meta WHERE key = ?", (f"fence.{vo}",))
+            self._fences.pop(vo, None)
+            self._db.execute("VACUUM")  # free pages still hold command lines
+            self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 
     def prune(self, now_at: float, *, keep_s: float = KEEP_ENDED_S, keep_max: int = KEEP_ENDED_MAX) -> int:
         """Drop old ended attempts (never one in the outbox) and old refusals; return how many."""

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import time
 from collections.abc import Sequence
 from concurrent.futures import Executor
@@ -41,8 +42,8 @@ def streams_of(attempt: Path) -> dict[Path, int]:
     sizes = {}
     for name in SPOOL_NAMES.values():
         with contextlib.suppress(FileNotFoundError):  # the program never ran, or its output has expired
-            sizes[attempt / "spool" / name] = (attempt / "spool" / name).stat().st_size
-    return {path: size for path, size in sizes.items() if size}
+            sizes[name] = os.stat(f"{attempt}/spool/{name}").st_size  # joining a Path costs more than the call
+    return {attempt / "spool" / name: size for name, size in sizes.items() if size}
 
 
 class Copier:

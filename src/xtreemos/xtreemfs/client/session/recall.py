@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.client.cache.pages import Pages
 from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, asked, waited
 from xtreemos.xtreemfs.client.session.session import Op, Session, asked_as
-from xtreemos.xtreemfs.fuse.errors import NotifyFailed, SessionEnded
+from xtreemos.xtreemfs.fuse.errors import FuseError, NotifyFailed, SessionEnded
 from xtreemos.xtreemfs.fuse.model import Request
 from xtreemos.xtreemfs.model import Level, volume_of
 
@@ -93,19 +93,25 @@ class Recall:
                 self._follow(inode, int(folder, 16), name)
         if inode.attr.is_dir and (names or level < Level.READ):
             inode.note_shared(now_s())
-        if inode.names.tree is not None and self._core.session_of(ino).holder.is_recalled(ino):
+        session = self._session_or_none(ino)
+        if inode.names.tree is not None and session is not None and session.holder.is_recalled(ino):
             inode.names.tree.end()
         self._core.grants.outdate(inode)
         inode.begin_recall()
         inode.drop(level, names)
-        if self._core.session_of(ino).holder.level(ino) < Level.READ:  # it is lost
+        if session is None or session.holder.level(ino) < Level.READ:  # it is lost
             inode.displace()
         if inode.kernel.served is None:
-            session = self._core.session_of(ino)
-            inode.kernel.begin_recall(
-                [op.span for op in session.ops.values() if op.ino == ino and op.span is not None and op.go is not None]
-            )
+            ops = () if session is None else session.ops.values()
+            inode.kernel.begin_recall([op.span for op in ops if op.ino == ino and op.span is not None and op.go is not None])
         return True
+
+    def _session_or_none(self, ino: int) -> Session | None:
+        """Return an inode's session, or None if its volume was removed. Leases outlive their volume, and may still be lost."""
+        try:
+            return self._core.session_of(ino)
+        except FuseError:
+            return None
 
     async def invalidate(self, ino: int, level: Level, names: tuple[bytes, ...], *, again: bool) -> None:
         inode = self._core.inodes.get(ino)
@@ -140,8 +146,8 @@ class Recall:
 
     def _goes_on(self, ino: int) -> bool:
         """Whether programs may go on writing under a lease that is recalled."""
-        session = self._core.session_of(ino)
-        return session.holder.is_recalled(ino) and session.can(ino, Level.WRITE)
+        session = self._session_or_none(ino)
+        return session is not None and session.holder.is_recalled(ino) and session.can(ino, Level.WRITE)
 
     def rest(self, ino: int) -> bool:
         inode = self._core.inodes.get(ino)

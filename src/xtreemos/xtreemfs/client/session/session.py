@@ -458,7 +458,10 @@ class Session:
         try:
             while self._events:
                 for effect in self.holder.on(self._events.popleft(), now_s()):
-                    self._do(effect)
+                    try:
+                        self._do(effect)
+                    except FuseError:  # the holder waits for the other effects, and never repeats them
+                        log.exception("session with %s: %s failed", self.link.label, effect)
         finally:
             self._feeding = False
         self._arm()

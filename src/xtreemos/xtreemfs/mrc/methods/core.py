@@ -39,6 +39,8 @@ from xtreemos.xtreemfs.protocol import Grant, Once, Who
 M = TypeVar("M")
 CAPABILITY_S: Final = 600
 """Life of a capability. An OSD asks nobody, so a node keeps the bytes of an open file for this long after its last actor has ended."""
+CLOSING_GRACE_S: Final = 600
+"""Mounts refuse changes as soon as their VO is closing. For this long they may still deliver the changes that they had accepted."""
 PROOF_S: Final = 12 * 3600
 """Life of the proof that a file is open; it counts only while its opener acts on that node."""
 SHUN_S: Final = 10.0
@@ -154,6 +156,8 @@ class Core:
         """
         cred = self.actors.cred(call.peer, who, ino)
         self.live(volume_of(ino))
+        if self._is_closed():
+            cred = Cred(cred.uid, cred.gid, cred.groups, cred.root, reader=True)
         top = make_ino(volume_of(ino), 1)
         if self.is_past(ino):
             return self._cred_then(call, who, ino, cred)
@@ -168,6 +172,10 @@ class Core:
         if inode is not None and self.held(call.peer, self.leasing.client_of(call.peer), cred, inode):
             return cred
         raise FsError(errno.EACCES, "a user who may not enter the volume gets no further")
+
+    def _is_closed(self) -> bool:
+        closed_at = self.directory.state.closed_at
+        return bool(closed_at) and self.directory.now() > closed_at + CLOSING_GRACE_S
 
     def _cred_then(self, call: ServerCall, who: Who, ino: int, cred: Cred) -> Cred:
         """As `cred`, for snapshots and their folder: nobody changes them, and a user who may not enter the volume today may not see what it was."""
@@ -191,7 +199,7 @@ class Core:
         """As `cred`, for what was changed ahead in a volume: see `mrc.makers`."""
         actor = self.actors.get(call.peer, who)
         known = self.makers.find(client, volume, actor)
-        if known is None or not self.actors.may_write(call.peer, actor, volume):
+        if known is None or self._is_closed() or not self.actors.may_write(call.peer, actor, volume):
             return self.cred(call, who, make_ino(volume, 1))
         self.live(volume)
         return known

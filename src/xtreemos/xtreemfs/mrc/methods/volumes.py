@@ -15,6 +15,7 @@ from xtreemos.errors import PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.attested import checked_disks
 from xtreemos.names import check_vo
+from xtreemos.vo.errors import VoClosing
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
@@ -72,22 +73,13 @@ class Admin:
         if m.kind == "home" and known is not None and not known.removed:
             return known
         self._check_name(m, name)
+        if m.kind != "home" and self._core.directory.state.closed_at:  # a log-in needs a home
+            raise VoClosing.of(self._core.vo, "volumes")
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
         if m.kind == "shared":
             self._ask_rules(call, actor)
-        record = new_volume_record(
-            name=name,
-            number=self.free_id(),
-            mrc=self._core.group,
-            owner=actor.user,
-            kind=m.kind,
-            now_s=int(time.time()),
-            policy=_policy({"ahead": True, **m.policy}, len(self._core.directory.state.osds)),
-        )
-        # Without an account the volume would have no bound until the next round of `Accounts`.
-        if quota := self._core.directory.state.storage.quota_of(actor.user):
-            record = msgspec.structs.replace(record, account=allowances.allowed(Account(), quota, self.charged(actor.user)))
+        record = self.new_record(name, actor.user, m.kind, m.policy)
         held = self._core.state.volume_id(name)
         if held is not None:
             row = self._core.state.find_volume(held)
@@ -98,6 +90,22 @@ class Admin:
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
+
+    def new_record(self, name: str, owner: str, kind: str, policy: dict[str, bool | int | str]) -> VolumeRecord:
+        """Return the record of a volume that is about to be made here."""
+        record = new_volume_record(
+            name=name,
+            number=self.free_id(),
+            mrc=self._core.group,
+            owner=owner,
+            kind=kind,
+            now_s=int(time.time()),
+            policy=_policy({"ahead": True, **policy}, len(self._core.directory.state.osds)),
+        )
+        # Without an account the volume would have no bound until the next round of `Accounts`.
+        if quota := self._core.directory.state.storage.quota_of(owner):
+            record = msgspec.structs.replace(record, account=allowances.allowed(Account(), quota, self.charged(owner)))
+        return record
 
     def charged(self, owner: str) -> int:
         """Return what a member's volumes count against the member's quota, as last published."""
@@ -170,11 +178,15 @@ class Admin:
             not_removed(m.name)
         ):  # by telling DIR what it knows: nothing goes here that others would be shown for long
             await self.telling.change(row.record.id)
-        row = self._core.execute(do.RemoveVolume(row.record.id, m.force))
+        await self.remove(row, force=m.force)
+
+    async def remove(self, row: Volume, *, force: bool) -> None:
+        """Remove a volume, without asking who wants it. Untold: it is gone, and the directory hears of that later."""
+        row = self._core.execute(do.RemoveVolume(row.record.id, force))
         self._core.note_volume(row)
         self._events.drop(row.record.id)
         await self._core.leasing.ordered(None)
-        async with told_or(Untold(f"volume {m.name} is removed")):
+        async with told_or(Untold(f"volume {row.record.name} is removed")):
             await self.telling.change(row.record.id)
 
     def _lost(self, name: str) -> VolumeRecord | None:
@@ -298,6 +310,9 @@ class Admin:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} is no administrator")
             raise PermissionRefused("volumes are shared between VOs by administrators", "ask one of the VO that owns it")
         self._core.actors.require(call.peer, actor, m.name, "rw")
+        if m.mode and self._core.directory.state.isolated:
+            self._audit(str(call.caller), call.method, "the VO is isolated")
+            raise PermissionRefused(f"VO {self._core.vo} is isolated, so it cannot share a volume", "see `xos vo isolate`")
         share = Share(check_vo(m.vo), self._neighbours.root_of(m.vo), m.mode == "rw", m.until) if m.mode else None
         self._core.note_volume(self._core.execute(do.SetShare(row.record.id, m.vo, share)))
         await self._core.leasing.ordered(None)

@@ -26,6 +26,7 @@ from xtreemos.foundation import formats
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lmdbpages import Pages
 from xtreemos.xtreemfs.lmdbroom import Headroom
+from xtreemos.xtreemfs.model import MRC_RESERVE_BYTES
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown, FolderInUse, StoreBroken
 from xtreemos.xtreemfs.mrc.fsck.rows import UNREADABLE, damaged_counts
 from xtreemos.xtreemfs.mrc.machine import apply, placements, schema
@@ -128,7 +129,7 @@ async def wait_snapshot(folder: Path, seq: int, *, patience_s: float) -> Snapsho
 log = logging.getLogger(__name__)
 
 MAP_BYTES: Final = 256 << 30  # address space, not disk: the file grows as it is needed
-RESERVE_BYTES: Final = 256 << 20  # less free space than this, and nothing may be added
+RESERVE_BYTES: Final = MRC_RESERVE_BYTES  # less free space than this, and nothing may be added
 LAST_RESERVE_BYTES: Final = 64 << 20  # and less than this, and that holds for what was made asynchronously, too
 READERS_MAX: Final = 8  # copies for standbys that are being made, and checks
 AHEAD_RESERVES: Final = (
@@ -245,7 +246,7 @@ class Store:
     """The state and its log. `execute` changes it, `sync` makes what was executed durable, `commit` shortens the next start."""
 
     def __init__(
-        self, base: Base, disk: Disk, *, segment_bytes: int = logs.SEGMENT_BYTES, reserve_bytes: int = RESERVE_BYTES
+        self, base: Base, disk: Disk, *, segment_bytes: int = logs.SEGMENT_BYTES, reserve_bytes: int = RESERVE_BYTES, node: str = ""
     ) -> None:
         """Recover.
 
@@ -256,6 +257,8 @@ class Store:
         self._base = base
         self._disk = disk
         self.reserve_bytes = reserve_bytes
+        self._node = node
+        """The machine of the disk, for refusals."""
         self.has_plenty = True
         """Whether what clients make and tell of later will find room: it could not be refused without loss."""
         self._until_check = 0
@@ -381,7 +384,9 @@ class Store:
             log.warning(
                 "no space: %s%d MiB are free on this disk, %d are needed; nothing new is made in its volumes", why, free, needed
             )
-        return FsError(errno.ENOSPC, "the metadata server's disk is full", "remove files, or give it a larger disk")
+        where = f" on {self._node}" if self._node else ""
+        hint = f"it needs {self.reserve_bytes >> 20} MiB free: remove files or free space on that machine, and see `xos fs health`"
+        return FsError(errno.ENOSPC, f"the metadata server's disk is full{where}", hint)
 
     def sync(self) -> None:
         """Return when all executed commands are on the disk; StoreBroken: the process must end."""
@@ -477,7 +482,7 @@ def adopt_format(folder: Path, base: Base) -> None:
         base.commit()
 
 
-def open_store(folder: Path, *, is_checked: bool = False) -> Store:
+def open_store(folder: Path, *, is_checked: bool = False, node: str = "") -> Store:
     """Open (or begin) the store in `folder`: `db/` and `log/`. The caller holds its `Lock`.
 
     `is_checked`: this process has checked its pages and has had it open until now. The check reads a part of every page, so a
@@ -494,7 +499,7 @@ def open_store(folder: Path, *, is_checked: bool = False) -> Store:
         adopt_format(folder, base)
         if damaged_counts(base):
             raise StoreBroken(f"the store in {folder} does not say what was done last", "run the MRC's fsck with --repair")
-        return Store(base, FolderDisk(folder / "log"))
+        return Store(base, FolderDisk(folder / "log"), node=node)
     except BaseException:
         base.close()
         raise

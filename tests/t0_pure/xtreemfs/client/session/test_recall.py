@@ -362,3 +362,13 @@ def test_folders_keep_their_names_when_all_of_a_directory_is_called_back_once_la
 def test_a_write_keeps_its_last_page_locked_unless_it_is_all_of_it(begin, end, locked):
     q = SimpleNamespace(offset=begin, data=bytes(end - begin), write_flags=0, flags=0)
     assert locked_by(SimpleNamespace(direct=False), q) == locked
+
+
+def test_a_lost_lease_of_a_removed_volume_is_dropped_like_any_other():
+    def removed(_ino):
+        raise FuseError(errno.ESTALE)
+
+    inode = Inode(INO, Attr(INO, 0o100644, 1, 0, 0, 32, 0, 0, 0, 0, 0, 0, 1))
+    core = SimpleNamespace(inodes={INO: inode}, grants=SimpleNamespace(outdate=lambda _inode: None), session_of=removed)
+    assert Recall(core, KernelNames(core), pages=None).drop(INO, Level.NONE, ())
+    assert inode.kernel.served == []

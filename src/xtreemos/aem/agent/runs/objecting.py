@@ -1,0 +1,60 @@
+"""Asks nodes who would refuse a job, for the explanations of `--why`. Only nodes that could be sent the job hear of it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling.explanation import Refused
+from xtreemos.errors import XosError
+from xtreemos.foundation.words import readable
+from xtreemos.vo.audit_search import printable
+from xtreemos.vo.rule_questions import Job, Objections
+
+AT_ONCE: Final = 32
+ASK_S: Final = 5.0
+
+
+class Answers(NamedTuple):
+    """`unknown` has the nodes that have not said whether they would refuse."""
+
+    refused: dict[str, Refused]
+    unknown: list[str]
+
+
+async def ask_nodes(pool: NodePool, spec: JobSpec, nodes: Iterable[str]) -> Answers:
+    """Ask these nodes about the VO's rules, their owners' rules and the user's budgets."""
+    job = Job(
+        user=spec.user,
+        program=readable(spec.argv[0]),
+        cpus=spec.cpus,
+        memory_bytes=spec.memory_bytes,
+        wall_s=spec.wall_s,
+        gpus=spec.gpu_count,
+        image=spec.image.digest if spec.image else "",
+    )
+    turns, found = asyncio.Semaphore(AT_ONCE), Answers({}, [])
+
+    async def ask(node: str) -> None:
+        async with turns:
+            try:
+                await pool.verify(node, spec.where)
+                answer = await pool.call(node, "policy.ask", msgspec.to_builtins(job), ASK_S)
+                said = msgspec.convert(answer, Objections).objections
+            except (XosError, msgspec.ValidationError):
+                found.unknown.append(node)
+                return
+        if said:
+            found.refused[node] = Refused(
+                printable("; ".join(one.why for one in said)),
+                tuple(one.who for one in said),
+                printable("; and ".join(dict.fromkeys(one.remedy for one in said))),
+            )
+
+    await asyncio.gather(*map(ask, nodes))
+    return Answers(dict(sorted(found.refused.items())), sorted(found.unknown))

@@ -1,0 +1,69 @@
+"""Keeps room for the parts of a parallel job from its turn until the nodes report them. Pure, and forgotten by a new manager.
+
+The job's agent needs seconds to start the parts. The manager fills a free slot at once, so the parts would never find the room for
+which their job was served.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from xtreemos.aem.manager.parallel import BOOKING_S, part_verdicts
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.scheduling.model import NOTHING
+from xtreemos.aem.scheduling.tenants import clipped
+
+PARTS_START_S: Final = 60.0
+"""The room is kept at most this long if the job's agent reports nothing."""
+
+
+@dataclass(slots=True)
+class _Room:
+    nodes: list[NodeView]
+    until_s: float
+    is_taken: bool = False
+    """The parts have started."""
+
+
+class Starting:
+    """The parallel jobs of one VO that have left the queue, and whose parts the nodes do not report yet."""
+
+    def __init__(self) -> None:
+        self._rooms: dict[Job, _Room] = {}
+
+    def book(self, job: Job, first: NodeView, nodes: Mapping[str, NodeView], held: Mapping[str, Job], now_s: float) -> None:
+        """Book the parts on the emptiest nodes that fit. Call it before the job itself is booked on `first`, where it lends to a part."""
+        if job.parts is None:
+            return
+        fitting = [nodes[one.node] for one in part_verdicts(job, nodes, held) if one.refusal is None]
+        fitting.sort(key=lambda node: (node is not first, node.state().used.slots - node.state().capacity.slots))
+        room = self._rooms[job] = _Room(fitting[: job.parts.count], now_s + PARTS_START_S)
+        each = job.part.resources
+        for node in room.nodes:
+            node.book_part(job, each - (clipped(job.request.resources, each) if node is first else NOTHING))
+
+    def is_starting(self, job: Job) -> bool:
+        """Tell whether a job's parts have yet to start."""
+        return job in self._rooms and not self._rooms[job].is_taken
+
+    def bound_for(self, node: NodeView) -> list[Job]:
+        """Return the jobs that have yet to start a part on a node."""
+        return [job for job in node.parts if self.is_starting(job)]
+
+    def started(self, job: Job, now_s: float) -> None:
+        """Let a job's room go as soon as the reports of the nodes show its parts."""
+        if (room := self._rooms.get(job)) is not None:
+            room.until_s, room.is_taken = min(room.until_s, now_s + BOOKING_S), True
+
+    def release(self, job: Job) -> None:
+        """Free a job's room, if it has any."""
+        if (room := self._rooms.pop(job, None)) is not None:
+            for node in room.nodes:
+                node.release_part(job)
+
+    def expire(self, now_s: float) -> None:
+        """Free the rooms whose time is over."""
+        for job in [job for job, room in self._rooms.items() if room.until_s <= now_s]:
+            self.release(job)

@@ -1,0 +1,1 @@
+"""Accounting: what the jobs of each user have used."""

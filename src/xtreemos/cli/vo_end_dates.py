@@ -1,0 +1,96 @@
+"""`xos vo until`: end dates of memberships and roles, and the reminders at a log-in."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from typing import Annotated, Any, Literal
+
+import typer
+
+from xtreemos.cli import context
+from xtreemos.cli import fs_text as text
+from xtreemos.cli.fs_options import Json
+from xtreemos.cli.vo_members import Vo, ask, member_of
+from xtreemos.errors import UsageError, XosError
+from xtreemos.foundation.clocks import moment
+
+app = typer.Typer()
+
+
+def parse_end(when: str) -> int | None:
+    """Return the seconds since 1970 that a date or a duration means, None for `never`. Raises UsageError."""
+    from xtreemos.aem.agent.commands.since import ahead_at
+
+    if re.fullmatch(r"\d+ ?[mM]", when):
+        raise UsageError(f"{when[:16]} could mean minutes or months", "write days, as in 180d, or a date")
+    return None if when == "never" else math.ceil(ahead_at(when, time.time()))
+
+
+@app.command()
+def until(
+    user: Annotated[
+        str | None, typer.Argument(metavar="[USER]", help="Without it: your own dates, or everybody's for an administrator.")
+    ] = None,
+    when: Annotated[str | None, typer.Argument(metavar="[WHEN]", help="YYYY-MM-DD, 180d from now, or never.")] = None,
+    role: Annotated[
+        Literal["member", "admin"], typer.Option(help="admin: only that role ends, and the membership continues.")
+    ] = "member",
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Show or set (administrators) when a membership or the role admin ends. At its end date a member is suspended."""
+    if user is not None:
+        user, vo = member_of(user, vo)
+
+    async def work() -> None:
+        if user is None:
+            answer = await ask("end_dates", {}, vo)
+            more = [f"and {answer['more']} later ones"] if answer["more"] else []
+            text.show(answer, as_json, "\n".join([*map(_line, answer["dates"]), *more]) or "there are no end dates")
+            return
+        if when is None:
+            raise UsageError(
+                f"say when it ends for {user[:64]}", "for example 2027-10-01, 180d or never; `xos vo until` lists the dates"
+            )
+        answer = await ask("set_end_date", {"user": user, "role": role, "until": parse_end(when)}, vo)
+        text.show(answer, as_json, _line(answer))
+        if answer["state"] == "suspended":
+            text.note(f"{user} is still suspended; lift that with: xos vo restore {user}")
+
+    context.run(work())
+
+
+def _line(row: dict[str, Any]) -> str:
+    words = {"member_until": "member until", "admin_until": "administrator until", "ended_at": "membership ended on"}
+    return (
+        f"{row['user']:<20} {', '.join(f'{said} {moment(row[key])}' for key, said in words.items() if row[key]) or 'no end date'}"
+    )
+
+
+def remind(vo: str) -> None:
+    """Tell a member who has just logged in what ends soon or waits for a decision. The log-in stands even if that fails."""
+
+    async def work() -> None:
+        try:
+            due = await ask("reminders", {}, vo)
+        except XosError as error:
+            if error.code not in ("no-such-method", "not-for-you"):  # a core node of an earlier version has no end dates
+                text.note(f"reminders cannot be shown: {error.message}")
+            return
+        for key, what in (("member_until", "membership"), ("admin_until", "role admin")):
+            if due[key]:
+                text.note(f"your {what} in VO {vo} ends on {moment(due[key])}; an administrator can extend it")
+        if due.get("closing_until"):
+            text.note(f"VO {vo} is closing: save your files before {moment(due['closing_until'])}, with `xos fs export`")
+        if due["ending"]:
+            text.note(f"members with an end date within 30 days: {due['ending']}; see `xos vo until`")
+        for line in due.get("budgets", ()):
+            text.note(line)
+        if due.get("low_budgets"):
+            text.note(f"budgets that are nearly or wholly spent: {due['low_budgets']}; see `xos vo budget`")
+        if due["applications"]:
+            text.note(f"applications that wait for you: {due['applications']}; see `xos vo applications`")
+
+    context.run(work())

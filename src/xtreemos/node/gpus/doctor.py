@@ -1,0 +1,44 @@
+"""The rows of `xos doctor` for a machine that has GPUs; none for any other."""
+
+from __future__ import annotations
+
+import os
+
+from xtreemos.aem.scheduling.model import memory_text
+from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.gpus import Card
+from xtreemos.node.gpus import driver, lending, probe
+
+
+def _of_card(card: Card, *, is_lent: bool) -> Check:
+    text = f"{card.uuid}: {card.model}, {memory_text(card.memory_bytes)}, /dev/{card.files[0]}"
+    if not is_lent:
+        return ok("gpu", f"{text}; not lent" + (", drives a display" if card.has_display else ""))
+    try:
+        for name in card.files:
+            os.close(os.open(f"/dev/{name}", os.O_RDWR | os.O_CLOEXEC))
+    except OSError as error:
+        mend = "sudo xos doctor" if os.geteuid() else "load the card's driver, or keep the card: xos up --gpus"
+        return Check("gpu", "warn", f"{text}; lent, but cannot be opened: {error.strerror}", "jobs that get this card fail", mend)
+    return ok("gpu", f"{text}; lent")
+
+
+def examine(choice: str) -> list[Check]:
+    """Look at the cards as xosd does. `choice`: the owner's setting `gpus`."""
+    found = probe.find_cards()
+    lent = lending.lent(found.cards, choice)
+    rows = [_of_card(card, is_lent=card in lent) for card in found.cards]
+    for uuid in sorted(set(lending.named(choice)) - {card.uuid for card in found.cards}):
+        rows.append(Check("gpu", "warn", f"{uuid} is to be lent, but is not there", "", "xos up --gpus UUID,..."))  # noqa: PERF401
+    if found.nvml.trouble:
+        mend = "make nvidia-smi work; after an upgrade of the driver, reboot"
+        rows.append(Check("gpu driver", "warn", found.nvml.trouble, "NVIDIA's cards that do not answer are not lent", mend))
+    if not found.nvml.cards:
+        return rows
+    if os.geteuid() == 0 and (trouble := probe.load_uvm()):
+        rows.append(Check("gpu driver", "warn", trouble, "CUDA fails in jobs", "install nvidia-modprobe"))
+    shown = driver.find_driver(found.nvml)
+    if not any(bind.target == f"{driver.LIBRARIES}/libcuda.so.1" for bind in shown):
+        mend = "install the driver's libcuda, or NVIDIA's container toolkit"
+        return [*rows, Check("gpu driver", "warn", f"no libcuda.so.1 of version {found.nvml.driver}", "CUDA fails in images", mend)]
+    return [*rows, ok("gpu driver", f"NVIDIA {found.nvml.driver}; images get {len({bind.source for bind in shown})} of its files")]

@@ -1,0 +1,90 @@
+"""The files of NVIDIA's driver that a job in an image needs, since they must have the version of the node's kernel module.
+
+Of a CDI file only the mounts are read. Its hooks are never run: they would work as root on the files of a stranger's image.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+import os
+import shutil
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from xtreemos.foundation.sandbox import Bind, SandboxSpec
+from xtreemos.images.environment import DRIVER_FOLDERS
+from xtreemos.node.gpus.probe import PROGRAMS, Nvml, run_tool
+
+log = logging.getLogger(__name__)
+
+LIBRARIES: Final = DRIVER_FOLDERS["LD_LIBRARY_PATH"]
+TOOLS: Final = DRIVER_FOLDERS["PATH"]
+CDI_FOLDERS: Final = (Path("/run/cdi"), Path("/etc/cdi"))
+_TOOLS: Final = ("nvidia-smi", "nvidia-debugdump")
+
+
+class _Mount(msgspec.Struct, rename="camel"):
+    host_path: str
+
+
+class _Edits(msgspec.Struct):
+    mounts: list[_Mount] = []
+
+
+class _Cdi(msgspec.Struct, rename="camel"):
+    kind: str
+    container_edits: _Edits = msgspec.field(default_factory=_Edits)
+
+
+def _listed(text: bytes, name: object, *, is_yaml: bool = False) -> list[Path]:
+    try:
+        cdi = msgspec.yaml.decode(text, type=_Cdi) if is_yaml else msgspec.json.decode(text, type=_Cdi)
+    except msgspec.DecodeError as error:
+        log.warning("%s is no CDI file: %s", name, error)
+        return []
+    return [Path(one.host_path) for one in cdi.container_edits.mounts] if cdi.kind == "nvidia.com/gpu" else []
+
+
+def _of_cdi(folders: Iterable[Path]) -> list[Path]:
+    """Return the files that NVIDIA's toolkit names now, or else those in the stored CDI files."""
+    if toolkit := shutil.which("nvidia-ctk", path=PROGRAMS):
+        out, trouble = run_tool([toolkit, "cdi", "generate", "--format", "json"])
+        if not trouble:
+            return _listed(out, "the output of nvidia-ctk")
+        log.warning("nvidia-ctk: %s", trouble)
+    named = (file for folder in folders for file in sorted(folder.glob("*")) if file.suffix in (".json", ".yaml"))
+    files = (file for file in named if os.access(file, os.R_OK) and file.is_file())
+    return [path for file in files for path in _listed(file.read_bytes(), file, is_yaml=file.suffix == ".yaml")]
+
+
+def find_driver(nvml: Nvml, cdi_folders: Iterable[Path] = CDI_FOLDERS) -> tuple[Bind, ...]:
+    """Return the mounts that show the driver in an image, each library under all the names that it has on the node. It blocks.
+
+    Only libraries that carry the driver's version count. They are NVIDIA's own and run with old C libraries, unlike those of the
+    distribution, such as libEGL. Where CDI names none, as after an upgrade, they are taken from the folder of NVML.
+    """
+    if not nvml.cards:
+        return ()
+    listed, ending = [path for path in _of_cdi(cdi_folders) if path.is_file()], f".so.{nvml.driver}"
+    libraries = [path.resolve() for path in listed if path.resolve().name.endswith(ending)]
+    libraries = libraries or [path.resolve() for path in sorted(Path(nvml.library).parent.glob(f"lib*{ending}")) if path.is_file()]
+    shown: dict[str, Path] = {}
+    for library in libraries:
+        names = library.parent.glob(f"{library.name.partition('.so')[0]}.so*")
+        for name in sorted(path.name for path in names if os.path.realpath(path) == str(library)):
+            shown.setdefault(f"{LIBRARIES}/{name}", library)
+    for name in _TOOLS:
+        if tool := next((str(path) for path in listed if path.name == name), None) or shutil.which(name, path=PROGRAMS):
+            shown[f"{TOOLS}/{name}"] = Path(tool).resolve()
+    return tuple(Bind(str(source), target, writable=False) for target, source in shown.items())
+
+
+def with_driver(sandbox: SandboxSpec, driver: tuple[Bind, ...]) -> SandboxSpec:
+    """Return the sandbox of an image in which the node's driver overrules the image's own copy."""
+    env = dict(sandbox.env)
+    env |= {name: ":".join(filter(None, [folder, env.get(name)])) for name, folder in DRIVER_FOLDERS.items()}
+    return dataclasses.replace(sandbox, work=(*sandbox.work, *driver), env=tuple(env.items()))

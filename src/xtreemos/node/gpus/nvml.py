@@ -1,0 +1,55 @@
+"""A program that prints NVIDIA's cards as JSON. It is a process of its own because NVML can hang, and keeps a replaced driver loaded."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pynvml
+
+
+def _optional(ask: Any, handle: object, default: Any) -> Any:
+    try:
+        return ask(handle)
+    except pynvml.NVMLError as error:
+        if error.value != pynvml.NVML_ERROR_NOT_SUPPORTED:
+            raise
+        return default
+
+
+def _card(index: int) -> dict[str, object]:
+    handle = pynvml.nvmlDeviceGetHandleByIndex(index)
+    pci = _optional(pynvml.nvmlDeviceGetPciInfo, handle, None)
+    memory = _optional(pynvml.nvmlDeviceGetMemoryInfo, handle, None)  # a card that shares the machine's memory does not say
+    return {
+        "uuid": pynvml.nvmlDeviceGetUUID(handle),
+        "model": pynvml.nvmlDeviceGetName(handle),
+        "memory_bytes": memory.total if memory else 0,
+        "minor": pynvml.nvmlDeviceGetMinorNumber(handle),  # the N of /dev/nvidiaN, which need not be the index
+        "slot": f"{pci.domain:04x}:{pci.bus:02x}:{pci.device:02x}.0" if pci else "",
+        "has_display": bool(_optional(pynvml.nvmlDeviceGetDisplayActive, handle, 0)),
+    }
+
+
+def main() -> None:
+    """Print a `probe.Nvml`. A card that does not answer is named in `trouble`, and the others are still listed."""
+    cards, trouble = [], ""
+    try:
+        pynvml.nvmlInit()
+        driver, count = pynvml.nvmlSystemGetDriverVersion(), pynvml.nvmlDeviceGetCount()
+    except pynvml.NVMLError as error:
+        sys.exit(str(error))
+    for index in range(count):
+        try:
+            cards.append(_card(index))
+        except pynvml.NVMLError as error:
+            trouble = f"NVIDIA's card {index} does not answer: {error}"
+    mapped = (line.split(None, 5)[-1] for line in Path("/proc/self/maps").read_text().splitlines())
+    library = next((path for path in mapped if "/libnvidia-ml.so" in path), "")
+    json.dump({"driver": driver, "library": library, "cards": cards, "trouble": trouble}, sys.stdout)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""Finds this machine's cards and their device files. NVIDIA's are told by NVML, all others by their render nodes in sysfs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+import subprocess
+import sys
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from xtreemos.foundation.gpus import CARDS_MAX, NVIDIA, Card, Device
+
+ROOT: Final = Path("/")
+ASK_S: Final = 20.0
+"""NVML needs a second or two for each card that is not kept initialised."""
+PROGRAMS: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+UVM: Final = "nvidia-uvm"
+_SHARED: Final = {NVIDIA: ("nvidiactl", "nvidia-modeset", UVM, "nvidia-uvm-tools"), "amd": ("kfd",)}
+"""The device files that programs need beside those of their cards."""
+_VENDORS: Final = {"0x10de": NVIDIA, "0x1002": "amd", "0x8086": "intel"}
+_SIGNS: Final = ("dev/nvidiactl", "proc/driver/nvidia/version")
+
+
+class _NvmlCard(msgspec.Struct, frozen=True):
+    uuid: str
+    model: str
+    memory_bytes: int
+    minor: int
+    slot: str
+    has_display: bool
+
+
+class Nvml(msgspec.Struct, frozen=True):
+    """What `nvml.py` prints. `library`: the path of NVML itself."""
+
+    driver: str = ""
+    library: str = ""
+    cards: list[_NvmlCard] = []
+    trouble: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Inventory:
+    """The cards of a machine."""
+
+    cards: tuple[Card, ...] = ()
+    nvml: Nvml = Nvml()  # noqa: RUF009  # frozen
+
+
+def run_tool(argv: Sequence[str]) -> tuple[bytes, str]:
+    """Return the output of a program of the driver, and why it has failed, or "". One that hangs in the kernel is not waited for."""
+    try:
+        child = subprocess.Popen(argv, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, cwd="/")
+    except OSError as error:
+        return b"", str(error)
+    try:
+        out, err = child.communicate(timeout=ASK_S)
+    except subprocess.TimeoutExpired:
+        child.kill()
+        return b"", f"no answer within {ASK_S:g} s"
+    last = err.decode(errors="replace").strip().rpartition("\n")[2][:200]
+    return (b"", last or f"exit code {child.returncode}") if child.returncode else (out, "")
+
+
+def ask_nvml() -> Nvml:
+    """Return NVIDIA's cards. As root, NVML also makes their device files."""
+    out, trouble = run_tool([sys.executable, "-P", str(Path(__file__).with_name("nvml.py"))])
+    try:
+        return Nvml(trouble=f"NVML: {trouble}") if trouble else msgspec.json.decode(out, type=Nvml)
+    except msgspec.DecodeError as error:
+        return Nvml(trouble=f"NVML: {error}")
+
+
+def _text(path: Path) -> str:
+    try:
+        return " ".join(path.read_text(errors="replace").split())
+    except OSError:
+        return ""  # each driver has only some of these files
+
+
+def _render_nodes(root: Path) -> list[Path]:
+    return sorted((root / "sys/class/drm").glob("renderD*"))
+
+
+def _card_of(node: Path) -> Card:
+    device = node / "device"
+    vendor, size = _VENDORS.get(_text(device / "vendor"), "other"), _text(device / "mem_info_vram_total")
+    return Card(
+        uuid=f"{vendor}-{_text(device / 'unique_id') or device.resolve().name}",
+        vendor=vendor,
+        memory_bytes=int(size) if size.isdecimal() else 0,
+        driver=(device / "driver").resolve().name,
+        model=_text(device / "product_name") or f"{vendor} {_text(device / 'device')}".strip(),
+        files=(f"dri/{node.name}",),
+        has_display=any(_text(status) == "connected" for status in device.glob("drm/card*/card*-*/status")),
+    )
+
+
+def find_cards(root: Path = ROOT) -> Inventory:
+    """Look at the machine. It blocks for up to ASK_S where NVIDIA's driver is loaded."""
+    nvml = ask_nvml() if any((root / sign).exists() for sign in _SIGNS) else Nvml()
+    nodes = {(node / "device").resolve().name: node for node in _render_nodes(root) if (root / "dev/dri" / node.name).exists()}
+    cards = []
+    for one in nvml.cards:
+        files = (f"nvidia{one.minor}", *([f"dri/{nodes[one.slot].name}"] if one.slot in nodes else []))
+        cards.append(Card(one.uuid, NVIDIA, one.memory_bytes, nvml.driver, one.model, files, one.has_display))
+    cards += [card for node in nodes.values() if (card := _card_of(node)).driver != NVIDIA]
+    return Inventory(tuple(cards[:CARDS_MAX]), nvml)
+
+
+def fingerprint(root: Path = ROOT) -> object:
+    """Return a value that changes when a card or NVIDIA's driver does. It is quick, and wakes no card."""
+    nodes = [node.name for node in _render_nodes(root)]
+    if not any((root / sign).exists() for sign in _SIGNS):
+        return nodes
+    libraries = root / "etc/ld.so.cache"
+    changed_ns = libraries.stat().st_mtime_ns if libraries.exists() else 0
+    return nodes, sorted(root.glob("dev/nvidia[0-9]*")), _text(root / _SIGNS[1]), changed_ns
+
+
+def load_uvm(root: Path = ROOT) -> str:
+    """Have NVIDIA's helper make /dev/nvidia-uvm, and return why that has failed, or "".
+
+    CUDA does this by itself at its first use after a boot. A job cannot, because it may not run set-uid programs.
+    """
+    if (root / "dev" / UVM).exists():
+        return ""
+    helper = shutil.which("nvidia-modprobe", path=PROGRAMS)
+    trouble = run_tool([helper, "-u", "-c=0"])[1] if helper else "it is not installed"
+    return trouble and f"/dev/{UVM} is missing, and nvidia-modprobe cannot make it: {trouble}"
+
+
+def devices_of(cards: Iterable[Card], root: Path = ROOT) -> tuple[Device, ...]:
+    """Return the device files by which a job uses these cards, with their present numbers. Raises OSError if a card's file is gone."""
+    names = set()
+    for card in cards:
+        names |= {*card.files, *(name for name in _SHARED.get(card.vendor, ()) if (root / "dev" / name).exists())}
+    found = ((name, (root / "dev" / name).stat()) for name in sorted(names))
+    return tuple(
+        Device(f"/dev/{name}", os.major(status.st_rdev), os.minor(status.st_rdev))
+        for name, status in found
+        if stat.S_ISCHR(status.st_mode)
+    )

@@ -1,0 +1,110 @@
+"""The part of xosd that knows the machine's cards, reports the lent ones, and opens a job's cards to its sandbox."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+import logging
+import time
+from collections.abc import Mapping
+from typing import Any, Final
+
+from xtreemos.errors import XosError
+from xtreemos.foundation import gpus
+from xtreemos.foundation.gpus import Card, Device
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.sandbox import Bind, SandboxSpec
+from xtreemos.node.component import Component
+from xtreemos.node.config import usable_settings
+from xtreemos.node.gpus import driver, lending, probe
+from xtreemos.node.jobs.hooks import JobHook, Start
+from xtreemos.node.jobs.ledger import Ledger
+from xtreemos.node.jobs.refusals import NodeFull
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 2.0
+AGAIN_S: Final = 60.0
+"""After NVML has failed."""
+STARTUP_S: Final = 2.0
+"""xosd waits this long for the first list of cards. A slow driver's cards are reported later."""
+
+
+class Gpus(Component, JobHook):
+    """The ledger chooses a job's cards when the job is entered, and jobd keeps them with the attempt (`Running.cards`)."""
+
+    def __init__(self, node: str, paths: NodePaths, ledger: Ledger) -> None:
+        self._node = node
+        self._paths = paths
+        self._ledger = ledger
+        self._inventory = probe.Inventory()
+        self._driver: tuple[Bind, ...] = ()
+        self._lent: list[Card] = []
+        self._seen: object = None
+        self._probed_s = 0.0
+        self._looking = asyncio.Lock()
+        self._first: asyncio.Task[None] | None = None
+        ledger.follow_cards(lambda: self._lent)
+
+    def facts(self, vo: str) -> Mapping[str, Any]:  # noqa: ARG002  # the interface
+        busy = sorted(self._ledger.busy_cards().intersection(card.uuid for card in self._lent)) if self._lent else []
+        return {"gpus": len(self._lent), gpus.CARDS: [card.as_fact() for card in self._lent], gpus.BUSY: busy}
+
+    async def startup(self) -> None:
+        self._first = asyncio.create_task(self._look())
+        await asyncio.wait([self._first], timeout=STARTUP_S)
+
+    async def run(self) -> None:
+        assert self._first is not None
+        await self._first
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await self._look()
+
+    async def _look(self) -> None:
+        """Follow the machine's cards and the owner's choice. Jobs keep the cards that they have."""
+        async with self._looking:
+            try:
+                seen = probe.fingerprint()
+                if seen != self._seen or (self._inventory.nvml.trouble and time.monotonic() - self._probed_s > AGAIN_S):
+                    await self._probe()
+                    self._seen = seen
+                cards = self._inventory.cards
+                self._lent = lending.lent(cards, usable_settings(self._paths).gpus) if cards else []
+            except (OSError, XosError) as error:
+                log.warning("cannot tell which GPUs are lent: %s", error)
+
+    async def _probe(self) -> None:
+        found = await asyncio.to_thread(probe.find_cards)
+        if found.nvml.trouble not in ("", self._inventory.nvml.trouble):
+            log.warning("%s", found.nvml.trouble)
+        self._driver = await asyncio.to_thread(driver.find_driver, found.nvml)
+        self._inventory, self._probed_s = found, time.monotonic()
+
+    async def prepare(self, start: Start) -> None:
+        """Raises NodeFull if a card has just gone, so that the job is placed anew."""
+        if not start.running.cards:
+            return
+        await self._look()
+        cards = [card for card in self._inventory.cards if card.uuid in start.running.cards]
+        if len(cards) < len(start.running.cards):
+            raise NodeFull(f"a GPU of node {self._node} does not answer", "wait, or ask for another node")
+        nvidia = [card.uuid for card in cards if card.vendor == gpus.NVIDIA and card.files[0].startswith("nvidia")]
+        if nvidia:
+            start.set_env({"CUDA_VISIBLE_DEVICES": ",".join(nvidia)})
+            if trouble := await asyncio.to_thread(probe.load_uvm):
+                start.running.notes.append(f"CUDA may fail on node {self._node}: {trouble}")
+        try:
+            devices = probe.devices_of(cards)
+        except OSError as error:
+            raise NodeFull(f"a GPU of node {self._node} is gone: {error}", "wait, or ask for another node") from error
+        start.forbid_spare()
+        start.adapt(functools.partial(_with_cards, devices, self._driver if nvidia else (), start.spec.memory_bytes or 0))
+
+
+def _with_cards(devices: tuple[Device, ...], of_driver: tuple[Bind, ...], memory_bytes: int, sandbox: SandboxSpec) -> SandboxSpec:
+    """The data loaders of GPU programs pass their batches through /dev/shm, so it may be as large as the job's memory."""
+    system = dataclasses.replace(sandbox.system, devices=devices)
+    sandbox = dataclasses.replace(sandbox, system=system, tmp_bytes=max(sandbox.tmp_bytes, memory_bytes))
+    return driver.with_driver(sandbox, of_driver) if system.source and of_driver else sandbox

@@ -1,0 +1,157 @@
+"""`python -m xtreemos.node.images`: the image process of one VO. It mounts the open images and opens further ones for xosd.
+
+It never unmounts. The supervisor holds the connection to the kernel (`fuse.keeping`), so after a kill or an upgrade the next
+process answers the requests that this one has left.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import logging
+import shutil
+import sys
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.errors import UsageError, XosError
+from xtreemos.fabric import rpc
+from xtreemos.foundation.daemon import run_server
+from xtreemos.foundation.paths import GRID_FILES, NodePaths
+from xtreemos.foundation.reaping import is_ending
+from xtreemos.node.config import load_node
+from xtreemos.node.images import service
+from xtreemos.node.images.cache import Cache
+from xtreemos.node.images.filesystem import ImageFiles
+from xtreemos.node.images.model import OPEN, TRIM, Opened, Wanted
+from xtreemos.node.images.pieces import Pieces
+from xtreemos.node.images.slots import Slots
+from xtreemos.xtreemfs.fuse import syscalls
+from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, InitFlag, Notify
+from xtreemos.xtreemfs.fuse.keeping import Keeper
+from xtreemos.xtreemfs.fuse.mounting import Mount, mount, resumed
+from xtreemos.xtreemfs.fuse.options import MountOptions, Negotiated
+
+log = logging.getLogger(__name__)
+
+CACHE_BYTES: Final = 10 << 30
+"""The default bound, on a disk that is at least ten times as large."""
+LOOK_S: Final = 2.0
+OPTIONS: Final = MountOptions(
+    source="images",
+    subtype="xos-images",
+    readonly=True,
+    gives_up=is_ending,
+    max_background=4096,  # reads that wait for one user's volume must leave room for those of others
+    congestion_threshold=3072,
+    outstanding_max=16384,
+    readdirplus=False,
+    posix_locks=False,
+    flock_locks=False,
+    posix_acl=False,
+    export_support=False,
+    no_open_support=True,
+    no_opendir_support=True,
+)
+
+
+class Will(msgspec.Struct, frozen=True):
+    """What is kept beside the descriptor of the connection: the mount's device, and the fields of `Negotiated`."""
+
+    device: tuple[int, int] | None
+    minor: int
+    flags: int
+    max_write: int
+    max_readahead: int
+
+
+def _left(keeper: Keeper, mountpoint: Path) -> tuple[int, Negotiated] | None:
+    """Return the connection that the previous process has left, if this one can continue it."""
+    kept = keeper.look()
+    if kept is None:
+        return None
+    will = msgspec.json.decode(kept.text, type=Will)
+    if will.minor >= NOTIFY_MINOR[Notify.RESEND] and will.device == syscalls.device_of(str(mountpoint)):
+        return kept.fds[0], Negotiated(will.minor, InitFlag(will.flags), will.max_write, will.max_readahead)
+    log.warning("the mount of the previous process is not taken over: it is gone, or the kernel cannot send requests again")
+    kept.close()
+    keeper.clear()
+    return None
+
+
+class Process:
+    """Joins the parts, and serves xosd."""
+
+    def __init__(self, paths: NodePaths, vo: str) -> None:
+        self._paths = paths
+        self._places = service.Places.of(paths, vo)
+        self._keeper = Keeper.inherited() or Keeper.made()
+        self._left = _left(self._keeper, self._places.mountpoint)
+        self._places.state.mkdir(parents=True, exist_ok=True, mode=0o700)
+        self._limit_bytes = self._read_limit()
+        self._cache = Cache(self._places.state / "cache", self._limit_bytes)
+        self._slots = Slots(self._places, GRID_FILES / vo, self._cache.free, is_resumed=self._left is not None)
+
+    async def run(self) -> None:
+        """Serve until the mount is taken away."""
+        mounted = await self._mount()
+        await rpc.serve_unix(self._places.socket, {OPEN: self._open, TRIM: self._trim}, allowed_uid=0)
+        while not mounted.session.has_ended:
+            await asyncio.sleep(LOOK_S)
+            try:
+                self._limit_bytes = self._read_limit()
+            except XosError as error:
+                log.warning("the bound of the cache stays: %s", error)
+            await asyncio.to_thread(self._cache.limit, self._limit_bytes - self._slots.size_bytes)
+        self._keeper.clear()
+
+    def _read_limit(self) -> int:
+        wanted = load_node(self._paths).image_cache_bytes
+        return wanted if wanted >= 0 else min(CACHE_BYTES, shutil.disk_usage(self._paths.private).total // 10)
+
+    async def _mount(self) -> Mount:
+        files, mountpoint = ImageFiles(self._slots, Pieces(self._slots, self._cache)), self._places.mountpoint
+        if self._left is not None:
+            mounted = resumed(str(mountpoint), self._left[0], files, OPTIONS, self._left[1])
+            await mounted.session.resend()
+            mounted.session.start()
+            return mounted
+        service.unmount(self._places)
+        mountpoint.mkdir(exist_ok=True)
+        mounted = await mount(mountpoint, files, OPTIONS)
+        agreed = mounted.session.negotiated
+        will = Will(mounted.device, agreed.minor, int(agreed.flags), agreed.max_write, agreed.max_readahead)
+        self._keeper.put(msgspec.json.encode(will), [mounted.session.fd])
+        return mounted
+
+    async def _open(self, call: rpc.ServerCall) -> Any:
+        """`images.open` of root, with a `Wanted`; answers an `Opened`."""
+        try:
+            wanted = msgspec.convert(call.params, Wanted)
+        except msgspec.ValidationError as error:
+            raise UsageError(f"bad parameters: {error}") from error
+        slot = await self._slots.open(wanted.uid, wanted.image, self._limit_bytes)
+        return msgspec.to_builtins(Opened(slot.record.name, slot.layout, slot.catalog.config))
+
+    async def _trim(self, call: rpc.ServerCall) -> Any:
+        """`images.trim {in_use}` of root, with the slots that jobs use."""
+        self._slots.close_idle(set(call.params["in_use"]), self._limit_bytes // 4)
+        return {}
+
+
+async def _main(found: argparse.Namespace) -> None:
+    await Process(NodePaths(found.dir), found.vo).run()
+
+
+def main() -> int:
+    """Run until a signal or the end of the mount. Returns the exit code."""
+    parser = argparse.ArgumentParser(prog="xtreemos.node.images", description="Serve the images of a VO's jobs on this node.")
+    parser.add_argument("--dir", required=True, type=Path)
+    parser.add_argument("--vo", required=True)
+    return run_server("images", _main(parser.parse_args()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

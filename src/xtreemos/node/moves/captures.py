@@ -1,0 +1,198 @@
+"""Stores this node's software in a user's images, so that the user's plain jobs can go on where the software differs.
+
+`capturing` does the work, as a process with the user's rights. The jobs run on meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import os
+import sys
+import time
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from xtreemos.errors import TryLater, XosError
+from xtreemos.foundation import filescope, tools
+from xtreemos.foundation.cancelling import Tasks
+from xtreemos.images.model import DIGEST, volume_of
+from xtreemos.node.jobs.local import LocalJobs
+from xtreemos.node.jobs.running import Running
+from xtreemos.node.moves import volume
+from xtreemos.node.moves.fingerprint import Fingerprint
+from xtreemos.node.moves.model import Software
+from xtreemos.node.moves.volume import Whose
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 10.0
+AT_ONCE_MAX: Final = 2
+AGAIN_S: Final = 60.0
+"""A capture serves further moves for so long, and a failed one is not repeated earlier."""
+FOR_CHECKPOINTS_S: Final = 3600.0
+"""The same for checkpoints, as long as the fingerprint stays."""
+SILENT_S: Final = 300.0
+"""A capture without progress is given up. Its user can hold the store's lock, and other users' captures and moves wait for it."""
+
+Tell = Callable[[str], None]
+
+
+class NotCaptured(TryLater):
+    """The node's software could not be stored in the user's images; the text says why. The job runs on where it is."""
+
+    code = "not-captured"
+
+
+@dataclass(slots=True)
+class _Capture:
+    """One run of `capturing`. It has either `digest` or `trouble` when it is `over`."""
+
+    fingerprint: str
+    listeners: list[Tell] = field(default_factory=list)
+    over: asyncio.Event = field(default_factory=asyncio.Event)
+    ended_s: float = math.inf
+    digest: str = ""
+    trouble: str = "it was broken off"
+    task: asyncio.Task[None] | None = None
+
+
+class Captures:
+    """The captures of one node, the latest for each user."""
+
+    def __init__(self, jobs: LocalJobs) -> None:
+        self.fingerprint = Fingerprint()
+        self._jobs = jobs
+        self._latest: dict[tuple[str, str], _Capture] = {}
+        self._stored: dict[tuple[str, str], _Capture] = {}
+        self._turns = asyncio.Semaphore(AT_ONCE_MAX)
+        self._beside = Tasks()
+
+    async def refresh(self) -> str:
+        """Return the fingerprint that this node's software has now."""
+        return await asyncio.to_thread(self.fingerprint.refresh)
+
+    async def run(self) -> None:
+        """Notice updates of the software, and end the captures of users who have no job here any more; for ever."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await self.refresh()
+            if self._latest:
+                self._end_unwanted()
+
+    def _end_unwanted(self) -> None:
+        here = {(one.vo, one.user) for one in self._jobs.live.values() if one.exit is None}
+        for key in self._latest.keys() - here:
+            if (task := self._latest[key].task) is not None and not task.done():
+                task.cancel()
+                self._latest.pop(key).over.set()
+
+    def obstacle(self, running: Running) -> str:
+        """Say why no capture can be made for a job; "" if it can."""
+        name = volume_of(running.user)
+        return "" if filescope.mode_in(running.volumes, name) == "rw" else f"the job's --files does not name {name}:rw"
+
+    def stored(self, running: Running) -> Software:
+        """Return this node's software for a job, with the latest capture if that is of the present software."""
+        found, now = self._stored.get((running.vo, running.user)), self.fingerprint.value
+        return Software(now, found.digest if found and found.fingerprint == now and not self.obstacle(running) else "")
+
+    def begin(self, running: Running, fresh_s: float) -> bool:
+        """Begin a capture for a job's user, unless one is under way or has ended within `fresh_s`; return whether it has begun."""
+        key, now = (running.vo, running.user), self.fingerprint.value
+        before = self._latest.get(key)
+        is_fresh = before is not None and before.fingerprint == now and time.monotonic() - before.ended_s < fresh_s
+        if self.obstacle(running) or is_fresh or (before is not None and not before.over.is_set()):
+            return False
+        uid, gids = self._jobs.accounts.uid_for(running.user, running.vo), self._jobs.guests.gids(running.user, running.vo)
+        whose = Whose(running.user, running.vo, uid, gids, volume_of(running.user))
+        capture = self._latest[key] = _Capture(now)
+        capture.task = self._beside.start(self._run(whose, capture), f"capture for {running.user}")
+        return True
+
+    async def wait(self, running: Running, fresh_s: float, tell: Tell) -> Software:
+        """Return a capture that is at most `fresh_s` old; `tell` hears how it gets on. Cancelled, it leaves that running.
+
+        Raises:
+            NotCaptured.
+        """
+        why = self.obstacle(running)
+        while not why:
+            await self.refresh()
+            self.begin(running, fresh_s)
+            capture = self._latest[running.vo, running.user]
+            if not capture.over.is_set():
+                tell(self.announcement(running))
+                capture.listeners.append(tell)
+                try:
+                    await capture.over.wait()
+                finally:
+                    capture.listeners.remove(tell)
+            if capture.digest and capture.fingerprint == await self.refresh():
+                return Software(capture.fingerprint, capture.digest)
+            why = capture.trouble
+        raise NotCaptured(f"the software of node {self._jobs.node} cannot be stored: {why}")
+
+    def announcement(self, running: Running) -> str:
+        """Return the line that tells a user what takes the time."""
+        return (
+            f"storing the software of node {self._jobs.node} in volume {volume_of(running.user)}, so that job {running.job} can go on "
+            "where the software differs; the first time this can take minutes, and the job runs meanwhile"
+        )
+
+    async def _run(self, whose: Whose, capture: _Capture) -> None:
+        try:
+            async with self._turns:
+                folder = await volume.folder_of(self._jobs.paths, whose, make=True)
+                assert folder is not None
+                with self._memory(whose) as memory:
+                    capture.digest, capture.trouble = await self._as_user(whose, folder, memory, capture.listeners), ""
+            self._stored[whose.vo, whose.user] = capture
+        except (XosError, OSError) as error:
+            capture.trouble = error.message if isinstance(error, XosError) else str(error)
+            log.warning("the software is not stored for %s: %s", whose.user, capture.trouble)
+        finally:
+            capture.ended_s = time.monotonic()
+            capture.over.set()
+
+    @contextlib.contextmanager
+    def _memory(self, whose: Whose) -> Iterator[int]:
+        """Yield the descriptor of a directory for the hashes of files. It is the user's, but no path leads the user's programs there."""
+        folder = self._jobs.paths.private / "images" / whose.vo / "hashes" / str(whose.uid)  # a purge of the VO removes it
+        folder.parent.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+        folder.mkdir(parents=True, exist_ok=True, mode=0o700)
+        fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            os.fchown(fd, whose.uid, whose.uid)
+            yield fd
+        finally:
+            os.close(fd)
+
+    async def _as_user(self, whose: Whose, folder: Path, memory: int, listeners: list[Tell]) -> str:
+        # It runs outside any sandbox, so `-s` keeps out the Python packages in the user's home.
+        argv = [sys.executable, "-sP", "-m", "xtreemos.node.moves.capturing", str(folder), self._jobs.node, str(memory)]
+        process = await asyncio.create_subprocess_exec(
+            *tools.as_user(whose.uid), *tools.ending_with_us("KILL"), *argv,
+            env={"PYTHONPATH": str(tools.modules()), "PATH": tools.SYSTEM_PATH}, cwd="/", pass_fds=[memory],
+            stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
+        )  # fmt: skip
+        assert process.stdout is not None
+        last = ""
+        try:
+            while line := await asyncio.wait_for(process.stdout.readline(), SILENT_S):
+                last = line.decode(errors="replace").strip()
+                for tell in listeners if last.startswith("xos: ") else ():
+                    tell(last.removeprefix("xos: "))
+            await process.wait()
+        except TimeoutError:
+            raise NotCaptured(f"volume {folder.name} is locked, or does not answer") from None
+        finally:
+            with contextlib.suppress(ProcessLookupError):  # it has ended
+                process.kill()
+        if process.returncode or not DIGEST.fullmatch(last):
+            raise NotCaptured(last if process.returncode == 1 else f"its process ended with {process.returncode}")
+        return last

@@ -1,0 +1,133 @@
+"""On core nodes: compares the VO's budgets with its usage, and publishes each level that a budget reaches.
+
+The core node that manages the VO's jobs does so regularly, and any core node does so when a member asks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from xtreemos.aem.usage import budgets
+from xtreemos.aem.usage.archive import Archive
+from xtreemos.aem.usage.model import Period, date_of, day_of
+from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric.errors import RevisionMismatch
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.node.component import Component, Spawn
+from xtreemos.node.jobs.service import guarded
+from xtreemos.node.usage.service import open_archive, runtime_of
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.audit import AuditRecord
+from xtreemos.vo.model import Budget
+from xtreemos.vo.registry import Shelf
+
+log = logging.getLogger(__name__)
+
+LOOK_S: Final = 20.0
+CLOSED_S: Final = 600.0
+"""Days before yesterday change only when a node comes back, so they are read this seldom."""
+
+
+class Bookkeeper:
+    """The budgets of one VO."""
+
+    def __init__(self) -> None:
+        self._turn = asyncio.Lock()
+        self._closed: tuple[Period | None, float, budgets.Charges] = None, -math.inf, {}
+
+    async def _charges(self, archive: Archive, first: int, now_at: float) -> budgets.Charges:
+        today = day_of(now_at)
+        closed = Period(first, today - 2)
+        if self._closed[0] != closed or not 0 <= now_at - self._closed[1] < CLOSED_S:
+            self._closed = closed, now_at, await asyncio.to_thread(budgets.charges_of, await archive.days(closed), now_at)
+        recent = [*await archive.day(today - 1), *await archive.day(today)]
+        return {**self._closed[2], **await asyncio.to_thread(budgets.charges_of, recent, now_at)}
+
+    async def settle(
+        self, shelf: Shelf[Budget], archive: Archive, groups: Mapping[str, Sequence[str]], now_at: float
+    ) -> list[tuple[Budget, float, bool]]:
+        """Store the level of each budget. Return (budget, core hours used, whether this has raised its level), sorted by holder."""
+        async with self._turn:
+            held = await shelf.all_held()
+            if not held:
+                return []
+            known = [one.record for one in held.values()]
+            charges = await self._charges(archive, min(budgets.first_day_of(one, now_at) for one in known), now_at)
+            used = await asyncio.to_thread(budgets.used_of, known, charges, lambda user: groups.get(user, ()), now_at)
+            found = []
+            for holder, old in sorted(held.items()):
+                new, has_risen = budgets.with_level(old.record, used[holder], now_at), False
+                if new != old.record:
+                    with contextlib.suppress(RevisionMismatch):  # it was set or settled meanwhile; the next look sees that
+                        await shelf.replace(holder, old, new)
+                        has_risen = new.level > old.record.level
+                found.append((new, used[holder], has_risen))
+            return found
+
+
+class BudgetService(Component):
+    """Serves each caller's own VO, if this node is one of its core nodes."""
+
+    def __init__(self, vos: Mapping[str, VoRuntime], spawn: Spawn) -> None:
+        self._vos = vos
+        self._spawn = spawn
+        self._keepers: dict[str, Bookkeeper] = {}
+
+    def methods(self) -> dict[str, Handler]:
+        return {"usage.budgets": guarded(frozenset({"user"}), self._list)}
+
+    async def serve_vo(self, runtime: VoRuntime) -> None:
+        self._keepers[runtime.vo] = Bookkeeper()
+        if runtime.secrets is not None:
+            self._spawn(self._settle_for_ever(runtime), f"budgets {runtime.vo}")
+
+    async def _settle(self, runtime: VoRuntime) -> list[tuple[Budget, float, bool]]:
+        if runtime.clock_off_s:  # in another month, it would open every spent budget for all nodes
+            raise TryLater(f"the clock of core node {runtime.node} is wrong, so it computes no budgets", "see `xos status` there")
+        archive, shelf = await open_archive(runtime), (await runtime.served_cda()).desk.registry.budgets
+        groups = {name: user.groups for name, user in runtime.users.items()}
+        found = await self._keepers[runtime.vo].settle(shelf, archive, groups, time.time())
+        for budget, used_hours, has_risen in found:
+            if has_risen:
+                why, who = f"{used_hours:.2f} of {budget.core_hours:.12g} core hours are used", f"node {runtime.node}@{runtime.vo}"
+                detail: dict[str, str | int | bool] = {"subject": budget.holder, "level": budget.level}
+                runtime.audit.append(AuditRecord(int(time.time()), runtime.vo, who, "budget.reached", True, why, detail))
+        return found
+
+    async def _settle_for_ever(self, runtime: VoRuntime) -> None:
+        while self._vos.get(runtime.vo, runtime) is runtime:
+            await asyncio.sleep(LOOK_S)
+            leads = runtime.manager is not None and runtime.manager.leads and not runtime.clock_off_s
+            if leads and any(key.startswith("budget.") for key in runtime.public):
+                try:
+                    await self._settle(runtime)
+                except XosError as error:
+                    log.warning("VO %s: its budgets are not compared with its usage now: %s", runtime.vo, error.line())
+
+    async def _list(self, call: ServerCall) -> Any:
+        """`usage.budgets` of a user: `{budgets: [{holder, kind, core_hours, used_core_hours, monthly, since, level}]}`, those of the caller and the caller's groups; for an administrator, all."""
+        caller, runtime = call.caller, runtime_of(self._vos, call)
+        found = await self._settle(runtime)
+        member = runtime.users.get(caller.name)  # the certificate may be older than a demotion
+        is_admin = caller.has_role("admin") and member is not None and "admin" in member.roles
+        own = {caller.name, *(member.groups if member else ())}
+        rows = [
+            {
+                "holder": one.holder,
+                "kind": "user" if one.holder in runtime.users else "group",
+                "core_hours": one.core_hours,
+                "used_core_hours": used_hours,
+                "monthly": not one.first_day,
+                "since": date_of(budgets.first_day_of(one, time.time())),
+                "level": one.level,
+            }
+            for one, used_hours, _has_risen in found
+            if is_admin or one.holder in own
+        ]
+        return {"budgets": rows}

@@ -1,0 +1,90 @@
+"""Budgets of core hours: their record, the words for their state, and the CDA's method that sets one.
+
+`aem.usage.budgets` computes how much of a budget is used. Days are UTC days, counted from 1970-01-01.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from xtreemos.errors import UsageError
+from xtreemos.fabric.caller import Caller
+from xtreemos.vo.desk import Desk, Method, kinds
+from xtreemos.vo.errors import NoSuchMember, NotAllowed
+from xtreemos.vo.model import Budget
+
+SPENT: Final = 100
+LEVELS: Final = (80, 95, SPENT)
+"""The percentages of a budget of which nodes are told."""
+BUDGETS_MAX: Final = 10_000
+DAYS_MAX: Final = 366
+"""How long before it is set a budget may begin. Usage is kept for 400 days."""
+CORE_HOURS_MAX: Final = 1e12
+
+
+class BudgetParams(msgspec.Struct, forbid_unknown_fields=True):
+    """A member or a group, and its core hours from now on; nil removes the budget. `first_day` is that of `model.Budget`."""
+
+    holder: Annotated[str, msgspec.Meta(pattern=r"\A[a-z_][a-z0-9_-]{0,63}\Z")]
+    core_hours: Annotated[float, msgspec.Meta(ge=0, le=CORE_HOURS_MAX)] | None
+    first_day: Annotated[int, msgspec.Meta(ge=0, le=1_000_000)] = 0
+
+
+def level_of(budget: Budget, now_at: float) -> int:
+    """Return the highest of LEVELS that a budget has reached, or 0. That of a past month is over even if no core node says so."""
+    return 0 if budget.renews_at and now_at >= budget.renews_at else budget.level
+
+
+def worst(budgets: Iterable[Budget], now_at: float) -> Budget | None:
+    """Return the budget of which most is used, if any has reached a level."""
+    return max((one for one in budgets if level_of(one, now_at)), key=lambda one: one.level, default=None)
+
+
+def in_words(budget: Budget, user: str) -> str:
+    """Say to a user which level a budget has reached, and what follows."""
+    whose = f"the budget of {'user' if budget.holder == user else 'group'} {budget.holder} ({budget.core_hours:.12g} core hours)"
+    until = time.strftime(" until %Y-%m-%d", time.gmtime(budget.renews_at)) if budget.renews_at else ""
+    if budget.level >= SPENT:
+        return f"{whose} is spent, so no new job starts{until}"
+    return f"over {budget.level}% of {whose} is used; once it is spent, no new job starts{until}"
+
+
+def _was_set(params: BudgetParams, _answer: Any) -> dict[str, str]:
+    period = time.strftime("since %Y-%m-%d", time.gmtime(params.first_day * 86400)) if params.first_day else "a month"
+    return {"subject": params.holder, "set": "" if params.core_hours is None else f"{params.core_hours:.12g} core hours {period}"}
+
+
+def table(desk: Desk) -> dict[str, Method]:
+    """Rows of the CDA's table."""
+    shelf = desk.registry.budgets
+
+    async def set_budget(_caller: Caller, params: BudgetParams) -> dict[str, Any]:
+        """Set or remove the budget of a member, or of a group that has members; answers `{}`. Raises NoSuchMember."""
+        holder, hours, today = params.holder, params.core_hours, desk.now() // 86400
+        held = await shelf.get(holder)
+        if held is None:
+            await desk.roster.refresh()
+            member = desk.roster.records.get(holder)
+            if not ((member is not None and member.state != "removed") or desk.roster.has_tag(holder)):
+                raise NoSuchMember(f"the VO has no member or group {holder!r}", "see `xos vo members` and `xos vo group`")
+            if hours is not None and len(await shelf.names()) >= BUDGETS_MAX:
+                raise NotAllowed(f"a VO has at most {BUDGETS_MAX} budgets", "give budgets to groups")
+        if hours is None:
+            await shelf.delete(holder)
+            return {}
+        is_kept = held is not None and held.record.first_day == params.first_day
+        if params.first_day and not is_kept and not today - DAYS_MAX <= params.first_day <= today:
+            raise UsageError(f"a budget begins today (UTC) or up to {DAYS_MAX} days earlier")
+
+        def decide(old: Budget | None) -> Budget:
+            """Keep the level until it is computed again, so that a spent budget does not open for a moment."""
+            return msgspec.structs.replace(old or Budget(holder=holder, core_hours=0), core_hours=hours, first_day=params.first_day)
+
+        await shelf.change(holder, decide)
+        return {}
+
+    return {"set_budget": Method(kinds("user", "local"), BudgetParams, set_budget, admin=True, detail=_was_set)}

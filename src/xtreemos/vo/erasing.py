@@ -1,0 +1,102 @@
+"""The CDA's method that erases what the registry holds about a person. Nodes erase their part when they see the key `erased.USER`.
+
+The name stays taken, because uids, files in shared volumes and audit entries refer to it. Every step can be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any, TypeGuard
+
+from msgspec.structs import replace
+
+from xtreemos import names
+from xtreemos.fabric.caller import Caller
+from xtreemos.foundation.filescope import HOME_PREFIX, is_checkpoints_of
+from xtreemos.vo import proving
+from xtreemos.vo.desk import Desk, Method, kinds
+from xtreemos.vo.errors import NoSuchMember
+from xtreemos.vo.members import Members, UserParams
+from xtreemos.vo.model import Erased, Shares, StorageSettings, User
+from xtreemos.vo.oidc import accounts
+from xtreemos.vo.registry import Shelf
+
+
+def is_personal(volume: str, user: str) -> bool:
+    """Tell whether a volume's name is that of the user's home, checkpoints or images."""
+    return volume in (f"{HOME_PREFIX}{user}", f"images-{user}") or is_checkpoints_of(user, volume)
+
+
+async def erase(desk: Desk, caller: Caller, name: str) -> int:
+    """End a membership if there is one, and delete the person's records; return how many. Raises NoSuchMember, NotAllowed."""
+    registry = desk.registry
+    if (known := await registry.users.get(name)) is not None:
+        with contextlib.suppress(NoSuchMember):  # removed before
+            await Members(desk).remove(caller, UserParams(user=name))
+        user = await registry.users.change(
+            name,
+            lambda old: (
+                User(name=name, state="removed", roles=(), is_unused=old.is_unused) if _is_removed(old) else old or known.record
+            ),
+        )
+        if user.state == "removed" and not user.is_unused:  # the name of an unused invitation may pass to another person
+            await registry.erased.put(name, Erased())
+    count = 0
+    for shelf, key in await _records(desk, name):
+        await shelf.delete(key)
+        count += 1
+    await _drop_from_settings(desk, name)
+    if known is None and not count:
+        raise NoSuchMember(f"VO {desk.vo} has no member or applicant {name}", "see `xos vo members` and `xos vo applications`")
+    return count
+
+
+def _is_removed(user: User | None) -> TypeGuard[User]:
+    return user is not None and user.state == "removed"
+
+
+async def _records(desk: Desk, name: str) -> list[tuple[Shelf[Any], str]]:
+    """Return (shelf, key) of every record about a person."""
+    registry = desk.registry
+    by_name: tuple[Shelf[Any], ...] = (
+        proving.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
+    )  # fmt: skip
+    own: tuple[Shelf[Any], ...] = (proving.robot_tokens(desk, name), registry.sessions(name), registry.job_issues(name))
+    by_field: tuple[Shelf[Any], ...] = (accounts.identities(desk), registry.tokens, registry.services)
+    found = [(shelf, name) for shelf in by_name if await shelf.get(name) is not None]
+    for shelf in own:
+        found += [(shelf, key) for key in await shelf.names()]
+    for shelf in by_field:
+        found += [(shelf, key) for key, held in (await shelf.all_held()).items() if held.record.user == name]
+    for shelf in (registry.applications, registry.rejected):
+        found += [
+            (shelf, key) for key, held in (await shelf.all_held()).items() if (held.record.approved_as or held.record.user) == name
+        ]
+    return found
+
+
+async def _drop_from_settings(desk: Desk, name: str) -> None:
+    def without(table: dict[str, Any]) -> dict[str, Any]:
+        return {holder: value for holder, value in table.items() if holder != name}
+
+    registry = desk.registry
+    if await registry.users.get(name) is None:  # an applicant may have asked for the name of a group
+        return
+    if await registry.budgets.get(name) is not None:
+        await registry.budgets.delete(name)
+    if await registry.shares.get("vo") is not None:
+        await registry.shares.change("vo", lambda old: Shares(shares=without(old.shares if old else {})))
+    if await registry.storage.get("vo") is not None:
+        await registry.storage.change(
+            "vo", lambda old: replace(old, member_quotas=without(old.member_quotas)) if old else StorageSettings()
+        )
+
+
+def table(desk: Desk) -> dict[str, Method]:
+    """Rows of the CDA's table."""
+
+    async def run(caller: Caller, params: UserParams) -> dict[str, Any]:
+        """Erase a member's or an applicant's records; answers `{user, records}`."""
+        return {"user": params.user, "records": await erase(desk, caller, names.check_user(params.user))}
+
+    return {"erase": Method(kinds("user", "local"), UserParams, run, admin=True)}

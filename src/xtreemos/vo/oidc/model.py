@@ -1,0 +1,131 @@
+"""The records of log-in through a provider, and what a provider's claims mean for a VO. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import unicodedata
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.names import RESERVED_USERS
+from xtreemos.vo.model import JOB_S_MAX, SESSION_S_MAX, Record
+
+CHECK_S: Final = 1800
+GRACE_S: Final = 86400
+"""Detached jobs survive a refused refresh token for so long."""
+WATCHED_S: Final = SESSION_S_MAX + JOB_S_MAX
+"""Nothing that was started after a log-in is valid for longer, so the checks stop then."""
+MARKER: Final = "!oidc:"
+GROUP_CLAIMS: Final = ("groups", "wlcg.groups", "entitlements", "eduperson_entitlement")
+GROUP_SCOPES: Final = ("profile", *GROUP_CLAIMS)
+"""Requested by default, as far as the provider lists them."""
+NAMES_TRIED: Final = 50
+
+
+class Provider(Record, frozen=True, kw_only=True):
+    """An OpenID provider, or with `link` a trusted VO, key `provider.NAME` in bucket `vo`.
+
+    `groups` maps a value of the provider's group claims to a group of the VO. Everybody needs one of the values in `required`, if
+    there are any. People who are no members yet are admitted if values are required, or with `anybody`.
+    """
+
+    name: str
+    issuer: str
+    client_id: str = ""
+    link: str = ""
+    client_secret: str = ""
+    scopes: tuple[str, ...] = ()
+    groups: dict[str, str] = msgspec.field(default_factory=dict)
+    required: tuple[str, ...] = ()
+    anybody: bool = False
+
+    def __repr__(self) -> str:
+        return f"Provider({self.name})"
+
+    def admits(self, values: frozenset[str]) -> bool:
+        """Tell whether a person with these group values may be in the VO."""
+        return not self.required or not values.isdisjoint(self.required)
+
+    def mapped(self, values: frozenset[str]) -> frozenset[str]:
+        """Return the VO's groups for these group values. Only exact values match: a subgroup does not imply its parent."""
+        return frozenset(group for value, group in self.groups.items() if value in values)
+
+
+class Identity(Record, frozen=True, kw_only=True):
+    """The member whom an issuer and a subject name, key `identity.HASH` in bucket `vo`. `groups` are those that the provider added."""
+
+    user: str
+    groups: tuple[str, ...] = ()
+
+
+class Grant(Record, frozen=True, kw_only=True):
+    """What is needed to ask the provider about a member again, key `grant.USER` in bucket `vo`. `sealed` holds a `Refresh`."""
+
+    user: str
+    provider: str
+    identity: str
+    sealed: str
+    due_at: int
+    until: int
+    refused_at: int = 0
+
+
+class Refresh(Record, frozen=True, kw_only=True):
+    """A refresh token or renewal voucher, and the issuer that alone may see it."""
+
+    issuer: str
+    token: str
+
+
+class Flow(Record, frozen=True, kw_only=True):
+    """A pending log-in, which the client holds in sealed form: a device flow, or a code flow with the next four fields.
+
+    `link` names an existing member who has shown their password, and `account` is that member's `proving.account_digest`.
+    """
+
+    provider: str
+    issuer: str
+    expires_at: int
+    device_code: str = ""
+    redirect_uri: str = ""
+    verifier: str = ""
+    nonce: str = ""
+    needs_iss: bool = False
+    link: str = ""
+    account: bytes = b""
+
+
+def vo_issuer(root_sha256: bytes) -> str:
+    """Return the issuer of a trusted VO. Its root identifies it, since other grids may use the same name."""
+    return f"xos-vo:{root_sha256.hex()}"
+
+
+def identity_key(issuer: str, subject: str) -> str:
+    """Return the name under which the registry knows a person. A user name or mail address can pass to somebody else; these cannot."""
+    return hashlib.sha256(msgspec.msgpack.encode([issuer, subject])).hexdigest()
+
+
+def plain_value(value: str) -> str:
+    """Return a group value without the authority that may follow `#` in an entitlement (AARC-G069)."""
+    return value.partition("#")[0] if value.startswith("urn:") else value
+
+
+def group_values(claims: Mapping[str, Any]) -> frozenset[str]:
+    """Collect the values of all group claims. A provider may send a single value without a list."""
+    found = (claims.get(name) for name in GROUP_CLAIMS)
+    values = (value for claim in found for value in (claim if isinstance(claim, list) else [claim]))
+    return frozenset(plain_value(value) for value in values if isinstance(value, str))
+
+
+def proposed_names(claims: Mapping[str, Any], key: str) -> Iterator[str]:
+    """Yield valid user names for a new member, the best first. The last one is derived from the identity's `key`."""
+    wish = next((claims[name] for name in ("preferred_username", "email") if isinstance(claims.get(name), str)), "")
+    letters = unicodedata.normalize("NFKD", wish[:256].partition("@")[0]).encode("ascii", "ignore").decode().lower()
+    stem = re.sub(r"^[^a-z]+", "", re.sub(r"[^a-z0-9_-]+", "-", letters))[:22].rstrip("-") or "user"
+    if stem not in RESERVED_USERS:
+        yield stem
+    yield from (f"{stem}{number}" for number in range(2, NAMES_TRIED))
+    yield f"{stem}-{key[:8]}"

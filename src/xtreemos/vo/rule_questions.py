@@ -1,0 +1,69 @@
+"""The questions about rules that members and administrators send to nodes, and the nodes' answers.
+
+Nodes belong to strangers, so an answer is decoded against these types and bounds.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+TEXT_CHARS_MAX: Final = 500
+CHANGES_MAX: Final = 200
+
+Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
+
+
+class Job(msgspec.Struct, frozen=True, kw_only=True):
+    """What rules see of a job. None: it has no such limit."""
+
+    user: Text
+    program: Annotated[str, msgspec.Meta(max_length=4096)]
+    cpus: Annotated[float, msgspec.Meta(ge=0, le=1e6)] | None = None
+    memory_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)] | None = None
+    wall_s: Annotated[float, msgspec.Meta(ge=0, le=1e15)] | None = None
+    gpus: Count = 0
+    image: Text = ""
+
+
+class Objection(msgspec.Struct, frozen=True):
+    """Who refuses a job on a node, why, and what would help."""
+
+    who: Literal["vo", "owner", "budget"]
+    why: Text
+    remedy: Text
+
+
+class Objections(msgspec.Struct, frozen=True):
+    """The answer to `policy.ask`."""
+
+    objections: Annotated[list[Objection], msgspec.Meta(max_length=3)] = []
+
+
+class Replay(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The parameters of `policy.replay`: rules that the VO might set, and from when on jobs are judged by them."""
+
+    text: str
+    since: Count
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """`jobs` jobs of a user and a program that the new rules decide otherwise than it was decided. `why` names the rules that refuse."""
+
+    user: Text
+    program: Text
+    allowed: bool
+    why: Text
+    jobs: Count
+
+
+class Replayed(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to `policy.replay`: how many jobs were judged, and the most frequent changes. `problem` says why jobs are missing."""
+
+    jobs: Count = 0
+    refused: Count = 0
+    allowed: Count = 0
+    changes: Annotated[list[Change], msgspec.Meta(max_length=CHANGES_MAX)] = []
+    problem: Text = ""

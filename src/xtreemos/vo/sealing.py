@@ -1,0 +1,40 @@
+"""Records that only the VO's core nodes can read or make: AES-GCM under a key that is derived from the VO's challenge key.
+
+Each record type has a key of its own, so a sealed record of one type is never accepted as another. Replacing the VO's issuing keys
+makes every sealed record unreadable.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+from typing import Final, TypeVar
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from xtreemos.vo.desk import Desk
+from xtreemos.vo.model import Record
+
+R = TypeVar("R", bound=Record)
+_NONCE_BYTES: Final = 12
+
+
+def seal(desk: Desk, purpose: str, record: Record) -> str:
+    """Encrypt a record and return it as one word."""
+    nonce = desk.rng(_NONCE_BYTES)
+    return base64.urlsafe_b64encode(nonce + _cipher(desk, purpose).encrypt(nonce, record.to_bytes(), None)).decode()
+
+
+def unseal(desk: Desk, purpose: str, text: str, kind: type[R]) -> R | None:
+    """Return the record that `seal` made for this purpose, or None if the text is anything else."""
+    try:
+        raw = base64.b64decode(text, altchars=b"-_", validate=True)
+        return kind.from_bytes(_cipher(desk, purpose).decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], None))
+    except (ValueError, InvalidTag, msgspec.MsgspecError):
+        return None
+
+
+def _cipher(desk: Desk, purpose: str) -> AESGCM:
+    return AESGCM(hmac.digest(desk.keys.secrets.challenge_key, f"xos-sealed-v1|{purpose}".encode(), "sha256"))

@@ -1,0 +1,50 @@
+"""A node checks the orders of a VO's job manager before it stores anything of them."""
+
+import asyncio
+import sqlite3
+from types import SimpleNamespace
+
+import pytest
+
+from kits.manager import job_name
+from xtreemos.aem.manager.model import BadSubmission, Capacity, Kill, Orders, Start, encode
+from xtreemos.aem.manager.ports import Incoming
+from xtreemos.node.jobs.detached.groupcommit import GroupCommit
+from xtreemos.node.jobs.detached.nodejobs import NodeJobs
+from xtreemos.node.jobs.detached.nodestore import NodeStore
+
+JOB = job_name(1)
+MALFORMED = [("../../lib/libc.so", 6), (f"{JOB}\n", 1), (f"/{JOB}", 1), ("", 1), (JOB, 0), (JOB, -1), (JOB, 1 << 63)]
+
+
+def stored(path, order):
+    """Give a node one order, and tell whether its store has changed."""
+
+    def refuse(_record):
+        raise BadSubmission("it is not signed")
+
+    async def ignore(_answer):
+        pass
+
+    def dump():
+        return list(reader.iterdump())
+
+    store = NodeStore(path / "jobs.db")
+    reader = sqlite3.connect(path / "jobs.db")
+    hooks = SimpleNamespace(verify=refuse, clock_s=float, wall_at=float, capacity=lambda: Capacity(1, 1.0, 1))
+    jobs = NodeJobs(None, "n1", "demo", store, GroupCommit(store, None), hooks, clock_id="boot", contact=None)
+    listed = {"starts" if isinstance(order, Start) else "kills": [order]}
+    before, orders = dump(), Orders(fence=1, store=store.store_id, clock_id="boot", seen_s=0.0, **listed)
+    try:
+        asyncio.run(jobs._obey(Incoming("orders", encode(orders), ignore)))
+        return dump() != before
+    finally:
+        reader.close()
+        store.close()
+
+
+@pytest.mark.log_warnings("orders cannot be read")
+@pytest.mark.parametrize("make", [lambda *key: Start(*key, b"record"), Kill], ids=["start", "kill"])
+def test_malformed_orders_are_refused_before_anything_is_stored(tmp_path, make):
+    assert [key for key in MALFORMED if stored(tmp_path, make(*key))] == []
+    assert stored(tmp_path, make(JOB, 1))

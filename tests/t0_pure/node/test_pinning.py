@@ -1,0 +1,101 @@
+"""The node's choice of cores, with its real ledger."""
+
+import asyncio
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from xtreemos.aem.jobspec import Ancestor, JobSpec, Pipes, carried_env, core_variables
+from xtreemos.aem.scheduling.foreground import Order
+from xtreemos.aem.scheduling.holds import Use
+from xtreemos.aem.scheduling.model import Resources
+from xtreemos.aem.scheduling.tenants import Wanted
+from xtreemos.node.jobs import pinning
+from xtreemos.node.jobs.hooks import Start
+from xtreemos.node.jobs.ledger import Ledger
+from xtreemos.node.jobs.running import Running, meta_of, running_of
+
+
+def job_id(letter):
+    return "j" + letter * 12
+
+
+class Node:
+    def __init__(self, name="n0"):
+        self.live, self.drivers = {}, []
+        ledger = self.ledger = Ledger(name, 9, lambda _vo: {"cpus": 3, "memory": 100}, self.live)
+        ledger.follow_drivers(self.drivers)
+        self.hook = pinning.Pinning(name, ledger)
+
+    def start(self, letter, **more):
+        spec = JobSpec(job=job_id(letter), vo="demo", user="alice", argv=["true"], **more)
+        running = Running(spec.job, 1, "alice", "demo", "", "", False, False, False, 0.0, use=Use.of(spec, 0.0), into=spec.into)
+        running.pipes = spec.pipes
+        self.live[running.key] = running
+        asyncio.run(self.hook.prepare(Start(spec, running, uid=1, folder=Path("/"))))
+        return running
+
+
+@pytest.fixture
+def _three_cores(monkeypatch):
+    monkeypatch.setattr(pinning, "read_siblings", lambda _cores: [[4], [5], [6]])
+
+
+def test_siblings_are_read_from_the_kernel(tmp_path):
+    for core, text in {0: "0,2", 1: "1,3", 2: "0,2", 3: "1,3"}.items():
+        (folder := tmp_path / f"cpu{core}/topology").mkdir(parents=True)
+        (folder / "thread_siblings_list").write_text(f"{text}\n")
+    assert pinning.read_siblings({0, 1, 2, 9}, tmp_path) == [[0, 2], [1], [9]]
+
+
+@pytest.mark.usefixtures("_three_cores")
+def test_nodes_on_one_machine_begin_at_different_cores():
+    assert {Node(name).start("a", cpus=1).cores for name in ("n1", "n2", "n3")} == {(4,), (5,), (6,)}
+
+
+@pytest.mark.usefixtures("_three_cores")
+def test_children_and_programs_beside_a_job_get_that_jobs_cores():
+    node = Node()
+    node.start("a", cpus=1)
+    node.drivers.append(parent := node.start("b", cpus=2))
+    assert node.start("c").cores == ()
+    assert node.start("d", into=job_id("c")).cores == ()
+    assert node.start("e", into=parent.job).cores == parent.cores
+    assert node.start("f", into=parent.job, cpus=1).cores == parent.cores[:1]
+    assert node.start("g", cpus=2, ancestors=(Ancestor(parent.job, 1),)).cores == parent.cores
+
+
+@pytest.mark.usefixtures("_three_cores")
+def test_a_restarted_daemon_knows_which_cores_are_taken():
+    first, node = Node().start("a", cpus=2), Node()
+    row = msgspec.msgpack.decode(msgspec.msgpack.encode({"job": first.key, "meta": meta_of(first)}))
+    node.live[first.key] = running_of(row, first.job, 1, lambda _key: None)
+    assert {*first.cores, *node.start("b", cpus=1).cores} == {4, 5, 6}
+
+
+@pytest.mark.usefixtures("_three_cores")
+def test_the_jobs_of_a_pipeline_share_cores_as_a_last_resort_and_other_jobs_do_not():
+    def fits(pipes, user="alice", cpus=2):
+        spec = JobSpec(job=job_id("z"), vo="demo", user=user, argv=["true"], cpus=cpus, pipes=pipes)
+        return node.ledger.refusal(spec, needs_slot=True, order=Order.YIELDS) is None
+
+    node = Node()
+    node.ledger.follow_demand(lambda: {"demo": (Wanted(Resources(2, 0, 1)),)}, lambda _vo: False)
+    node.start("a", cpus=1, pipes=Pipes(0, 5))
+    first = node.start("b", cpus=2, pipes=Pipes(0, 7))
+    row = msgspec.msgpack.decode(msgspec.msgpack.encode({"job": first.key, "meta": meta_of(first)}))
+    node.live[first.key] = running_of(row, first.job, 1, lambda _key: None)  # xosd has been restarted
+    assert fits(Pipes(7, 8, may_share=True))
+    assert not fits(Pipes(7, 8))
+    assert not fits(Pipes(0, 7, may_share=True))  # both write into one log
+    assert not fits(Pipes(7, 8, may_share=True), user="bob")
+    assert not fits(Pipes(7, 8, may_share=True), cpus=3)
+    assert node.start("c", cpus=2, pipes=Pipes(7, 8, may_share=True)).cores == first.cores
+    assert fits(Pipes(8, 0, may_share=True))
+
+
+def test_a_child_inherits_only_the_core_variables_that_its_parent_has_changed():
+    own = {"OMPI_MCA_hwloc_base_binding_policy": "core"}
+    assert carried_env(core_variables("4") | own) == own
+    assert carried_env({"OMPI_MCA_rmaps_base_oversubscribe": "1"}) == {"OMPI_MCA_rmaps_base_oversubscribe": "1"}

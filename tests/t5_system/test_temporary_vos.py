@@ -1,0 +1,165 @@
+"""Temporary VOs as their programs and members use them, and the network of an isolated VO."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from kits.grid import own_lab, until
+
+pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
+
+PROGRAM = """
+import json, os, sys
+from xtreemos import xosaga
+with xosaga.temporary_vo(**json.loads(sys.argv[1])) as vo:
+    (vo.path / "input").write_text("from alice")
+    if os.fork() == 0:
+        sys.stdin.read()
+        os._exit(0)
+    print(os.getpid(), vo.full_name, flush=True)
+    sys.stdin.read()
+"""
+LISTEN = "import socket; s = socket.create_server(('', 0)); print(s.getsockname()[1], flush=True); input()"
+PROBE = """
+import socket, sys
+for _line in sys.stdin:
+    with socket.socket() as sock:
+        sock.settimeout(10)
+        print("closed" if sock.connect_ex((sys.argv[1], int(sys.argv[2]))) else "open", flush=True)
+"""
+
+
+@contextlib.contextmanager
+def started(grid, node, user, *argv):
+    words = grid.inside(node, *argv, user=user)
+    with subprocess.Popen(words, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1) as process:
+        yield process
+
+
+@contextlib.contextmanager
+def program(grid, user="alice", node="n1", **arguments):
+    """A program that holds a temporary VO, and has forked a child that outlives it; yields its pid and the VO's full name."""
+    grid.out("xos whoami", user=user, node=node)
+    with started(grid, node, user, sys.executable, "-c", PROGRAM, json.dumps(arguments)) as process:
+        yield process.stdout.readline().split()
+
+
+@pytest.fixture
+def outside(grid):
+    """The address and port of a server on the machine n1, which is outside for the jobs of n2."""
+    address = next(row["addresses"][0] for row in json.loads(grid.out("xos vo resource list --json")) if row["node"] == "n1")
+    with started(grid, "n1", None, sys.executable, "-c", LISTEN) as server:
+        yield address, server.stdout.readline().strip()
+        server.stdin.write("\n")
+
+
+def probe(grid, outside, options=""):
+    return grid.out(f"cd /tmp; echo | r {options} -- python3 -c '{PROBE}' {' '.join(outside)}").strip()
+
+
+def is_gone(grid, name):
+    listed = grid.out("xos vo temporary --json; xos fs volumes --json")
+    return f'"{name}"' not in listed
+
+
+def has_ended(grid, *jobs):
+    return all(row["state"] == "ended" for row in grid.ps() if row["job"] in jobs)
+
+
+def test_members_work_in_an_isolated_vo_that_is_gone_when_its_program_is_killed(grid, outside):
+    with program(grid, members=["bob@demo"], on="node==n2", isolated=True, name="t5-lab") as (pid, _full_name):
+        script = "cat input; echo; echo $XOS_NODE; ls -A /xos/demo ~; umask 077; echo from bob > output"
+        seen = grid.out(f"xos run --within t5-lab -- sh -c '{script}'", user="bob").split("\n")
+        assert [line for line in seen if line and not line.endswith(":")] == ["from alice", "n2", "t5-lab"]
+        assert grid.out("cat /xos/demo/t5-lab/output") == "from bob\n"
+        assert (probe(grid, outside), probe(grid, outside, "--within t5-lab")) == ("open", "closed")
+        assert b"cannot use volume home-bob" in grid.sh("xos run --within t5-lab --files home:ro -- true", user="bob").stderr
+        child = "xos sub -- sh -c 'ls /xos/demo > child; exec sleep 600'"
+        running = grid.out(f"xos run --within t5-lab -- {child}", user="bob").strip()
+        queued = grid.out("xos sub --within t5-lab --begin 1h -- true", user="bob").strip()
+        until(lambda: grid.sh("cat /xos/demo/t5-lab/child").stdout == b"t5-lab\n", "the child runs")
+        with started(grid, "n1", "bob", "bash", "-c", "xos run --within t5-lab -- sh -c 'echo up; exec sleep 600' 2>&1") as job:
+            assert job.stdout.readline() == "up\n"
+            grid.out(f"kill -9 {pid}")
+            assert "temporary VO t5-lab has ended" in job.communicate(timeout=30)[0]
+        until(lambda: is_gone(grid, "t5-lab") and has_ended(grid, running, queued), "all of it is gone")
+    for ended in (queued, running):
+        assert "temporary VO t5-lab has ended" in grid.out(f"xos stat {ended}", user="bob")
+
+
+def test_a_vo_for_a_job_is_closed_to_others_obeys_its_rules_and_ends_with_that_job(grid):
+    job = grid.out("xos sub --cwd home -- sleep 600", user="bob").strip()
+    rules = 'forbid (principal, action, resource) when { context.program == "id" };'
+    try:
+        grid.out(f"cd; echo '{rules}' | xos vo create t5-own --for {job} --rules /dev/stdin", user="bob")
+        assert (
+            grid.out("cd; xos run --within t5-own -- sh -c 'echo text > /xos/demo/t5-own/a; ls -d ~'", user="bob")
+            == "/home/bob.demo\n"
+        )
+        assert b"within t5-own, the VO refuses run" in grid.sh("cd; xos run --within t5-own -- id", user="bob").stderr
+        assert b"alice is no member" in grid.sh("xos run --within t5-own -- true").stderr
+        assert b"Permission denied" in grid.sh("cat /xos/demo/t5-own/a").stderr
+    finally:
+        grid.out(f"xos kill -9 {job}", user="bob")
+    until(lambda: is_gone(grid, "t5-own"), "it ends with its job")
+
+
+@pytest.mark.soak
+def test_a_vo_whose_agent_is_killed_ends_by_its_lease(grid):
+    with program(grid, "bob", name="t5-lease"):
+        job = grid.out("xos sub --within t5-lease --cwd home -- sleep 600", user="bob").strip()
+        agent = grid.out("pgrep -u bob -f '[a]em.agent --grid'", user=None).split()[0]
+        grid.out(f"kill -9 {agent}", user=None)
+        until(lambda: is_gone(grid, "t5-lease") and has_ended(grid, job), "the lease runs out", 90)
+
+
+@pytest.mark.soak
+def test_a_vo_ends_when_its_programs_machine_dies_and_a_node_that_missed_the_end_kills_its_job():
+    def sleeps():
+        return b"sleep" in lab.sh("ps -e", user=None, node="n3").stdout
+
+    with own_lab(f"t5-{os.getpid()}-temporary", "--nodes", "3", "--core", "1") as lab, program(lab, "bob", "n2", name="t5-dies"):
+        lab.out("xos sub --within t5-dies --node n3 --cwd home --always -- sleep 600", user="bob", node="n2")
+        until(sleeps, "the job runs")
+        lab.lab("kill", "n2")
+        xosd = lab.pid("n3", "xosd")
+        lab.out(f"kill -STOP {xosd}", user=None, node="n3")
+        until(lambda: is_gone(lab, "t5-dies"), "the lease runs out", 90)
+        lab.out(f"kill -9 {xosd}", user=None, node="n3")
+        until(lambda: not sleeps() and all(row["state"] == "ended" for row in lab.ps()), "the job ends for good")
+
+
+def test_isolation_closes_the_network_of_running_and_new_jobs(grid, outside):
+    with started(
+        grid, "n1", "alice", "bash", "-c", f"cd /tmp; xos run --node n2 -- python3 -c '{PROBE}' {' '.join(outside)}"
+    ) as job:
+
+        def again():
+            job.stdin.write("\n")
+            return job.stdout.readline().strip()
+
+        assert again() == "open"
+        forward = "xos ssh-config > /tmp/t5-ssh; ssh -F /tmp/t5-ssh -o BatchMode=yes -o ExitOnForwardFailure=yes -R 4000:localhost:4000 n2 true"
+        grid.out(forward)
+        try:
+            grid.out("xos vo isolate on")
+            until(lambda: again() == "closed", "the running job is closed")
+            assert probe(grid, outside) == "closed"
+            assert b"forwarding failed" in grid.sh(forward).stderr
+            parts = "xos run --nodes 2 --cwd home -- sh -c '$XOS_RSH p1 hostname'"
+            assert grid.out(parts) == "p1\n"
+            service = "xos sub --name t5-closed --port 8000 --cwd home --share"
+            assert b"is isolated" in grid.sh(f"{service} world -- true").stderr
+            server = grid.out(f"{service} vo -- python3 -m http.server 8000").strip()
+            connect = "cd /tmp; r -- python3 -c 'import urllib.request as u; u.urlopen(\"http://t5-closed:8000\")'"
+            until(lambda: grid.sh(connect).returncode == 0, "services inside the VO are reached")
+            grid.out(f"xos kill -9 {server}; xos services --remove t5-closed")
+        finally:
+            grid.out("xos vo isolate off")
+    until(lambda: probe(grid, outside) == "open", "new jobs are open again")

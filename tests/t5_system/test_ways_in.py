@@ -1,0 +1,99 @@
+"""Logging in by an institute's account, a second factor and a robot's token, with the commands of the manual."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+
+import pytest
+
+from kits import provider as real
+from kits.grid import until
+from xtreemos.vo import totp
+
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300)]
+PEOPLE = "/tmp/people.json"
+SETTINGS = "/var/lib/xtreemos/node/node.json"
+
+
+def laptop(name: str) -> str:
+    """Begin a script of somebody whose own grid file and agent lie in a new folder."""
+    return f"mkdir -p /tmp/{name}; export XOS_GRID=/tmp/{name} XOS_AGENT_DIR=/tmp/{name}/agent BROWSER=true; cd /;"
+
+
+@contextlib.contextmanager
+def typing(grid, script: str):
+    words = grid.inside("n1", "bash", "-c", script)
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+    with subprocess.Popen(words, env=grid.env, text=True, bufsize=1, **pipes) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+
+
+def log_in_at_provider(grid, script: str) -> str:
+    with typing(grid, script) as process:
+        said = process.stdout.readline()
+        found = re.search(r"(http://\S+)(?: and enter the code (\S+))?", said)
+        assert found, said
+        browser = f"from kits.provider import confirm; confirm({found[1]!r}, 's1', {found[2] or ''!r}, come_back=True)"
+        grid.out(f"{sys.executable} -", user=None, stdin=browser.encode())
+        return process.stdout.read()
+
+
+@pytest.mark.skipif(not real.IS_INSTALLED, reason=real.NOT_INSTALLED)
+def test_a_newcomer_logs_in_with_the_institutes_account_and_is_out_after_leaving(grid):
+    people, settings, ines = grid.file("n1", PEOPLE), grid.file("n1", SETTINGS), laptop("ines")
+    people.write_text(json.dumps({"s1": {"preferred_username": "ines", "groups": ["physics"], "wlcg.groups": ["/cms"]}}))
+    before = settings.read_text()
+    with real.running(PEOPLE, grid.inside("n1"), env=grid.env) as issuer:
+        add = f"xos vo provider add uni --issuer {issuer} --client-id xos --secret-stdin --require physics --map /cms=cms"
+        assert b"private_providers" in grid.sh(add, stdin=real.SECRET.encode()).stderr
+        settings.write_text(json.dumps(json.loads(before) | {"private_providers": [issuer]}))
+        try:
+            link = grid.out(add, stdin=real.SECRET.encode()).split()[-1]
+            assert "logged in as ines@demo" in log_in_at_provider(grid, f"{ines} xos login {link}")
+            assert "still logged in as ines@demo" in log_in_at_provider(grid, f"{ines} xos login demo --browser")
+            assert grid.out(f"{ines} xos run --node n2 -- id -Gn", user=None).split() == ["ines", "cms"]
+            people.write_text("{}")
+            assert "no longer confirmed" in grid.out("xos vo provider check ines")
+            until(lambda: grid.sh(f"{ines} xos run --node n2 -- true", user=None).returncode, "her session is refused")
+        finally:
+            settings.write_text(before)
+            grid.sh(f"{ines} xos logout", user=None)
+            grid.sh("xos vo provider rm uni; xos vo remove ines")
+
+
+def test_a_rescued_administrator_adds_a_second_factor_and_runs_a_robot(grid):
+    frida, robot = laptop("frida"), laptop("robot")
+    invitation = grid.out("xos vo rescue demo frida", user=None).split()[-1]
+    login = f"{frida} xos login frida@demo --password-stdin"
+    try:
+        grid.out(f"{frida} xos vo accept - --password-stdin", user=None, stdin=f"{invitation}\na new password\n".encode())
+        grid.out(login, user=None, stdin=b"a new password\n")
+        with typing(grid, f"{frida} xos vo totp --password-stdin") as process:
+            process.stdin.write("a new password\n")
+            codes = totp.generator(base64.b32decode(process.stdout.readline().split()[-1]))
+            process.stdin.write(f"{codes.generate(time.time()).decode()}\n")
+            assert "password and code" in process.stdout.read()
+        assert b"needs a one-time code" in grid.sh(login, user=None, stdin=b"a new password\n").stderr
+        assert "still logged in" in grid.out(
+            login, user=None, stdin=b"a new password\n" + codes.generate(time.time() + totp.STEP_S)
+        )
+
+        token = json.loads(grid.out(f"{frida} xos vo robot add builder >&2 && xos vo robot token builder --json", user=None))
+        script = f"{robot} cp /tmp/frida/grid.json /tmp/robot; xos login builder@demo --password-stdin >&2 && xos sub -- sleep 1000"
+        job = grid.out(script, user=None, stdin=token["token"].encode()).strip()
+        until(lambda: grid.row(job)["state"] == "running", "the robot's job runs")
+        grid.out(f"{frida} xos vo robot revoke builder {token['id']}", user=None)
+        until(lambda: grid.row(job)["state"] != "running", "the robot's job ends")
+    finally:
+        grid.sh(f"{frida} xos logout; {robot} xos logout", user=None)
+        grid.sh("xos vo remove frida; xos vo remove builder")
