@@ -30,7 +30,7 @@ from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
-OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.temporary_vo", "policy.ask"})
+OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask"})
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
