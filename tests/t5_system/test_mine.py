@@ -71,7 +71,7 @@ def test_the_vo_shares_an_image_and_has_a_default(lab):
         assert lab.sh("touch /xos/demo/images/packs/x", user="bob").returncode
         assert "default" in lab.sh("xos image rm --shared usual").stderr.decode()
         assert [row["name"] for row in json.loads(lab.out("xos image ls --json", user="bob")) if row["shared"]] == ["usual"]
-        until(lambda: lab.sh(f"r {IS_IMAGE}", user="bob").stdout == b"image\n", "the default applies")
+        until(lambda: lab.out(f"r {IS_IMAGE}", user="bob") == "image\n", "the default applies")
         assert lab.out(f"r --image node {IS_IMAGE}; r --files home:rw {IS_IMAGE}", user="bob") == "plain\nimage\n"
         assert lab.out(f"r --image mine {VERSION}; {PACK_BYTES}", user="bob") == f"{lab.out(VERSION)}0\n"
         rules.write_text('forbid (principal, action == Action::"run", resource) unless { context.image_of_vo };')

@@ -22,6 +22,7 @@ from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
+from xtreemos.images.model import MINE
 from xtreemos.vo.client import CdaClient, Line
 from xtreemos.vo.model import OfferedImage, TemporaryVo
 
@@ -87,6 +88,11 @@ class Cached(Generic[T]):
         """Return a current answer; raises what the fetch raises."""
         return await asyncio.shield(self._asking())
 
+    async def renewed(self) -> T:
+        """Return an answer that is fetched from now on; raises what the fetch raises."""
+        self._task = None
+        return await self.fresh()
+
     async def fresh_or_last(self) -> T | None:
         """Return a current answer, or the last one if none comes soon."""
         task = self._asking()
@@ -147,15 +153,26 @@ class RegistryView:
         """Return another member's standing `--on`. Raises NotAllowed unless this is an administrator's log-in, and NoSuchMember."""
         return str((await self._cda.call("standing_on_of", {"user": user}))["where"])
 
+    @property
+    def has_default_image(self) -> bool:
+        """Whether the last answer has named a default image."""
+        return bool(self._default_image)
+
     async def default_image(self) -> str:
         """Return the name of the VO's default image, "" for none. It comes with the standing `--on`, and raises as that does."""
         await self.standing_on()
+        if self._default_image not in ("", MINE) and await self.image(self._default_image) is None:
+            await self._standing.renewed()  # the image was removed, which the VO allows only after the default has changed
         return self._default_image
 
     async def images(self) -> Mapping[str, OfferedImage]:
         """Return the VO's images by name; the last known ones while no core node answers. Raises NoConnection if none are known."""
         known = await self._images.fresh_or_last()
         return await self._images.fresh() if known is None else known
+
+    async def image(self, name: str) -> OfferedImage | None:
+        """Return one of `images`. A name that the last answer lacks may just have been added, so a core node is asked again."""
+        return (await self.images()).get(name) or (await self._images.renewed()).get(name)
 
     async def has_rules(self) -> bool:
         """Tell whether the VO has rules, as far as that is known."""

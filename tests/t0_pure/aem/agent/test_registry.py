@@ -24,6 +24,7 @@ class Core:
         self.gate = asyncio.Event()
         self.gate.set()
         self.endpoints = ["n1"]
+        self.image = ""
 
     def view(self, *, keeps_connection=True):
         return RegistryView(self, keeps_connection=keeps_connection, clock_s=lambda: self.now_s)
@@ -38,6 +39,8 @@ class Core:
     async def call(self, _method, _params, *, timeout_s):
         self.calls += 1
         answer = {"where": self.where, "nodes": [{"node": "n1", "core": True, "site": self.site}]}
+        offered = {"digest": "0" * 64, "arch": "x86_64", "size_bytes": 1, "added_at": 1}
+        answer |= {"image": self.image, "images": {self.image: offered} if self.image else {}}
         await self.gate.wait()
         if self.failure:
             raise self.failure
@@ -56,6 +59,19 @@ def test_a_change_is_seen_after_two_seconds_and_in_the_own_log_in_at_once():
         core.where = ""
         view.forget()
         assert (await view.standing_on(), core.open) == ("", 1)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("older", ["images", "standing_on"])
+def test_the_default_image_is_known_whichever_answer_dates_from_before_a_change(older):
+    async def main():
+        core = Core()
+        view, core.image = core.view(), "old"
+        await getattr(view, older)()
+        core.image = "new"
+        assert await view.default_image() == "new"
+        assert await view.image("new")
 
     asyncio.run(main())
 

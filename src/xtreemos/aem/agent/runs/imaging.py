@@ -86,8 +86,10 @@ class Imaging:
         """Return the name of the VO's default image. `mine` does not apply to an account that cannot capture."""
         try:
             name = await self._registry.default_image() if self._registry else ""
-        except NoConnection:  # placement needs the same answer, and reports this
-            return ""
+        except NoConnection:
+            if self._registry and self._registry.has_default_image:
+                raise
+            return ""  # placement needs the same answer, and reports this
         return "" if name == MINE and not await asyncio.to_thread(is_mounted, self._vo) else name
 
     async def _named(self, wanted: str, hello: Hello, *, is_job: bool, may_import: bool) -> Found:
@@ -106,7 +108,7 @@ class Imaging:
 
     async def _offered(self, name: str) -> Found:
         """Return an image of the VO. Raises ImageUnknown."""
-        image = (await self._registry.images()).get(name) if self._registry else None
+        image = await self._registry.image(name) if self._registry else None
         if image is None:
             raise unknown(name)
         return ImageRef(VO_VOLUME, image.digest, image.arch, name), Config(image.arch, command=image.command, has_sh=image.has_sh)
