@@ -28,6 +28,9 @@ FIRST_COOKIE = 16
 """A directory's names get the next cookies, one after the other. Smaller ones are the client's own ("." and "..")."""
 MRC_RESERVE_BYTES = 256 << 20
 """With less free space on its disk, a metadata server adds nothing."""
+MRC_GROWTH_BYTES = 3 * MRC_RESERVE_BYTES
+"""Stays free beyond a metadata server's reserve, for new names and snapshots."""
+MRC_GROWTH_PART = 32  # or 1/32 of the disk, whichever is smaller
 FILE_BYTES_MAX = (1 << 63) - 1
 OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OSD, 4 of them fill an object
 WIDTH_MAX = 64
@@ -476,3 +479,8 @@ OSD_FREE_BYTES_MIN = 64 << 20  # an OSD with less gets no new files, nor one wit
 OSD_FREE_BYTES_MAX = 1 << 30
 OSD_BEAT_S = 10
 OSD_SILENT_S = 60
+
+
+def free_beside_mrc(total_bytes: int, free_bytes: int) -> int:
+    """Return how much others may still write to a disk that a metadata server may use; negative if they have taken too much."""
+    return free_bytes - MRC_RESERVE_BYTES - min(MRC_GROWTH_BYTES, total_bytes // MRC_GROWTH_PART)

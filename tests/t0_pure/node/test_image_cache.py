@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from types import SimpleNamespace
 
 import pytest
 
 from xtreemos.node.images import cache as cache_module
 from xtreemos.node.images.cache import BLOCK_BYTES, Cache
+from xtreemos.xtreemfs.model import free_beside_mrc
 
 PIECES = {hashlib.sha256(piece).digest(): piece for piece in (b"a", b"b", b"c")}
 A, B, C = PIECES
@@ -22,6 +24,16 @@ def test_the_least_recently_used_piece_goes_first_and_the_next_process_keeps_the
     assert [cache.get("v", key, 1) for key in PIECES] == [b"a", None, b"c"]
     assert Cache(tmp_path, BLOCK_BYTES).used_bytes == BLOCK_BYTES
     assert len(list(tmp_path.glob("v/*"))) == 1
+
+
+def test_the_cache_gives_way_to_the_reserve_of_a_metadata_server(tmp_path, monkeypatch):
+    cache = Cache(tmp_path, 1 << 30)
+    for key, piece in PIECES.items():
+        cache.put("v", key, piece)
+    disk = SimpleNamespace(total=1 << 34, free=-free_beside_mrc(1 << 34, BLOCK_BYTES))
+    monkeypatch.setattr(cache_module.shutil, "disk_usage", lambda _folder: disk)
+    cache.limit(1 << 30)
+    assert [cache.get("v", key, 1) for key in PIECES] == [None, b"b", b"c"]
 
 
 def test_the_number_of_pieces_is_bounded(tmp_path, monkeypatch):

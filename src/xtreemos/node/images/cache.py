@@ -9,12 +9,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import shutil
 import threading
 from collections import OrderedDict
 from pathlib import Path
 from typing import Final
 
 from xtreemos.images.packs import is_piece
+from xtreemos.xtreemfs.model import free_beside_mrc
 
 log = logging.getLogger(__name__)
 
@@ -42,9 +44,10 @@ class Cache:
         self.limit(limit_bytes)
 
     def limit(self, limit_bytes: int) -> None:
-        """Set the bound, and remove what exceeds it."""
+        """Set the bound, and remove what exceeds it. On a disk that is nearly full, the bound is lower."""
         with self._lock:
-            self._limit_bytes = max(0, limit_bytes)
+            disk = shutil.disk_usage(next(filter(Path.exists, (self._folder, *self._folder.parents))))
+            self._limit_bytes = max(0, min(limit_bytes, self.used_bytes + free_beside_mrc(disk.total, disk.free)))
             self._shrink(self._limit_bytes)
 
     def free(self, size_bytes: int) -> None:

@@ -10,9 +10,9 @@ from pathlib import Path
 from xtreemos.foundation.criu.wire import BadImage
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.moves.model import Image
+from xtreemos.xtreemfs.model import free_beside_mrc
 
 PIECE_BYTES = 4 << 20
-SPARE_BYTES = 256 << 20  # of the node's disk stay free
 
 
 def pieces(folder: Path, image: Image) -> Iterator[bytes]:
@@ -39,7 +39,8 @@ class Unpacker:
         """Raises CannotRestore if the disk has no room for it."""
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir(mode=0o700)
-        if image.size_bytes + SPARE_BYTES > shutil.disk_usage(folder).free:
+        disk = shutil.disk_usage(folder)
+        if image.size_bytes > free_beside_mrc(disk.total, disk.free):
             raise CannotRestore(f"its disk has no room for {image.size_bytes >> 20} MiB")
         for name, _size in image.members:
             (folder / name).touch(mode=0o600)

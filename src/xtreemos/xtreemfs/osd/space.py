@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, MRC_RESERVE_BYTES, OSD_BYTES_MAX
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_BYTES_MAX, free_beside_mrc
 from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.marks import Rows, encode_taken, taken_row
 from xtreemos.xtreemfs.osd.model import PARTS, Key, part_of
@@ -28,9 +28,6 @@ FULL_BYTES = 16 << 20
 UNPACK_BYTES_MIN = 1 << 20
 """Unpacking may exceed the owner's limit by as much as a disk of that size has in reserve, and at least by this."""
 RESERVE_PART = 100  # or 1/100 of the disk, whichever is smaller
-MRC_GROWTH_BYTES = 3 * MRC_RESERVE_BYTES
-"""Stays free beyond a metadata server's reserve, for new names and snapshots."""
-MRC_GROWTH_PART = 32  # or 1/32 of the disk, whichever is smaller
 LOOK_S = 1.0
 LOOK_BYTES = 16 << 20
 """The disk is asked again after so long or so many bytes admitted, whichever comes first."""
@@ -83,7 +80,7 @@ class Space:
             room = shelf.disk.space()
             free = room.free_bytes - _part_of(room.total_bytes)
             if shelf in self._beside_mrc:
-                free -= MRC_RESERVE_BYTES + min(MRC_GROWTH_BYTES, room.total_bytes // MRC_GROWTH_PART)
+                free = free_beside_mrc(room.total_bytes, free)
             files = room.free_files - min(RESERVE_FILES, room.total_files // RESERVE_PART)
             seen = self._seen[shelf] = _Seen(self._clock(), room.total_bytes, free, files)
         return seen.free - seen.admitted
