@@ -58,6 +58,7 @@ def start_for(
         join_new_session()
     account = pwd.getpwuid(uid)
     env = {"PATH": SYSTEM_PATH, "HOME": account.pw_dir, "USER": account.pw_name, "LOGNAME": account.pw_name, "LANG": "C.UTF-8"}
+    env["PYTHONNOUSERSITE"] = "1"  # jobs can write to the home, and the agent holds the session's keys outside any sandbox
     options = ["--grid", str(directory), "--vo", vo, "--user", user, *(["--given"] if given else [])]
     return _start(vo, options, secret, before=["setsid", "--fork", *before, *as_user(uid, gids)], env=env, cwd="/")
 
@@ -71,7 +72,7 @@ def _start(
     vo: str, options: list[str], password: str, *, before: Sequence[str] = (), env: Mapping[str, str] = os.environ, **how: Any
 ) -> dict[str, Any]:
     """Start an agent and return its first words. `before`: a program that starts it and ends at once, so that it is nobody's child; `how`: of Popen."""
-    words = [*before, sys.executable, "-m", "xtreemos.aem.agent", *options]
+    words = [*before, sys.executable, "-P", "-m", "xtreemos.aem.agent", *options]
     env = {**env, "PYTHONPATH": str(modules())}
     process = subprocess.Popen(
         words,
