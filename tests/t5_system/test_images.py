@@ -199,9 +199,15 @@ def test_a_changed_archive_is_imported_again_with_progress_and_can_be_removed(to
         shell.end()
     assert "needs /bin/sh" in failure(tools, f"xos sub --image oci-archive:{PLACE}/image.tar -o out.txt cat /v")
     counts = tools.out(
-        f"cd {PLACE}; ls {STORE}/packs | wc -l; xos image rm --now oci-archive:image.tar; ls {STORE}/packs | wc -l"
+        f"cd {PLACE}; ls {STORE}/packs | wc -l; xos image rm --now --force oci-archive:image.tar; ls {STORE}/packs | wc -l"
     ).split()
     assert int(counts[1]) == int(counts[0]) - 1
+
+
+def test_the_image_of_a_running_job_is_not_deleted(tools):
+    with start_waiting(tools, "only-here still") as job:
+        assert "add --force" in failure(tools, "xos image rm --now tools")
+        assert job.communicate("\n")[0] == "one still\n"
 
 
 def test_a_sif_file_runs_with_the_variables_of_its_scripts(grid):

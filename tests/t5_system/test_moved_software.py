@@ -97,7 +97,7 @@ def test_a_job_in_an_image_without_tar_moves_and_restarts_and_its_checkpoint_kee
     until(lambda: "up" in lab.sh(f"xos logs {job}").stdout.decode(), "the job runs")
     assert "storing" not in lab.out(f"xos migrate {job} n2 2>&1")
     checkpoint = lab.out(f"xos checkpoint {job}").strip()
-    lab.out(f"xos kill -9 {job}; xos wait {job}; xos image rm --now moved")
+    lab.out(f"xos kill -9 {job}; xos wait {job}; xos image rm --now --force moved")
     restarted = lab.out(f"xos restart --node n1 {checkpoint}").strip()
     assert lab.out(f"touch image-ends; xos wait {restarted}; rm image-ends; xos logs {restarted}") == "up\nshm\n"
 

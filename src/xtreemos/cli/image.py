@@ -187,10 +187,22 @@ def ls(vo: Vo = None, as_json: Json = False) -> None:
     fs_text.show(rows, as_json, fs_text.table(("name", "arch", "size", "added", "digest", "of"), cells))
 
 
+def _refuse_while_jobs_live(own: Store) -> None:
+    """A listing does not say which image a job uses, and a plain job uses a capture after a migration, so every job counts."""
+    from xtreemos.jobs import Jobs
+
+    if live := [job.id for job in Jobs(own.folder.parent.name).look().values() if not job.state.is_end]:
+        raise TryLater(
+            f"nothing was removed: your jobs that have not ended ({len(live)}, such as {live[0]}) would fail if they use the image",
+            "wait for them, leave --now away, or add --force",
+        )
+
+
 @app.command()
 def rm(
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names or references, as `xos image ls` lists them.")],
-    now: Annotated[bool, typer.Option("--now", help="Free the space at once. Jobs that still use the image fail.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Free the space at once; refused while you have jobs.")] = False,
+    force: Annotated[bool, typer.Option("--force", help="With --now: even if you have jobs. Those in the image fail.")] = False,
     shared: Shared = False,
     vo: Vo = None,
 ) -> None:
@@ -218,6 +230,8 @@ def rm(
                     f"{missing[0]} is an image of the VO, not one of yours", "an administrator removes it with --shared"
                 )
             raise unknown(missing[0])
+        if now and not force:
+            _refuse_while_jobs_live(own)
         for name in filter(offered.__contains__, wanted):
             _cda("offer_image", {"name": name, "image": None}, own)
         removed = [store.remove(name).digest for name in stored]
