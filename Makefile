@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup demo check test fresh package trial vm vm-shell bench soak docs fmt clean distclean
+.PHONY: help setup browser demo check test fresh package trial vm vm-shell bench soak docs fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -10,13 +10,16 @@ help:  ## list the targets
 setup:  ## install what is needed: system packages, .venv, native programs, crun with CRIU
 	@tools/setup.sh
 
+browser:  ## set up, and install Chromium for the tests of the console
+	@tools/setup.sh --browser
+
 demo: setup  ## start a small grid on this machine, use it, take it down
 	@$(PYTHON) -m xtreemos.lab.demo
 
 check: setup  ## lint, types, house checks, pure tests: for while one works
 	@tools/test.sh tests/test_house.py tests/t0_pure tests/t1_wire
 
-test: setup  ## lint, types, pages, house checks, all test tiers
+test: browser  ## lint, types, pages, house checks, all test tiers
 	@tools/test.sh
 
 SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie || echo "$$VERSION_CODENAME")
@@ -53,7 +56,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
 
-soak: setup  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds
+soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds
 	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(CASE)
 
 docs: setup  ## build the site into site/, warnings are errors

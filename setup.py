@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import shutil
 import subprocess
+import sys
 import sysconfig
 from pathlib import Path
 
@@ -50,6 +51,8 @@ class Modules(build_py):
     """The modules, and beside them what `foundation.tools.native` looks for."""
 
     def run(self) -> None:
+        if shutil.which("npm"):  # else `xos console` says how to fetch its libraries, unless the sources have brought them
+            subprocess.run([sys.executable, "-I", str(SOURCES.parent / "console/assets.py")], check=True)
         super().run()
         if compiles() and not self.editable_mode:
             for name in ("init", "part", "part_ranged", "sshfront", "xsave"):

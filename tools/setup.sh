@@ -186,11 +186,25 @@ install_image_tools() {
 	stamp images "$names"
 }
 
+# --- the console's JavaScript libraries, fonts and icons; a browser for its tests ---------------------------------------------
+install_console_assets() {
+	.venv/bin/python -c 'from xtreemos.console import assets; raise SystemExit(not assets.are_present())' && return
+	command -v npm >/dev/null || apt_install npm
+	say "fetching the console's libraries with npm"
+	.venv/bin/python -m xtreemos.console.assets </dev/null || die "npm could not fetch the console's libraries"
+}
+install_browser() {
+	command -v chromium >/dev/null && return
+	if grep -q '^ID=debian' /etc/os-release; then apt_install chromium; else say "without chromium, the tests in a browser are skipped"; fi
+}
+
 install_packages
 install_python
 build_native
 install_command
 install_crun
+install_console_assets
 install_s3_server
 install_openid_provider
 install_image_tools
+[ "${1:-}" != --browser ] || install_browser

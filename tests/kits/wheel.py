@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from kits.grid import ROOT
+from xtreemos.console import assets
 
 PIP = [sys.executable, "-m", "pip", "--disable-pip-version-check", "-q"]
 PACKAGES = next(Path(sys.prefix).glob("lib/python3*/site-packages"))
@@ -23,6 +24,7 @@ def build_wheel(work: Path, path: str = "") -> Path:
         if (ROOT / name).is_file() and not name.startswith(("tests/", "docs/", "bench/")):
             (work / "tree" / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, work / "tree" / name)
+    shutil.copytree(assets.FOLDER, work / "tree" / assets.FOLDER.relative_to(ROOT))
     words = [*PIP, "wheel", "--no-deps", "--no-build-isolation", "-w", str(work), str(work / "tree")]
     subprocess.run(words, env={**os.environ, "PATH": path or os.environ["PATH"]}, check=True)
     (wheel,) = work.glob("*.whl")

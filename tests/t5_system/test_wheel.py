@@ -48,6 +48,14 @@ def test_it_holds_what_a_node_needs_and_no_test_tools(installed):
     assert said[-1] == "False"
 
 
+def test_it_holds_the_pages_and_libraries_of_the_console(installed):
+    (console,) = installed.glob("lib/*/site-packages/xtreemos/console")
+    ours = ROOT / "src/xtreemos/console"
+    wanted = [path.relative_to(ours) for kind in ("static", "templates") for path in (ours / kind).rglob("*")]
+    assert "xterm.mjs" in [path.name for path in wanted]
+    assert not [path for path in wanted if not (console / path).exists()]
+
+
 def test_a_lab_that_fails_says_that_its_machines_are_still_on(installed):
     """This environment has no nats-server, so the first node cannot found the grid."""
     lab = [installed / "bin/xos", "lab"]

@@ -23,7 +23,7 @@ _REASONS = {
     reasons.REASON_JOBD: ("the node lost it", _NODE),
     reasons.REASON_FENCED: ("it was killed, as its agent was out of reach", "the network's fault"),
 }
-_SENT = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM})
+SENT = frozenset({signal.SIGHUP, signal.SIGINT, signal.SIGKILL, signal.SIGTERM})
 _OUTCOMES = {"lost": _NODE, "killed": _ASKED, "rejected": "it never started"}
 
 
@@ -41,7 +41,7 @@ def judge(job: JobStatus) -> tuple[str, str]:
         return f"exit code {job.code}{more}", _PROGRAM if job.code else ""
     if number := job.signal:
         name = signal_name(number)
-        return (f"killed by {name}{more}", "somebody sent that") if number in _SENT else (f"it died of {name}{more}", _PROGRAM)
+        return (f"killed by {name}{more}", "somebody sent that") if number in SENT else (f"it died of {name}{more}", _PROGRAM)
     return reason or "nobody saw its end", _OUTCOMES.get(str(job.outcome), _NODE)
 
 

@@ -39,7 +39,7 @@ from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
-from xtreemos.cli import agent_commands, context, event, fs, image, node, owner, session, shell, usage
+from xtreemos.cli import agent_commands, console, context, event, fs, image, node, owner, session, shell, usage
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -100,6 +100,7 @@ for function in (node.up, node.down, node.status, node.join, node.leave, owner.t
 app.command(rich_help_panel=table.ACCOUNT)(session.login)
 app.command(rich_help_panel=table.ACCOUNT)(session.logout)
 app.command(rich_help_panel=table.ACCOUNT)(usage.usage)
+app.command(rich_help_panel=table.ACCOUNT)(console.console)
 agent_commands.register(app)
 _ANY_OPTIONS = {"ignore_unknown_options": True}  # for `pub` and `event`, -5 is a value
 app.command(rich_help_panel=table.JOBS, context_settings=_ANY_OPTIONS | {"allow_interspersed_args": False})(shell.shell)

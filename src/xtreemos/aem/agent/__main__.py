@@ -17,6 +17,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
+from xtreemos.aem.agent import jobcalls
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.auditing import search_audit
 from xtreemos.aem.agent.commands import dispatch
@@ -139,6 +140,7 @@ class Agent:
             "sit": self._sit,
             "usage": self._usage,
             "whoami": self._whoami,
+            **jobcalls.handlers(self.api),
         }
         handlers |= {"shell": lambda call: self.shells.open(call.params.get("env")), "ssh": self._ssh_door}
         holder = Holder(self.api, self.pool, lambda method, params: self.session.cda.call(method, params), self._beside)  # noqa: PLW0108  # the client changes with each renewal

@@ -235,6 +235,10 @@ class JobsApi:
         """Return a detached job by its id without asking any node, waiting for a manager if there is none."""
         return await self._finder.managed(job)
 
+    async def submission(self, job: str) -> JobSpec | None:
+        """Return what the user submitted as this job or its array; None if the VO's log has dropped that."""
+        return await self._detached.submission(job)
+
     async def subtrees(self, statuses: Iterable[JobStatus], names: Iterable[str]) -> Sequence[JobStatus]:
         """Return those of `statuses` that are named, or that descend from a named job."""
         return finding.subtrees(statuses, ids_of(await self._finder.resolve(names)))

@@ -7,7 +7,7 @@ import contextlib
 import html
 import subprocess
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -19,7 +19,7 @@ from xtreemos.foundation.paths import agent_dir
 if TYPE_CHECKING:
     from argparse import Namespace
 
-    from xtreemos.aem.agent.api import JobsApi
+    from xtreemos.aem.agent.api import JobsApi, Warn
     from xtreemos.aem.agent.commands.invocation import Invocation
 
 
@@ -44,7 +44,7 @@ async def show(api: JobsApi, name: str, call: Invocation, *, port: int = 0, toke
         with _entrance(f"http://127.0.0.1:{local_port}/", token) as url:
             if token:
                 await call.write(f"its address with the token is in {url}\n")
-            await _browse(url, call)
+            await browse(url, call.hello.environment, call.warn)
             return await forward.until_interrupted()
 
 
@@ -61,8 +61,9 @@ def _entrance(url: str, token: str) -> Iterator[str]:
         yield Path(page.name).absolute().as_uri()
 
 
-async def _browse(url: str, call: Invocation) -> None:
-    env, null = call.hello.environment, subprocess.DEVNULL
+async def browse(url: str, env: Mapping[str, str], warn: Warn) -> None:
+    """Start the browser of a user with these variables."""
+    null = subprocess.DEVNULL
     try:
         browser = await asyncio.create_subprocess_exec(
             env.get("BROWSER") or "xdg-open", url, env=env, stdin=null, stdout=null, stderr=null, start_new_session=True
@@ -71,4 +72,4 @@ async def _browse(url: str, call: Invocation) -> None:
     except OSError:
         has_failed = True
     if has_failed:
-        await call.warn(f"no browser could be started; open {url} yourself")
+        await warn(f"no browser could be started; open {url} yourself")

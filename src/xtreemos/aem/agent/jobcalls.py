@@ -1,0 +1,169 @@
+"""`JobsApi` on the agent's socket, for the web console. Only processes of the session's own account can connect there.
+
+Records travel whole, unlike in `--json`. A list can be larger than a frame, so its rows come as EVENTs before the result.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, Final
+
+import msgspec
+
+from xtreemos.aem import options
+from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
+from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.status import JobStatus
+from xtreemos.errors import NotFound, UsageError
+from xtreemos.fabric.rpc import Handler, ServerCall
+
+BATCH_ROWS: Final = 100
+COMMAND_CHARS_MAX: Final = 2000
+
+
+class Params(msgspec.Struct, forbid_unknown_fields=True):
+    """The parameters of all these methods. `words` are the arguments of `xos sub`, typed by `caller`."""
+
+    name: str = ""
+    names: list[str] = []
+    node: str | None = None
+    signal: int = 0
+    ended_since: float | None = None
+    all_users: bool = False
+    follow: bool = False
+    words: list[str] = []
+    caller: Hello = Hello(argv=())
+
+
+def handlers(api: JobsApi) -> dict[str, Handler]:
+    """Return the methods `jobs.*`."""
+
+    def served(method: Callable[[JobsApi, Params, ServerCall], Awaitable[Any]]) -> Handler:
+        async def serve(call: ServerCall) -> Any:
+            try:
+                params = msgspec.convert(call.params, Params)
+            except msgspec.ValidationError as error:
+                raise UsageError(f"bad parameters: {error}") from error
+            return msgspec.to_builtins(await method(api, params, call))
+
+        return serve
+
+    looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _submission)
+    acting = (_submit, _stop, _migrate, _checkpoint)
+    return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting)}
+
+
+async def _send_rows(call: ServerCall, rows: Iterable[object]) -> None:
+    rest = iter(rows)
+    while batch := list(itertools.islice(rest, BATCH_ROWS)):
+        call.send_event(msgspec.to_builtins(batch))
+        await call.peer.drain()
+
+
+def _brief(status: JobStatus) -> JobStatus:
+    return msgspec.structs.replace(status, reported=(), newer={}, wrapper="", notes={}, command=status.command[:COMMAND_CHARS_MAX])
+
+
+def _collecting(lines: list[str]) -> Warn:
+    async def warn(line: str) -> None:
+        lines.append(line)
+
+    return warn
+
+
+async def _list(api: JobsApi, params: Params, call: ServerCall) -> Any:
+    """Rows of `JobStatus`; the result is an `Absent`."""
+    attendance = Attendance()
+    found = await api.list(ended_since=params.ended_since, all_users=params.all_users, attendance=attendance)
+    await _send_rows(call, map(_brief, found))
+    return await api.absent(attendance)
+
+
+async def _get(api: JobsApi, params: Params, call: ServerCall) -> None:
+    """Rows of `JobStatus`: one job, or the tasks of an array."""
+    await _send_rows(call, map(_brief, await api.get_visible([params.name])))
+
+
+async def _stat(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """A job's `JobStatus`, `JobDetails`, and `Explanation` if the job waits."""
+    status = await api.get_one(params.name, all_users=True)
+    why = dataclasses.replace(await api.explain(status), problems=()) if status.state == "queued" else None
+    return _brief(status), await api.details(status), why
+
+
+async def _flow(api: JobsApi, params: Params, call: ServerCall) -> Any:
+    """Rows of `JobStatus`; the result names, for each step, the steps that it was submitted to wait for."""
+    tasks = await api.flow(params.name)
+    await _send_rows(call, map(_brief, tasks))
+    step_of = {task.job: task.step.name for task in tasks if task.step}
+    needs = {}
+    for step, job in {step: job for job, step in step_of.items()}.items():
+        spec = await api.submission(job)
+        needs[step] = sorted({step_of[one] for one in spec.course.after if one in step_of}) if spec and spec.course else []
+    return needs
+
+
+async def _logs(api: JobsApi, params: Params, call: ServerCall) -> None:
+    """EVENTs of bytes: both streams of a job's output, and the grid's remarks between them."""
+
+    async def write(data: bytes, _stream: int) -> None:
+        call.send_event(bytes(data))
+        await call.peer.drain()
+
+    async def warn(line: str) -> None:
+        await write(f"xos: {line}\n".encode(), 2)
+
+    if errors := await api.logs([params.name], follow=params.follow, write=write, warn=warn):
+        raise errors[0]
+
+
+async def _nodes(api: JobsApi, _params: Params, call: ServerCall) -> Any:
+    """Rows of `Candidate`; the result is an `Absent`."""
+    attendance = Attendance()
+    await _send_rows(call, await api.nodes(attendance=attendance))
+    return await api.absent(attendance)
+
+
+async def _would(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The `Explanation` of `xos why [--would NAME] WORDS`."""
+    chosen = options.parse("run", ["--why", *params.words])
+    return dataclasses.replace(await api.explain_run(chosen, params.caller, would=params.name or None), problems=())
+
+
+async def _submission(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """The `JobSpec` of a detached job, without its tickets, input and variables."""
+    spec = await api.submission(params.name)
+    if spec is None:
+        raise NotFound(f"the submission of job {params.name} is not known any more")
+    return msgspec.structs.replace(spec, files=b"", input=None, env={}, env_named=[])
+
+
+async def _submit(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """`{jobs, warnings}`."""
+    warnings: list[str] = []
+    done: Submitted = await api.submit(options.parse("sub", params.words), params.caller, warn=_collecting(warnings))
+    if done.errors and not done.jobs:
+        raise done.errors[0]
+    return {"jobs": done.jobs, "warnings": warnings + [error.line() for error in done.errors[:1]]}
+
+
+async def _stop(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """Signal all processes of the named jobs; the result is a list of warnings."""
+    results = [one async for one in api.signal(params.names, params.signal, all_processes=True, all_users=True)]
+    errors = [one.error for one in results if one.error]
+    if errors and not any(one.reached for one in results):
+        raise errors[0]
+    return [*(line for one in results for line in one.warnings), *(error.line() for error in errors)]
+
+
+async def _migrate(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """A `Migration`."""
+    return await api.migrate(params.name, params.node, warn=_collecting([]))
+
+
+async def _checkpoint(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """A `Checkpoint`."""
+    return await api.checkpoint(params.name, warn=_collecting([]))

@@ -1,0 +1,72 @@
+"""Puts the pages of one member's console together. The caller supplies the check of who may connect."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import sys
+from typing import Final
+
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+from xtreemos.console import assets, guards, views
+from xtreemos.console.pages import flow, home, job, jobs, run, terminal
+from xtreemos.console.rendering import STATIC
+from xtreemos.console.session import SESSION, Session
+from xtreemos.errors import NotFound, UsageError, XosError
+
+PAGES: Final = (home, jobs, job, flow, run, terminal)
+"""A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
+FORM_BYTES_MAX: Final = 4 << 20
+
+
+def check_assets() -> None:
+    """Raise NotFound if this installation was built without the browser's libraries."""
+    if not assets.are_present():
+        raise NotFound(
+            "the console's JavaScript libraries are missing", f"install npm, then: {sys.executable} -m {assets.__name__}"
+        )
+
+
+def build(session: Session, gate: Middleware) -> web.Application:
+    """Return the application. `gate` sees every request first, and answers those that must not pass."""
+    check_assets()
+    app = web.Application(middlewares=[gate, _in_session], client_max_size=FORM_BYTES_MAX)
+    app[SESSION] = session
+    app.on_response_prepare.append(guards.add_headers)
+    app.on_shutdown.append(_close)
+    app.router.add_static("/static", STATIC)
+    for module in PAGES:
+        app.add_routes(module.routes)
+        if lifetime := getattr(module, "lifetime", None):
+            app.cleanup_ctx.append(lifetime)
+    return app
+
+
+async def _close(app: web.Application) -> None:
+    await asyncio.gather(*(socket.close() for socket in app[SESSION].sockets if socket.prepared))
+    await app[SESSION].snapshots.close()
+
+
+@web.middleware
+async def _in_session(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Refuse every request after the session's end, and show errors."""
+    error: XosError
+    try:
+        if not request.path.startswith("/static/"):
+            await request.app[SESSION].check()
+        return await handler(request)
+    except web.HTTPNotFound:
+        error = NotFound("there is no such page")
+    except web.HTTPRequestEntityTooLarge:
+        error = UsageError(f"a form has at most {FORM_BYTES_MAX >> 20} MiB")
+    except XosError as raised:
+        error = raised
+    if request.writer.output_size:  # a download has begun, and must not look complete
+        assert request.transport is not None
+        request.transport.abort()
+        raise ConnectionResetError(errno.ECONNRESET, error.line())
+    if "text/html" not in request.headers.get("Accept", ""):
+        return views.refusal(error)
+    return views.View("error.html", error=error, status=views.status_of(error)).response(request, views.status_of(error))

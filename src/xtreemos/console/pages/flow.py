@@ -1,0 +1,52 @@
+"""A flow as a live graph of its steps."""
+
+from __future__ import annotations
+
+import signal
+from urllib.parse import quote
+
+from aiohttp import web
+
+from xtreemos.aem.status import JobStatus
+from xtreemos.console import drawing, jobrows
+from xtreemos.console.session import SESSION, Session
+from xtreemos.console.views import View, done, page, paged
+from xtreemos.errors import NotFound
+
+routes = web.RouteTableDef()
+
+
+async def _tasks(session: Session, name: str) -> tuple[list[JobStatus], dict[str, list[str]]]:
+    tasks, needs = await session.agent.rows(JobStatus, "jobs.flow", {"name": name})
+    if not tasks:
+        raise NotFound("you have no such flow")
+    return sorted(tasks, key=lambda task: (task.first_seq, task.job)), dict(sorted(needs.items()))
+
+
+@routes.get("/flows/{name}")
+@page
+async def _flow(request: web.Request, session: Session) -> View:
+    name = request.match_info["name"]
+    tasks, needs = await session.snapshots.get(("flow", name), lambda: _tasks(session, name))
+    by_step: dict[str, list[JobStatus]] = {}
+    for task in tasks:
+        by_step.setdefault(task.step.name if task.step else "", []).append(task)
+    shown = paged(request, by_step.get(request.query.get("step", ""), tasks))
+    return View(
+        "flow.html",
+        whole=jobrows.row_of(tasks, folds="flow"),
+        steps={step: jobrows.row_of(own, folds="flow" if own[1:] else "") for step, own in by_step.items()},
+        needs=needs,
+        graph=drawing.graph_of(needs),
+        shown=shown,
+        rows=[jobrows.row_of([task]) for task in shown.rows],
+    )
+
+
+@routes.post("/flows/{name}/stop")
+async def _stop(request: web.Request) -> web.Response:
+    session, name = request.app[SESSION], request.match_info["name"]
+    tasks, _needs = await _tasks(session, name)
+    live = [task.job for task in reversed(tasks) if not task.has_ended]  # later steps first, or they would start
+    warnings = await session.agent.call("jobs.stop", {"names": live, "signal": signal.SIGTERM}) if live else []
+    return done(request, f"/flows/{quote(name, safe='')}", "The flow was told to stop.", warnings)

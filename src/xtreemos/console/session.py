@@ -1,0 +1,77 @@
+"""The state that all pages of one member's console share."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final, Literal, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.console.agent import Agent
+from xtreemos.console.snapshots import Snapshots
+from xtreemos.errors import NotLoggedIn
+from xtreemos.names import unix_name
+
+MESSAGES_MAX: Final = 8
+
+
+class Who(msgspec.Struct, frozen=True):
+    """The agent's answer to `whoami`."""
+
+    user: str
+    vo: str
+    roles: tuple[str, ...] = ()
+    revoked: bool = False
+
+    @property
+    def is_admin(self) -> bool:
+        """Whether pages offer the administration. The CDA decides each call for itself."""
+        return "admin" in self.roles
+
+    @property
+    def home(self) -> str:
+        """The path of the home in jobs."""
+        return f"/home/{unix_name(self.user, self.vo)}"
+
+
+class Message(NamedTuple):
+    """A line for the next page."""
+
+    kind: Literal["done", "waiting"]
+    text: str
+
+
+@dataclass(slots=True)
+class Session:
+    """`is_shared`: the console runs on a node whose owner has not given the member an account outside the sandbox."""
+
+    agent: Agent
+    who: Who
+    is_shared: bool = False
+    snapshots: Snapshots = field(default_factory=Snapshots)
+    messages: deque[Message] = field(default_factory=lambda: deque(maxlen=MESSAGES_MAX))
+    sockets: set[web.WebSocketResponse] = field(default_factory=set)
+
+    @classmethod
+    async def of(cls, agent: Agent, *, is_shared: bool = False) -> Session:
+        """Return the session of a running agent."""
+        return cls(agent, msgspec.convert(await agent.call("whoami"), Who), is_shared)
+
+    async def check(self) -> None:
+        """Raise NotLoggedIn unless the same user is still logged in."""
+        now = msgspec.convert(await self.agent.call("whoami"), Who)
+        if now.revoked or (now.user, now.vo) != (self.who.user, self.who.vo):
+            raise NotLoggedIn("your session has ended", "log in again")
+        self.who = now
+
+    def caller(self) -> Hello:
+        """Return the process in whose name jobs are submitted: it has the console's variables, and stands in the home."""
+        env = tuple(name + b"=" + value for name, value in os.environb.items() if name != b"XOS_CWD")
+        return Hello(argv=(b"xos",), env=env, cwd=self.who.home.encode())
+
+
+SESSION: Final = web.AppKey("session", Session)

@@ -1,0 +1,170 @@
+"""The console's pages for jobs and its terminal, in a browser. Each task begins on Home and takes at most three clicks."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from playwright.sync_api import expect
+
+from kits.console import chromium, inspect, running
+from kits.grid import until
+
+pytestmark = pytest.mark.root
+
+FLOW = """
+[fetch]
+run = "echo fetched"
+[simulate]
+run = "echo case $XOS_INDEX"
+count = 4
+needs = ["fetch"]
+[calibrate]
+run = "until test -e calibrated; do sleep 0.2; done"
+needs = ["fetch"]
+[report]
+run = "echo reported"
+needs = ["simulate", "calibrate"]
+"""
+SIMULATION = "i=0; while sleep 0.3; do i=$((i+1)); echo step $i on $(hostname); done\n"
+
+
+@pytest.fixture(scope="module")
+def console(grid):
+    with running(grid) as one:
+        yield one
+    grid.kill_all()
+
+
+@pytest.fixture(scope="module")
+def browser(grid):
+    with chromium(grid) as one:
+        yield one
+
+
+@pytest.fixture
+def page(console, browser):
+    with console.opened(browser) as one:
+        yield one
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def open_job(page, job):
+    page.goto("/")
+    page.locator(f"#row-{job} a").click()
+    page.wait_for_url(f"**/{job}")
+
+
+def test_the_form_counts_machines_keeps_its_input_after_an_error_and_submits(page):
+    page.get_by_role("link", name="Run", exact=True).click()
+    page.wait_for_url("**/run")
+    page.get_by_label("Command").fill("echo '<b>hello</b>' | tr h H")
+    expect(page.locator("#preview")).to_contain_text("2 machines would take this job")
+    inspect(page, "run")
+    page.get_by_label("Cores").fill("900")
+    expect(page.locator("#preview")).to_contain_text("No machine")
+    page.get_by_label("Cores").fill("many")
+    page.keyboard.press("Enter")
+    expect(page.locator("form [role=alert]")).to_contain_text("--cpus")
+    page.get_by_label("Cores").fill("")
+    press(page, "Submit")
+    expect(page.locator(".output")).to_have_text("<b>Hello</b>")
+    page.get_by_role("link", name="Edit and run").click()
+    expect(page.get_by_label("Command")).to_have_value("echo '<b>hello</b>' | tr h H")
+
+
+def test_a_job_is_watched_checkpointed_migrated_and_stopped(grid, console, page):
+    job = grid.out("cd; cat >simulate.sh; xos sub --node n2 -- sh simulate.sh </dev/null", stdin=SIMULATION.encode()).strip()
+    open_job(page, job)
+    expect(page.locator(".output")).to_contain_text("step 3 on n2")
+    expect(page.get_by_role("img", name="CPU over time")).to_be_visible()
+    inspect(page, "job")
+    press(page, "Checkpoint")
+    grid.out(f"xos checkpoint --remove {page.get_by_text('The checkpoint is saved').inner_text().split()[-1]}")
+    open_job(page, job)
+    press(page, "Migrate")
+    page.get_by_label("Machine").select_option("n1")
+    inspect(page, "migrate")
+    press(page, "Migrate now")
+    expect(page.get_by_text("Migrated from n2 to n1")).to_be_visible()
+    expect(page.locator(".output")).to_contain_text("on n1")
+    open_job(page, job)
+    press(page, "Stop")
+    press(page, "Stop the job")
+    expect(page.locator("#summary .state")).to_have_text("stopped")
+    assert console.get(f"/jobs/{job}/output").text.startswith("step 1 on n2\n")
+
+
+def test_home_shows_a_failure_and_the_job_runs_again(grid, page):
+    job = grid.out("cd; rm -f console-input; xos sub -- cat console-input").strip()
+    page.locator("#attention a", has_text=job).click()
+    expect(page.locator("#summary")).to_contain_text("No such file")
+    inspect(page, "job-failed")
+    grid.out("echo repaired >~/console-input")
+    press(page, "Run again")
+    expect(page.locator(".output")).to_contain_text("repaired")
+
+
+def test_a_waiting_job_says_why_and_a_parent_lists_its_children(grid, page):
+    parent = grid.out("xos sub --cwd home -- xos run -- sleep 600").strip()
+    open_job(page, parent)
+    expect(page.locator("#children")).to_contain_text("sleep 600")
+    open_job(page, grid.out(f"xos sub --after {parent} -- python3 plot.py").strip())
+    expect(page.locator("#summary")).to_contain_text(parent)
+    inspect(page, "job-waiting")
+
+
+def test_an_array_is_one_row_with_its_tasks_behind_it(grid, page):
+    grid.out("xos wait $(xos sub --label sweep --count 6 -- sh -c 'test $XOS_INDEX != 4'); true")
+    page.keyboard.type("/sweep\n")
+    page.wait_for_url("**/jobs?q=sweep")
+    page.get_by_role("link", name="5 done, 1 failed").click()
+    page.wait_for_url("**/arrays/*")
+    inspect(page, "array")
+    page.get_by_role("link", name="Failed 1").click()
+    expect(page.locator("tbody small")).to_have_text([re.compile(r"\.4 · exit code 1")])
+
+
+def test_a_flow_is_a_live_graph(grid, page):
+    folder = grid.out("cd $(mktemp -d -p ~); cat >flow.toml; xos flow --detach flow.toml >&2; pwd", stdin=FLOW.encode()).strip()
+    row = page.locator("tbody a", has_text="calibrate").first
+    expect(row).to_contain_text("1 running, 1 waiting, 5 done")
+    inspect(page, "home")
+    row.click()
+    expect(page.locator(".step", has_text="report")).to_have_attribute("title", "report, after calibrate, simulate")
+    inspect(page, "flow")
+    grid.out(f"touch {folder}/calibrated")
+    expect(page.locator(".step.done")).to_have_count(4)
+    for name, path in {"jobs": "/jobs?all=1", "jobs-none": "/jobs?q=nothing-like-it", "error": "/jobs/jaaaaaaaaaaaa"}.items():
+        page.goto(path)
+        inspect(page, name)
+
+
+def test_a_terminal_survives_a_reload_and_a_flood(grid, page):
+    page.get_by_role("link", name="Terminal").first.click()
+    page.wait_for_url("**/terminal")
+    inspect(page, "terminal-empty")
+    press(page, "Open a terminal")
+    screen = page.locator(".xterm-rows")
+    expect(screen).to_contain_text("$")
+    page.keyboard.type("x=4; echo job=$XOS_JOB.\n")
+    job = until(lambda: re.search(r"job=(j\w+)\.", screen.inner_text()))[1]
+    page.reload()
+    expect(screen).to_contain_text(job)
+    inspect(page, "terminal")
+    page.keyboard.type("yes flood$x\n")
+    expect(screen).to_contain_text("flood4")
+    page.keyboard.press("Control+c")
+    expect(screen).to_contain_text(re.compile(r"\$\s*$"))
+    page.keyboard.press("Shift+Escape")
+    page.keyboard.press("Enter")
+    press(page, "Close the terminal")
+    until(lambda: job not in grid.out("xos ps"), "the shell has ended")
+
+
+def test_the_browser_accepts_the_manifest_of_the_app(page):
+    found = page.context.new_cdp_session(page).send("Page.getAppManifest")
+    assert (found["errors"], found["manifest"]["name"]) == ([], "XtreemOS console")
