@@ -22,6 +22,7 @@ nav:
   - Use:
       - Running programs: use/programs.md
       - Files: use/files.md
+      - The web console: use/console.md
       - Software images: use/images.md
       - GPUs: use/gpus.md
       - The grid shell: use/shell.md

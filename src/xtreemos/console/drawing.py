@@ -4,18 +4,12 @@ from __future__ import annotations
 
 import graphlib
 import itertools
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
 
+from xtreemos.aem.flow.picture import Layout, layout
 from xtreemos.aem.trail import Trail
 from xtreemos.console.rendering import size
-
-BOX_WIDTH: Final = 180
-BOX_HEIGHT: Final = 56
-GAP_X: Final = 56
-GAP_Y: Final = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,33 +40,9 @@ def plots_of(trail: Trail) -> list[Plot]:
     return usage + [_plot(name, one.points, "{:g}".format) for name, one in trail.metrics.items() if len(one.points) > 1]
 
 
-@dataclass(frozen=True, slots=True)
-class Graph:
-    """The upper left corners of the boxes by name, and the SVG paths between them."""
-
-    corners: Mapping[str, tuple[int, int]]
-    edges: Sequence[str]
-    width: int
-    height: int
-    box: tuple[int, int] = (BOX_WIDTH, BOX_HEIGHT)
-
-
-def graph_of(needs: Mapping[str, Sequence[str]]) -> Graph:
-    """Put each step to the right of all that it needs. A flow that was edited between runs can have a circle, and gets no edges."""
+def graph_of(needs: Mapping[str, Sequence[str]]) -> Layout:
+    """Lay out steps that come in any order. A flow that was edited between runs can have a circle, and gets no arrows."""
     try:
-        order = list(graphlib.TopologicalSorter(needs).static_order())
+        return layout({step: needs[step] for step in graphlib.TopologicalSorter(needs).static_order()})
     except graphlib.CycleError:
-        return graph_of(dict.fromkeys(needs, ()))
-    columns: dict[str, int] = {}
-    filled, corners = Counter[int](), {}
-    for step in order:
-        column = columns[step] = max((columns[need] + 1 for need in needs[step]), default=0)
-        corners[step] = (2 + column * (BOX_WIDTH + GAP_X), 2 + filled[column] * (BOX_HEIGHT + GAP_Y))
-        filled[column] += 1
-    edges = []
-    for step, (x, y) in corners.items():
-        for left, top in (corners[need] for need in needs[step]):
-            y1, y2, bend = top + BOX_HEIGHT // 2, y + BOX_HEIGHT // 2, x - GAP_X // 2
-            edges.append(f"M{left + BOX_WIDTH},{y1} H{x - GAP_X} C{bend},{y1} {bend},{y2} {x},{y2} m-6,-4 l6,4 l-6,4")
-    right, bottom = (max(axis) for axis in zip((0, 0), *corners.values(), strict=True))
-    return Graph(corners, edges, right + BOX_WIDTH + 2, bottom + BOX_HEIGHT + 2)
+        return layout(dict.fromkeys(needs, ()))

@@ -78,9 +78,9 @@ def row_of(heads: Sequence[JobStatus], below: Sequence[JobStatus] = (), *, folds
     kind = next(filter(counts.get, _URGENCY))
     name, title, word = name_of(first), first.command, kind
     if folds == "flow" and first.step:
-        steps = list(dict.fromkeys(one.step.name for one in heads if one.step))
+        steps = list(dict.fromkeys(one.step.name for one in sorted(heads, key=lambda one: one.first_seq) if one.step))
         name, title = first.step.flow, ", ".join(steps[:STEPS_NAMED]) + ", …" * (len(steps) > STEPS_NAMED)
-        remark = f"flow: {counted(counts)}"
+        remark = f"flow {first.label.rpartition(':')[0]}".strip() + f": {counted(counts)}"
     elif folds == "array" and first.array:
         name, remark = first.array, f"array: {counted(counts)}"
     else:
@@ -95,7 +95,7 @@ def row_of(heads: Sequence[JobStatus], below: Sequence[JobStatus] = (), *, folds
         name=name,
         url=f"/{folds or 'job'}s/{quote(name, safe='')}",
         title=title,
-        remark=f"{first.label} · {remark}" if first.label else remark,
+        remark=f"{first.label} · {remark}" if first.label and folds != "flow" else remark,
         kind=kind,
         word=word,
         counts=counts,

@@ -51,6 +51,8 @@ def icon(name: str) -> Markup:
     """Return an icon of Lucide. Its name comes from a template, never from a user."""
     found = re.search(rf'<symbol id="{name}"[^>]*>(.*?)</symbol>', (assets.FOLDER / "sprite.svg").read_text(), re.DOTALL)
     assert found, f"there is no icon {name}"
+    if alias := re.search(r'<use href="#([\w-]+)"', found[1]):
+        return icon(alias[1])
     return Markup(f'<svg class="icon" viewBox="0 0 24 24" aria-hidden="true">{" ".join(found[1].split())}</svg>')  # noqa: S704  # a pinned file
 
 

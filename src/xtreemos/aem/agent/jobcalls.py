@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
 from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.agent.runs.named import mark_arrays
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError
@@ -96,7 +97,7 @@ async def _stat(api: JobsApi, params: Params, _call: ServerCall) -> Any:
 
 async def _flow(api: JobsApi, params: Params, call: ServerCall) -> Any:
     """Rows of `JobStatus`; the result names, for each step, the steps that it was submitted to wait for."""
-    tasks = await api.flow(params.name)
+    tasks = mark_arrays(await api.flow(params.name))
     await _send_rows(call, map(_brief, tasks))
     step_of = {task.job: task.step.name for task in tasks if task.step}
     needs = {}

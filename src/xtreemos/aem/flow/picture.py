@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from html import escape
+from typing import NamedTuple
 
 from xtreemos.aem.flow.plan import Shown
 from xtreemos.aem.verdict import plain
@@ -63,21 +64,37 @@ def _graph(steps: Sequence[Shown]) -> list[str]:
     return rows
 
 
-def svg(steps: Sequence[Shown], title: str) -> str:
-    """Return a drawing: each step is a box, to the right of those that it needs."""
+class Layout(NamedTuple):
+    """The upper left corner of each step's box, the SVG paths of the arrows, and the sizes."""
+
+    corners: Mapping[str, tuple[int, int]]
+    arrows: Sequence[str]
+    width: int
+    height: int
+    box: tuple[int, int] = (_WIDE, _HIGH)
+
+
+def layout(needs: Mapping[str, Collection[str]]) -> Layout:
+    """Put each step to the right of the steps that it needs, which come before it in `needs`."""
     places: dict[str, tuple[int, int]] = {}
-    for step in steps:
-        column = max((places[need][0] + 1 for need in step.needs), default=0)
-        places[step.name] = column, sum(other == column for other, _ in places.values())
+    for name, needed in needs.items():
+        column = max((places[need][0] + 1 for need in needed), default=0)
+        places[name] = column, sum(other == column for other, _ in places.values())
     corners = {
         name: (_GAP_Y + column * (_WIDE + _GAP_X), _GAP_Y + row * (_HIGH + _GAP_Y)) for name, (column, row) in places.items()
     }
     wide, high = max(x for x, _ in corners.values()) + _WIDE + _GAP_Y, max(y for _, y in corners.values()) + _HIGH + _GAP_Y
+    return Layout(corners, [_arrow(corners[need], corners[name]) for name in needs for need in needs[name]], wide, high)
+
+
+def svg(steps: Sequence[Shown], title: str) -> str:
+    """Return a drawing in which each step is a box."""
+    corners, arrows, wide, high, _size = layout({step.name: step.needs for step in steps})
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{wide}" height="{high}" viewBox="0 0 {wide} {high}" font-family="monospace" font-size="12">',
         f'<title>{_text(title)}</title><rect width="{wide}" height="{high}" fill="#ffffff"/>',
         '<marker id="end" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="8" markerHeight="8" orient="auto"><path d="M0 0L8 4L0 8z" fill="#57606a"/></marker>',
-        *(_arrow(corners[need], corners[step.name]) for step in steps for need in step.needs),
+        *(f'<path d="{arrow}" fill="none" stroke="#57606a" marker-end="url(#end)"/>' for arrow in arrows),
         *(_box(step, *corners[step.name]) for step in steps),
     ]
     return "\n".join([*parts, "</svg>\n"])
@@ -90,7 +107,7 @@ def _arrow(origin: tuple[int, int], target: tuple[int, int]) -> str:
     if x1 - x0 > _GAP_X:
         y = target[1] - _GAP_Y // 2
         way += f"C{x0 + half} {y0} {x0 + half} {y} {x0 + _GAP_X} {y}H{x1 - _GAP_X}"
-    return f'<path d="{way}C{x1 - half} {y} {x1 - half} {y1} {x1} {y1}" fill="none" stroke="#57606a" marker-end="url(#end)"/>'
+    return f"{way}C{x1 - half} {y} {x1 - half} {y1} {x1} {y1}"
 
 
 def _box(step: Shown, x: int, y: int) -> str:

@@ -23,7 +23,8 @@ routes = web.RouteTableDef()
 PLACING: Final = ("cpus", "memory", "time", "gpus", "on", "node", "image", "files", "within")
 """The fields that are options of both `xos run` and `xos sub`."""
 RECOVERY: Final = {"": [], "retry": ["--retry"], "keep": ["--keep"]}
-_QUOTED: Final = re.compile(r"""'[^']*'|"[^"$`\\]*\"""")
+_QUOTED: Final = re.compile(r"'[^']*'|" + r'"[^"$`\\]*([$`\\])?[^"]*"')
+"""A quoted word. The group is the first character that a shell interprets within double quotes."""
 _NEEDS_SHELL: Final = re.compile(r"[|&;<>()$`*?~#{\[\n\\]|^\w+=|^(cd|source|\.|exit|export|time|exec)\s")
 
 
@@ -33,7 +34,7 @@ def argv_of(command: str) -> list[str]:
     if not command:
         raise UsageError("enter a command")
     try:
-        return ["bash", "-c", command] if _NEEDS_SHELL.search(_QUOTED.sub("''", command)) else shlex.split(command)
+        return ["bash", "-c", command] if _NEEDS_SHELL.search(_QUOTED.sub(r"'\1'", command)) else shlex.split(command)
     except ValueError as error:
         raise UsageError("the command has a quotation mark that is not closed") from error
 

@@ -1,0 +1,132 @@
+"""The decisions behind the console's pages about jobs: rows, the Run form, output and snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+
+import pytest
+
+from xtreemos.aem import options
+from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.agent.runs.description import describe
+from xtreemos.aem.course import FlowStep
+from xtreemos.aem.status import JobStatus
+from xtreemos.console import drawing, jobrows
+from xtreemos.console.output import as_text
+from xtreemos.console.pages.run import argv_of, form_like, words_of
+from xtreemos.console.snapshots import FRESH_S, STALE_S, Snapshots
+from xtreemos.console.views import Form
+from xtreemos.errors import Unreachable, UsageError
+from xtreemos.foundation.jobd.reasons import REASON_MEMORY, REASON_TIME
+
+
+def job(name, code=None, **fields):
+    state = {"state": "running"} if code is None else {"state": "ended", "exit": {"code": code}}
+    return JobStatus(job=name, user="alice", command=f"run-{name}", **state | fields)
+
+
+def test_a_tree_an_array_and_a_flow_are_one_row_each():
+    step = FlowStep("f", "fit", "")
+    statuses = [
+        *(job("top"), job("child", 1, parent="top"), job("grandchild", parent="child")),
+        *(job("a0", 0, array="a", index=0), job("a1", 1, array="a", index=1)),
+        *(job("first-try", 1, step=step, seq=1), job("second-try", 0, step=step, seq=2)),
+    ]
+    assert {row.url: (row.kind, row.counts) for row in jobrows.fold(statuses, "alice")} == {
+        "/jobs/top": ("running", {"running": 2, "failed": 1}),
+        "/arrays/a": ("failed", {"done": 1, "failed": 1}),
+        "/flows/f": ("done", {"done": 1}),
+    }
+    assert [(one.job, depth) for one, depth in jobrows.descendants("top", statuses)] == [("child", 0), ("grandchild", 1)]
+
+
+def test_circles_of_parents_and_of_steps_hide_nothing():
+    assert {row.name for row in jobrows.fold([job("a", parent="b"), job("b", parent="a")], "alice")} == {"a", "b"}
+    assert drawing.graph_of({"a": ["b"], "b": ["a"]}).corners.keys() == {"a", "b"}
+
+
+@pytest.mark.parametrize(
+    ("record", "word"),
+    [
+        ({"signal": signal.SIGTERM}, "stopped"),
+        ({"signal": signal.SIGSEGV}, "failed"),
+        ({"signal": signal.SIGKILL, "reason": REASON_MEMORY}, "failed"),
+        ({"code": 0, "reason": REASON_TIME}, "failed"),
+    ],
+)
+def test_only_a_job_that_somebody_has_ended_is_stopped(record, word):
+    assert jobrows.word_of(job("a", state="ended", exit=record)) == word
+
+
+@pytest.mark.parametrize(
+    ("command", "argv"),
+    [
+        ("python3 -c 'print(1)' \"a b\"", ["python3", "-c", "print(1)", "a b"]),
+        ("a\r\nb\r\n", ["bash", "-c", "a\nb"]),
+        *((text, ["bash", "-c", text]) for text in ('echo "$HOME"', "echo \"'$HOME'\"", "A=1 make", "ls *.c", "~/bin/x", "exit 3")),
+    ],
+)
+def test_a_command_gets_a_shell_only_if_it_needs_one(command, argv):
+    assert argv_of(command) == argv
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"command": " "},
+        {"command": "echo 'open"},
+        {"command": "a\0b"},
+        {"command": "/etc/job.jsdl"},
+        *({"image": name} for name in ("oci:/srv/images:1", "x.sif", "registry.example/a:1")),
+        {"cpus": "1 --notify=x"},
+        {"recovery": "--always"},
+    ],
+)
+def test_the_run_form_names_no_file_or_address_for_the_agent(fields):
+    with pytest.raises(UsageError):
+        words_of(Form({"command": "true"} | fields))
+
+
+def test_a_form_like_an_earlier_job_keeps_its_limits_and_restrictions():
+    def spec_of(form):
+        return describe(options.parse("sub", words_of(form)), Hello((), cwd=b"/home/alice.demo"), "demo", "alice", detached=True)
+
+    first = spec_of(
+        Form(command="a | b", cwd="~/new", cpus="0.5", memory="2G", time="2h", count="3", files="home:ro", recovery="keep")
+    )
+    second = spec_of(form_like(first))
+    for name in ("argv", "cwd", "cpus", "memory_bytes", "wall_s", "count", "volumes", "keep_s"):
+        assert getattr(second, name) == getattr(first, name)
+    assert not first.own_folder
+
+
+def test_output_loses_its_colours_and_the_earlier_states_of_a_progress_bar():
+    assert as_text(b"\x1b[31mred\x1b[0m\r\n10%\r90%\r\xff") == "red\n\ufffd"
+
+
+def test_a_snapshot_hides_neither_a_change_of_the_user_nor_a_failure():
+    async def main():
+        now_s, answers = 0.0, asyncio.Queue()
+        snapshots = Snapshots(lambda: now_s)
+
+        async def fetch():
+            if isinstance(answer := await answers.get(), Exception):
+                raise answer
+            return answer
+
+        async def get(*coming):
+            for answer in coming:
+                answers.put_nowait(answer)
+            return await snapshots.get("key", fetch)
+
+        assert await asyncio.gather(get(1), get()) == [1, 1]
+        now_s += FRESH_S
+        assert await get() == 1  # while the next answer is on its way
+        snapshots.forget()
+        assert await get("from before the change", 2) == 2
+        now_s += FRESH_S + STALE_S
+        with pytest.raises(Unreachable):
+            await get(Unreachable("down"))
+
+    asyncio.run(main())
