@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import importlib
+import inspect
 import io
 import pkgutil
 import re
@@ -21,6 +22,7 @@ from unittest.mock import MagicMock
 import msgspec
 
 from xtreemos import vo
+from xtreemos.vo.oidc.providers import Providers
 from xtreemos.xtreemfs import (
     model,
     protocol,
@@ -171,17 +173,26 @@ def _row(name: str, who: str, takes: str, told: str) -> str:
     return f"| `{name}` | {who} | {takes and f'`{takes}`'} | {' '.join(_prose(told).split())} |\n"
 
 
+def described(name: str, handler: object) -> str:
+    """Return a handler's own docstring. Raises TypeError for a mock or a partial, which would give that of its class."""
+    if not (inspect.isroutine(handler) and handler.__doc__):
+        raise TypeError(f"the handler of cda.{name} is not a function with a docstring: {handler!r}")
+    return handler.__doc__
+
+
 def _of_cda() -> Iterator[str]:
     """Rows of the methods of the CDA: its tables can be made without one, for only their handlers use it."""
     rows: dict[str, Any] = {}
+    desk = MagicMock()
+    arguments = {"desk": desk, "node_extra": None, "providers": Providers(desk, MagicMock())}
     for found in pkgutil.walk_packages(vo.__path__, "xtreemos.vo."):
         make = getattr(importlib.import_module(found.name), "table", None)
         if make is not None:
-            rows |= make(*[MagicMock()] * make.__code__.co_argcount)
+            rows |= make(*(arguments[name] for name in inspect.signature(make).parameters))
     for name, method in rows.items():
         fields = [field.name + "?" * (not field.required) for field in msgspec.structs.fields(method.params)]
         who = "anybody" if "anonymous" in method.kinds else ", ".join(sorted(method.kinds)).replace("local", "root")
-        told = method.run.__doc__ or ""
+        told = described(name, method.run)
         yield _row(
             f"cda.{name}",
             who.replace("user", "administrator") if method.admin else who,

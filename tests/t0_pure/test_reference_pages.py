@@ -2,13 +2,16 @@
 
 import re
 import sys
+from functools import partial
 from pathlib import Path
+from unittest.mock import MagicMock
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT / "tools"))
 import reference  # noqa: E402  # tools are scripts, not a package
+import reference_wire  # noqa: E402
 
 
 @pytest.mark.parametrize("name", reference.WRITERS)
@@ -24,3 +27,9 @@ def test_every_method_that_a_node_serves_is_on_the_page():
     assert len(served) > 20
     page = reference.methods()
     assert not [name for name in served if f"| `{name}` |" not in page]
+
+
+@pytest.mark.parametrize("handler", [MagicMock().login, partial(print), lambda: None])
+def test_a_handler_without_its_own_docstring_stops_the_generator(handler):
+    with pytest.raises(TypeError, match=r"cda\.login"):
+        reference_wire.described("login", handler)
