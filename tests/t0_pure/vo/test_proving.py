@@ -162,6 +162,8 @@ def test_root_of_a_core_node_gives_a_vo_an_administrator_again(world, name):
 def test_a_rescue_gives_the_role_to_neither_the_old_password_nor_its_sessions(world):
     old = run(world.login("alice"))
     invitation = run(rescue(world.cda, ROOT, "alice"))
+    steps = [(row["what"], row["detail"]["subject"]) for row in world.audited()[-3:]]
+    assert steps == [("vo.rescue", "alice"), ("cda.invite", "alice"), ("cda.set_roles", "alice")]
     with pytest.raises(LoginRefused):
         run(world.login("alice"))
     assert run(world.registry.is_session_revoked(old.sid))

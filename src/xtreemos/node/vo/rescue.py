@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
+from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.cda import Cda
 from xtreemos.vo.model import User
 from xtreemos.vo.sessions import Sessions
@@ -27,6 +28,8 @@ async def rescue(cda: Cda, caller: Caller, user: str) -> dict[str, Any]:
         return replace(old, password=LOCKED) if old.state == "active" else old
 
     desk, params = cda.desk, {"user": names.check_user(user), "roles": ["admin", "member"]}
+    entry = AuditRecord(at=desk.now(), vo=desk.vo, who=str(caller), what="vo.rescue", allowed=True, detail={"subject": user})
+    await cda.audit.write(entry)  # first: an interrupted rescue has changed the account, too
     await desk.registry.end_dates.delete(user)
     invitation: dict[str, Any] = await cda.call("invite", caller, {**params, "again": True})
     await desk.registry.users.change(user, lock)
