@@ -132,6 +132,13 @@ def test_a_budget_warns_then_refuses_new_jobs_and_lets_running_ones_go_on(grid):
         until(lambda: grid.sh("xos run -- true", user="bob").returncode == 77, "all nodes refuse")
         assert b"is spent, so no new job starts" in grid.sh("xos run -- true", user="bob").stderr
         assert refusals(grid, "--node n2 -- true")[1]["n2"][0] == ["budget"]
+
+        def sub_warns():
+            done = grid.sh("xos sub -- true", user="bob")
+            jobs.append(done.stdout.decode().strip())
+            return b"is spent, so no new job starts; the job waits" in done.stderr
+
+        until(sub_warns, "a submission is warned")
         ssh = "-F /tmp/t5-budget-ssh -o BatchMode=yes"
         grid.out("xos ssh-config > /tmp/t5-budget-ssh; echo result > ~/t5-result", user="bob")
         fetch = f"scp {ssh} n2:t5-result /tmp/t5-result && cat /tmp/t5-result && rm /tmp/t5-result ~/t5-result"

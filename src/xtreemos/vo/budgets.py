@@ -44,6 +44,16 @@ def worst(budgets: Iterable[Budget], now_at: float) -> Budget | None:
     return max((one for one in budgets if level_of(one, now_at)), key=lambda one: one.level, default=None)
 
 
+async def low_of(desk: Desk, user: str) -> list[Budget]:
+    """Refresh `desk.budgets`, and return those of a member and of the member's groups that have reached a level."""
+    await desk.budgets.refresh()
+    if not desk.budgets.records:
+        return []
+    member = await desk.registry.users.get(user)
+    holders = (user, *(member.record.groups if member else ()))
+    return [one for one in map(desk.budgets.records.get, holders) if one is not None and level_of(one, desk.now())]
+
+
 def in_words(budget: Budget, user: str) -> str:
     """Say to a user which level a budget has reached, and what follows."""
     whose = f"the budget of {'user' if budget.holder == user else 'group'} {budget.holder} ({budget.core_hours:.12g} core hours)"

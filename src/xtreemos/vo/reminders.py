@@ -23,10 +23,7 @@ def table(desk: Desk) -> dict[str, Method]:
         own = dates.get(caller.name, EndDates(user=caller.name))
         is_admin = await desk.administers(caller)
         others = [one for one in dates.values() if one.user != caller.name] if is_admin else []
-        await desk.budgets.refresh()
-        member = await desk.registry.users.get(caller.name)
-        holders = (caller.name, *(member.record.groups if member else ()))
-        low = [one for one in map(desk.budgets.records.get, holders) if one is not None and budgets.level_of(one, desk.now())]
+        low = await budgets.low_of(desk, caller.name)
         closing = await desk.registry.closing.get("vo")
         return {
             "closing_until": closing.record.until if closing else 0,

@@ -10,6 +10,7 @@ import msgspec
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import attributes, query
 from xtreemos.names import check_user
+from xtreemos.vo import budgets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
 from xtreemos.vo.model import StandingOn
@@ -28,6 +29,10 @@ class MemberParams(msgspec.Struct, forbid_unknown_fields=True):
     user: str
 
 
+async def _spent(desk: Desk, user: str) -> str:
+    return next((budgets.in_words(one, user) for one in await budgets.low_of(desk, user) if one.level >= budgets.SPENT), "")
+
+
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
     shelf = desk.registry.standing_on
@@ -35,10 +40,14 @@ def table(desk: Desk) -> dict[str, Method]:
     async def standing_on(caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
-        If the VO has a default image, `image` names it: every submission needs both.
+        If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
+        caller. Every submission needs all of these.
         """
-        held, images = await asyncio.gather(shelf.get(caller.name), desk.registry.images.get("vo"))
-        return {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
+        held, images, closing, spent = await asyncio.gather(
+            shelf.get(caller.name), desk.registry.images.get("vo"), desk.registry.closing.get("vo"), _spent(desk, caller.name)
+        )
+        answer = {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
+        return answer | ({"closing": True} if closing else {}) | ({"spent": spent} if spent else {})
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:
         """Set the standing `--on` of the calling log-in's user; answers `{where}`. Raises BadQuery, UnknownAttribute."""

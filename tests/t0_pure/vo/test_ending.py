@@ -58,6 +58,7 @@ def test_a_closing_vo_admits_nobody_new_until_it_reopens_and_its_members_still_l
         with pytest.raises(VoClosing):
             call(world, method, caller, **params)
     assert call(world, "reminders", world.caller(run(world.login("dave"))))["closing_until"] == START + 7 * DAY
+    assert call(world, "standing_on", world.caller(run(world.login("dave"))))["closing"]
     call(world, "invite", user="dave", again=True)
     call(world, "reopen")
     for method, caller, params in refused:

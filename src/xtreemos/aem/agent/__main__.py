@@ -335,7 +335,7 @@ class Agent:
         try:
             return await self.session.cda.call(method, params)
         finally:
-            if method in ("attest_node", "set_standing_on", "offer_image", "set_default_image"):
+            if method in ("attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget"):
                 self.registry.forget()
 
     async def _isolate(self) -> Any:

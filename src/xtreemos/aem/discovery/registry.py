@@ -116,6 +116,7 @@ class RegistryView:
         self._standing = Cached(self._fetch_standing, clock_s)
         self._images = Cached(self._fetch_images, clock_s)
         self._default_image = ""
+        self._is_closing, self._spent_budget = False, ""
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
     async def attested(self) -> Mapping[str, Attested]:
@@ -174,6 +175,14 @@ class RegistryView:
         """Return one of `images`. A name that the last answer lacks may just have been added, so a core node is asked again."""
         return (await self.images()).get(name) or (await self._images.renewed()).get(name)
 
+    async def is_closing(self) -> bool:
+        """Tell whether the VO is closing, as far as that is known. It comes with the standing `--on`."""
+        return await self._standing.fresh_or_last() is not None and self._is_closing
+
+    async def spent_budget(self) -> str:
+        """Describe a spent budget of the user; "" if none is known. It comes with the standing `--on`."""
+        return "" if await self._standing.fresh_or_last() is None else self._spent_budget
+
     async def has_rules(self) -> bool:
         """Tell whether the VO has rules, as far as that is known."""
         return bool(await self._has_rules.fresh_or_last())
@@ -221,6 +230,7 @@ class RegistryView:
         if answer is None:
             return self._standing.last or ""
         self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
+        self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
         return str(answer["where"])
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:

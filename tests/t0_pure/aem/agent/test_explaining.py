@@ -246,7 +246,9 @@ def test_each_need_names_who_said_so():
 )
 def test_submitted_jobs_that_no_node_can_take_get_one_warning_with_the_reason(demands, standing, why):
     registry = SimpleNamespace(
-        has_rules=lambda: asyncio.sleep(0, result=False), standing_on_to_show=lambda: asyncio.sleep(0, standing)
+        has_rules=lambda: asyncio.sleep(0, result=False),
+        standing_on_to_show=lambda: asyncio.sleep(0, standing),
+        spent_budget=lambda: asyncio.sleep(0, ""),
     )
     specs = [JobSpec(job="j" + letter * 12, vo="demo", user="alice", argv=["true"], **demands) for letter in "ab"]
     said = run(startable.warnings(specs, Agent(n1=8).pool, registry))

@@ -7,12 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from xtreemos.aem.agent.runs import startable
 from xtreemos.aem.discovery import registry
 from xtreemos.aem.discovery.registry import FRESH_S, RegistryView
 from xtreemos.errors import RemoteError
 from xtreemos.fabric.rpc import ConnectionLost, NoConnection, NoSuchMethod
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.query import narrowed
+from xtreemos.vo.errors import VoClosing
 
 
 class Core:
@@ -25,6 +27,7 @@ class Core:
         self.gate.set()
         self.endpoints = ["n1"]
         self.image = ""
+        self.more = {}
 
     def view(self, *, keeps_connection=True):
         return RegistryView(self, keeps_connection=keeps_connection, clock_s=lambda: self.now_s)
@@ -41,6 +44,7 @@ class Core:
         answer = {"where": self.where, "nodes": [{"node": "n1", "core": True, "site": self.site}]}
         offered = {"digest": "0" * 64, "arch": "x86_64", "size_bytes": 1, "added_at": 1}
         answer |= {"image": self.image, "images": {self.image: offered} if self.image else {}}
+        answer |= self.more
         await self.gate.wait()
         if self.failure:
             raise self.failure
@@ -187,3 +191,15 @@ def test_the_agent_of_a_job_keeps_no_connection():
 def test_a_standing_on_is_added_unless_the_query_demands_it_already(where, expected):
     assert narrowed(where, "site==s1") == expected
     assert narrowed(where, "") == where
+
+
+def test_a_submission_is_refused_while_the_vo_is_closing():
+    async def main():
+        core, spec = Core(), SimpleNamespace(vo="demo")
+        view, core.more = core.view(), {"closing": True}
+        with pytest.raises(VoClosing):
+            await startable.check_open(spec, view)
+        core.more, core.now_s = {}, FRESH_S + 0.1
+        await startable.check_open(spec, view)
+
+    asyncio.run(main())

@@ -227,7 +227,8 @@ class AgentCore:
         await self.check_startable(spec)
 
     async def check_startable(self, spec: JobSpec) -> None:
-        """Refuse a detached job whose `--node` is excluded or whose volumes do not exist. Raises NoNode, VolumeUnknown."""
+        """Refuse a detached job whose VO is closing, whose `--node` is excluded or whose volumes do not exist. Raises VoClosing, NoNode, VolumeUnknown."""
+        await startable.check_open(spec, self.registry)
         await startable.check_node(spec, self.registry)
         await startable.check_volumes(spec, self.pool, self.tickets)
 

@@ -1,6 +1,7 @@
-"""Refuses a detached job that would wait for ever: its `--on` excludes its `--node`, or its `--files` names no volume.
+"""Refuses a detached job that would wait for ever: its VO is closing, its `--on` excludes its `--node`, or its `--files` names no volume.
 
-Warns of one that no present node can take. A job without any demands causes no call to a node, unless the VO has rules.
+Warns of one that no present node can take, or whose budget is spent.
+A job without any demands causes no call to a node, unless the VO has rules.
 """
 
 from __future__ import annotations
@@ -21,9 +22,16 @@ from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
+from xtreemos.vo.errors import VoClosing
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
 log = logging.getLogger(__name__)
+
+
+async def check_open(spec: JobSpec, registry: RegistryView | None) -> None:
+    """Raise VoClosing. The manager would refuse the job, too, but only after its id was printed."""
+    if registry is not None and await registry.is_closing():
+        raise VoClosing.of(spec.vo, "jobs")
 
 
 async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
@@ -75,10 +83,14 @@ def with_limits_of_parts(spec: JobSpec) -> JobSpec:
 
 
 async def warnings(specs: Iterable[JobSpec], pool: NodePool, registry: RegistryView | None) -> list[str]:
-    """Return the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands are judged once."""
+    """Return a spent budget and the different results of `why_no_node`, `why_refused` and `shared_cards` for many jobs. Jobs with equal demands are judged once."""
     kinds = {(Request.of(spec)._replace(wall_s=None, data=None), spec.course and spec.course.parts): spec for spec in specs}
-    lines = [
-        await why_no_node(spec, pool, registry) or await why_refused(spec, pool, registry) or await shared_cards(spec, pool)
+    spent = await registry.spent_budget() if registry else ""
+    lines = [spent and f"{spent}; the job waits in the queue (see `xos vo budget`)"] if kinds else []
+    lines += [
+        await why_no_node(spec, pool, registry)
+        or ("" if spent else await why_refused(spec, pool, registry))
+        or await shared_cards(spec, pool)
         for spec in kinds.values()
     ]
     return list(dict.fromkeys(filter(None, lines)))
