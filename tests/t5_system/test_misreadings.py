@@ -41,6 +41,15 @@ def test_an_owner_reads_that_his_policy_refuses_everybody(grid):
         policy.write_text("permit (oops")
         assert "nobody may do anything here: policy.cedar cannot be used" in grid.out("xos status", user=None, node="n2")
         assert "policy.cedar cannot be used" in grid.sh("xos doctor --json", user=None, node="n2").stdout.decode()
+        for rules, quoted in (
+            ("forbid (principal, action, resource) when { context.mallory };", "mallory"),
+            ("forbid (principal, action, resource) when { 4611686018427387904 * 4 > 0 };", "4611686018427387904"),
+        ):
+            policy.write_text(rules)
+            seen = grid.out("xos run --node n2 -- true 2>&1; xos vo audit -n 5")
+            seen += grid.out("setpriv --reuid 65534 xos status --json", user=None, node="n2")
+            assert ("the owner's rules have an error" in seen, "policy.cedar" in seen, quoted in seen) == (True, True, False)
+            assert quoted in grid.out("xos status", user=None, node="n2")
     finally:
         policy.unlink()
     assert "policy.cedar" not in grid.out("xos status", user=None, node="n2")

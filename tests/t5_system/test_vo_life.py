@@ -163,7 +163,9 @@ def erase(grid, paula, dave):
     assert paula.json("xos vo erase dave --yes")["removed"] == ["home-dave"]
     assert dave.sh(f"{PASSWORD} xos login --password-stdin dave@physics").returncode != 0
     until(lambda: "dave" not in paula.out("xos ps -a; xos fs volumes; xos vo members"), "the member's jobs are forgotten")
-    search = f"grep -rlsF -e private-5e1d -e private-5e1e {STATE}/node/jobs {STATE}/node/jobs.sqlite*"
+    search = (
+        f"grep -rlsF -e private-5e1d -e private-5e1e {STATE}/node/jobs {STATE}/node/jobs.sqlite*; ls /home | grep -F dave.physics"
+    )
     for node in SITES:
         until(lambda node=node: not grid.sh(search, user=None, node=node).stdout, f"{node} erases the member's jobs")
 
@@ -174,8 +176,9 @@ def dissolve_physics(grid, paula, boris):
     until(lambda: b"is closing" in paula.sh("xos run -- true").stderr, "jobs are refused")
     assert b"is closing" in paula.sh("xos vo invite erin").stderr
     assert b"is closing" in paula.sh("xos fs mkvol late").stderr
-    late = paula.sh("xos wait $(xos sub -- true)")
-    assert b"is closing" in late.stdout + late.stderr, late
+    late = paula.sh("xos sub -- true")
+    assert (late.returncode, late.stdout, b"is closing" in late.stderr) == (77, b"", True), late
+    assert "VO physics is closing" in paula.out("xos status")
     assert paula.out("xos ssh-config >~/config; ssh -F ~/config n2 cat /xos/physics/results/table") == "result-91c3\n"
     paula.out("xos vo dissolve physics --undo")
     paula.works("xos run -- rm /xos/physics/results/first")

@@ -378,7 +378,7 @@ def _purge(vo: str, *, purge: bool, drain: bool, yes: bool, discard: bool) -> No
 
     if not purge:
         raise UsageError("--discard-data goes with --purge", "without --purge, the data stays on this machine")
-    leave_and_purge(vo, discard=discard, prepare=prepare, leave=lambda: context.run(_leave(vo, drain)))
+    leave_and_purge(vo, discard=discard, prepare=prepare, leave=lambda: context.run(_leave(vo, drain, lossless=not discard)))
 
 
 def _only_vo() -> str:
@@ -431,10 +431,10 @@ async def _look_at_leaving(vo: str | None, *, drain: bool = False, counts: bool 
     return vo, counts and await _tell_files_here([vo], "it is back")
 
 
-async def _leave(vo: str, drain: bool) -> None:
+async def _leave(vo: str, drain: bool, *, lossless: bool = False) -> None:
     from xtreemos.cli import fs_drain, fs_text
 
-    answer = await context.admin_call("leave", {"vo": vo, "drain": drain}, None)
+    answer = await context.admin_call("leave", {"vo": vo, "drain": drain, "lossless": lossless}, None)
     fs_drain.forget(vo)
     print(f"this machine is no longer a resource of VO {vo}")
     if answer["unwritten"]:

@@ -9,8 +9,7 @@ from xtreemos.errors import XosError
 from xtreemos.names import check_vo
 from xtreemos.node.config import load_node
 from xtreemos.node.vo import purging
-
-DISCARD = "give that data up with --discard-data"
+from xtreemos.node.vo.purging import DISCARD
 
 
 def leave_and_purge(vo: str, *, discard: bool, prepare: Callable[[], object], leave: Callable[[], object]) -> None:
@@ -20,11 +19,15 @@ def leave_and_purge(vo: str, *, discard: bool, prepare: Callable[[], object], le
     approved = paths.purge_mark(vo)  # drained disks keep dead bytes, which an interrupted purge could not tell from data
     is_member = vo in load_node(paths).vos
     prepare()
-    if not discard and (is_member or not approved.exists()):
+    is_checked = not discard and (is_member or not approved.exists())
+    if is_checked:
         _check_homes(vo)
         context.run(_check_replicas(vo, is_member=is_member))
     if is_member:
         leave()
+    if is_checked:
+        _check_homes(vo)  # jobs ran until the machine had left
+        purging.check_output_saved(paths, vo)
     archive = purging.purge(paths, vo)
     print(f"everything of VO {vo} is removed from this machine, except its audit logs in {archive}")
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.fabric import diskroom
+from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.paths import NodePaths
@@ -61,8 +62,14 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check(name, "fail", f"{name} cannot start: {why}"))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
+    rows += [_closing(row["vo"], row["closing_until"]) for row in found["vos"] if row.get("closing_until")]
     rows += [Check("fabric", "warn", ailment) for ailment in found.get("ailments", ())]
     return rows + [check for row in found["vos"] for check in _outdated(row["vo"], row.get("outdated", ()))]
+
+
+def _closing(vo: str, until: int) -> Check:
+    detail = f"VO {vo} is closing: it takes no new jobs, and its files are read-only and may be deleted from {moment(until)} on"
+    return Check(f"VO {vo}", "warn", detail, "", "save them with `xos fs export`")
 
 
 def _outdated(vo: str, machines: Sequence[Mapping[str, Any]]) -> list[Check]:

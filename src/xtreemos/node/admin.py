@@ -53,7 +53,7 @@ from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage.metering import Metering
-from xtreemos.node.vo import authority, backups, joining, rescue
+from xtreemos.node.vo import authority, backups, joining, purging, rescue
 from xtreemos.node.vo.account import mint_vo_account
 from xtreemos.node.vo.audit import noted_head
 from xtreemos.node.vo.dissolving import Dissolving
@@ -152,11 +152,12 @@ class Admin(Component):
                 "members": len(runtime.users), "nodes": len(runtime.nodes), "cda": runtime.cda is not None,
                 "manager": runtime.manager.leads if runtime.manager else False, **reaching.standing(runtime, features.reachability.calling[vo]),
                 "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
-                "clock_off_s": round(runtime.clock_off_s),
+                "clock_off_s": round(runtime.clock_off_s), "closing_until": runtime.closing.until if runtime.closing else 0,
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
             })  # fmt: skip
             if call.params.get("outdated"):
                 rows[-1]["outdated"] = await self._outdated.of(runtime)
+        unusable, warnings = features.policy.report(for_owner=call.caller.uid == 0)
         running = read_pids(str(node.paths.run))
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in node.vos.values() if runtime.fabric.state.connected))}
@@ -170,8 +171,8 @@ class Admin(Component):
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
             "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),
             "stopped": stopped, "failed": {name: why for name in stopped if (why := last_error(node.paths.log / f"{name}.log"))},
-            "policy": features.policy.trouble(), "moved": features.moving.doubt, "job_rules": features.guard.trouble,
-            "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *features.policy.unmatched()],
+            "policy": unusable, "moved": features.moving.doubt, "job_rules": features.guard.trouble,
+            "mistakes": [*mistakes(node.paths), *ownerfiles.mistakes(node.paths), *warnings],
         }  # fmt: skip
 
     async def _vo_create(self, call: ServerCall) -> Any:
@@ -319,10 +320,11 @@ class Admin(Component):
         return noted and {"count": noted.count, "hash": noted.hash}
 
     async def _leave(self, call: ServerCall) -> Any:
-        """`leave {vo, drain?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` they move away or end by themselves.
+        """`leave {vo, drain?, lossless?}` of root: takes this node out of a VO. It takes no new jobs; the running ones end at once, or with `drain` they move away or end by themselves.
 
         If that fails or the caller gives up, the node takes jobs of the VO again. Answers `{vo, told, unwritten}`: a VO that cannot be served
         cannot be told either; `unwritten` says what of the files that were written here did not reach its server.
+        With `lossless` the node stays and raises `holds-data` if there are such files, or output of jobs that has no copy in a home.
         """
         node, features = self.node, self._features
         vo = check_vo(str(call.params.get("vo")))
@@ -342,7 +344,14 @@ class Admin(Component):
                 await self._drain(vo)
             else:
                 await eviction.end_jobs(features.jobs, vo)
+            if is_lossless := call.params.get("lossless"):
+                await purging.wait_output_saved(node.paths, vo)
             unwritten = await features.files.part(vo)
+            if unwritten and is_lossless:
+                raise purging.HoldsData(
+                    f"not all that was written here has reached the object servers, so this machine stays in VO {vo}: {unwritten}",
+                    f"try again, or {purging.DISCARD}",
+                )
             await joining.leave(runtime, node.config.name)
         except BaseException:
             features.availability.leaving.discard(vo)

@@ -41,6 +41,7 @@ GROUPS_MAX: Final = 256
 VOS_MAX: Final = 16  # whose rules are kept as Cedar wants them
 SITE_FILE: Final = "policy.cedar"
 NOT_EVALUATED: Final = "its policy could not be evaluated"
+OWNERS_ERROR: Final = "the owner's rules have an error"
 TOPICS_MAX: Final = 24
 TOPICS_CHARS_MAX: Final = 400
 """What rules may say of topics goes into each user's token, and NATS servers take lines of 4,096 bytes until somebody is logged in."""
@@ -130,6 +131,8 @@ class Opinion:
     side: Side
     allowed: bool
     why: str
+    error: str = ""
+    """The error in the owner's rules. It may quote them, so it is for the owner only."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,17 +218,23 @@ class Policies:
     def opinion(self, request: dict[str, Any], entities: cedarpy.Entities) -> Opinion:
         """Ask this side."""
         if self.problem:
-            return Opinion(self.side, allowed=False, why=self.problem)
+            return self._failed(self.problem)
         if not self.text.strip():
             return Opinion(self.side, allowed=True, why="default")
         answer = cedarpy.is_authorized(request, self._set, entities, schema=_SCHEMA)
         errors = list(answer.diagnostics.errors)
         if errors:
-            return Opinion(self.side, allowed=False, why=f"{NOT_EVALUATED}: {str(errors[0])[:200]}")
+            return self._failed(f"{NOT_EVALUATED}: {str(errors[0])[:200]}")
         reasons = ", ".join(sorted(self._say(name) for name in answer.diagnostics.reasons))
         if answer.decision == cedarpy.Decision.Allow:
             return Opinion(self.side, allowed=True, why=reasons)
         return Opinion(self.side, allowed=False, why=reasons or "no policy permits it")
+
+    def _failed(self, error: str) -> Opinion:
+        """Refuse because of an error. Cedar's errors quote the rules, and members may read all but the owner's."""
+        if self.side == "site":
+            return Opinion(self.side, allowed=False, why=OWNERS_ERROR, error=error)
+        return Opinion(self.side, allowed=False, why=error)
 
     def _say(self, name: str) -> str:
         notes = self._annotations.get(name, {})

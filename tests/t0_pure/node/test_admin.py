@@ -21,12 +21,12 @@ def test_vos_that_are_not_open_yet_are_shown(monkeypatch, capsys, tmp_path, grow
     jobs = SimpleNamespace(running_count=0, free=1, life="1@2")
     paths = NodePaths(tmp_path)
     daemon = MagicMock(config=config, vos={}, unserved={}, opened=asyncio.Event(), paths=paths)
-    features = MagicMock(jobs=jobs, guard=Guard("n1", None, MagicMock()), policy=SimpleNamespace(trouble=lambda: "", unmatched=list))
+    features = MagicMock(jobs=jobs, guard=Guard("n1", None, MagicMock()), policy=SimpleNamespace(report=lambda **_who: ("", [])))
     features.quorum.grows, features.core.fabric_disk, features.scratch.trouble, features.moving.doubt = grows, None, "", ""
     features.lending.status = dict
     save_node(paths, config)
     monkeypatch.setattr("xtreemos.node.admin.servers.services", lambda *_words: [])
-    monkeypatch.setattr(context, "node_status", lambda: Admin(daemon, features, None)._status(None))
+    monkeypatch.setattr(context, "node_status", lambda: Admin(daemon, features, None)._status(MagicMock()))
     node.status()
     said = capsys.readouterr().out.splitlines()[1:]
     assert said[:2] == ["VO demo: is being opened", "VO physics: is being opened"]

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import errno
 import json
 import os
 import sys
 import threading
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 
@@ -18,7 +21,9 @@ from xtreemos.cli.purge import leave_and_purge
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.foundation.accounts import Accounts, write_snapshot
 from xtreemos.foundation.grouppaths import Account
+from xtreemos.foundation.jobd.spool import SPOOL_NAMES
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.admin import Admin
 from xtreemos.node.config import NodeConfig, save_node, with_vos
 from xtreemos.node.jobs.detached.nodestore import NodeStore, Offer
 from xtreemos.node.start import check_no_namesake
@@ -28,6 +33,8 @@ from xtreemos.node.vo.audit import audit_lines
 from xtreemos.node.vo.erasures import due_of
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.grid import GridFile, OtherVo, VoEntry, load_grid, save_grid
+from xtreemos.xtreemfs.client.control import Control
+from xtreemos.xtreemfs.fuse.errors import FuseError
 
 VOS = ("chem", "demo")
 
@@ -49,7 +56,7 @@ def paths(tmp_path, monkeypatch):
     monkeypatch.setattr(purging, "_kill_processes", lambda _uids: None)
     monkeypatch.setattr(purging, "GRID_FILES", tmp_path / "xos")
     monkeypatch.setattr(purging.binds, "HOMES", tmp_path / "home")
-    monkeypatch.setattr(purging.binds, "unbind_all", lambda _vo: None)
+    monkeypatch.setattr(purging.binds, "bound", lambda _vo: {})
     monkeypatch.setattr(purging.mounts, "take_away", lambda _place: None)
     save_node(paths, NodeConfig(name="n2", address="192.0.2.2", vos=["demo"], disks=[str(tmp_path / "disk")]))
     entries = {vo: VoEntry(vo=vo, root_sha256=b"r" * 32, document=b"", endpoints=[], fabric=[], grid="g") for vo in VOS}
@@ -246,5 +253,54 @@ def test_an_erasure_takes_the_persons_cached_images_and_hashes_and_nobody_elses(
     assert (paths.private / "images/chem/cache/images-alice.1/piece").exists()
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="mount points belong to root")
+def test_an_erasure_takes_the_mount_point_of_the_persons_home_and_nobody_elses(paths, tmp_path):
+    (tmp_path / "home").mkdir()
+    for user, vo in (("alice", "demo"), ("alice", "chem"), ("bob", "demo")):
+        purging.binds.place_of(user, vo, 0).chmod(purging.binds.PLACE_MODE)
+    purging.delete_personal(paths, "demo", [], {"alice"})
+    assert {path.name for path in (tmp_path / "home").iterdir()} == {"alice.chem", "bob.demo"}
+
+
 def test_a_node_erases_nobody_who_is_a_member_again():
     assert due_of({"dave", "erin", "frank"}, {"erased.dave", "erased.erin", "user.erin"}) == {"dave"}
+
+
+def test_output_without_a_copy_in_a_home_is_deleted_only_on_request(paths):
+    for vo in VOS:
+        put(paths.jobs / f"j{vo}.1/unsaved", json.dumps(["alice", vo]))
+        purging.check_output_saved(paths, vo)  # expired output leaves its mark
+        put(paths.jobs / f"j{vo}.1/spool" / SPOOL_NAMES[1])
+    with pytest.raises(purging.HoldsData, match="output of 1 jobs of VO chem"):
+        purge()
+    assert (paths.jobs / "jchem.1/out").exists()
+    purge(discard=True)
+
+
+def test_a_local_home_that_a_job_fills_during_the_drain_stays(paths, tmp_path, monkeypatch):
+    (home := tmp_path / "alice.demo").mkdir()
+    monkeypatch.setattr(purging, "local_homes", lambda _paths, _vo: [home])
+    with pytest.raises(purging.HoldsData, match="homes of VO demo"):
+        leave_and_purge("demo", discard=False, prepare=lambda: None, leave=lambda: put(home / "result"))
+
+
+def test_a_node_with_undelivered_writes_stays_in_the_vo_before_a_purge(paths):
+    node, features = MagicMock(paths=paths), MagicMock()
+    features.availability.leaving, features.files.part = set(), AsyncMock(return_value="result")
+    admin = Admin(node, features, AsyncMock())
+    admin._runtime, admin._drain = lambda _call: MagicMock(secrets=None), AsyncMock()
+    with pytest.raises(purging.HoldsData, match="stays in VO demo: result"):
+        asyncio.run(admin._leave(MagicMock(params={"vo": "demo", "drain": True, "lossless": True})))
+    assert not features.availability.leaving
+    node.save_vos.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("number", "at_stake", "failed"), [(errno.EACCES, False, 0), (errno.EACCES, True, 1), (errno.ETIMEDOUT, False, 1)]
+)
+def test_a_delivered_file_whose_writer_has_logged_out_is_no_loss_at_leaving(number, at_stake, failed):
+    data = MagicMock(at_stake=at_stake, errors=0, told=0, sync=AsyncMock(side_effect=FuseError(number)))
+    control = Control(MagicMock(flush_all=AsyncMock()), None, None, None, None)
+    control._files = lambda: [MagicMock(data=data, ino=2)]
+    assert asyncio.run(control._part(None))["failed"] == failed
+    assert asyncio.run(control.sync())["failed"] == 1, "a sync promises the disks"

@@ -82,7 +82,9 @@ def test_an_error_while_evaluating_refuses_even_beside_a_permit():
     request = dataclasses.replace(RUN, memory_bytes=1)
     decision = decide(request, *three(site=PERMIT + overflow))
     assert not decision.allowed
-    assert "could not be evaluated" in decision.why
+    assert decision.why.endswith(": the owner's rules have an error")
+    assert "could not be evaluated" in decision.opinions[-1].error
+    assert "could not be evaluated" in decide(request, *three(vo=PERMIT + overflow)).why
 
 
 @pytest.mark.parametrize(
@@ -124,4 +126,4 @@ def test_the_owners_file_missing_permits_and_a_bad_one_refuses_everything(tmp_pa
         file.write_bytes(bad)
         decision = decide(RUN, user, vo, load_site(tmp_path))
         assert (decision.allowed, decision.who_refused) == (False, "site")
-        assert "cannot be used" in decision.why
+        assert decision.why.endswith(": the owner's rules have an error")

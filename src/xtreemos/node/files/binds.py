@@ -11,6 +11,7 @@ import ctypes
 import errno
 import os
 import stat
+from collections.abc import Collection
 from pathlib import Path
 
 from xtreemos.errors import PermissionRefused
@@ -118,13 +119,15 @@ def bound(vo: str, mountinfo: str | None = None) -> dict[str, bool]:
     return {user: device == now for user, device in sorted(devices.items())}
 
 
-def unbind_all(vo: str) -> None:
-    """Take away every home of a VO from this node, and the places that were made for them; homes that are folders of this node stay."""
-    for user in bound(vo):
+def unbind_all(vo: str, users: Collection[str] | None = None) -> None:
+    """Take away the homes of a VO, or only those of `users`, from this node, and the places that were made for them; homes that are folders of this node stay."""
+    for user in bound(vo) if users is None else bound(vo).keys() & users:
         with contextlib.suppress(OSError):  # nothing is mounted there any more
             while True:
                 unbind(HOMES / unix_name(user, vo))
     for place in HOMES.glob(f"*.{vo}"):
+        if users is not None and place.name.removesuffix(f".{vo}") not in users:
+            continue
         found = place.lstat()
         if found.st_uid == 0 and stat.S_IMODE(found.st_mode) & ~stat.S_ISGID == PLACE_MODE:  # /home may pass that bit on
             with contextlib.suppress(OSError):  # not empty: somebody's own

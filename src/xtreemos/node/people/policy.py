@@ -101,6 +101,8 @@ class NodePolicy(JobHook):
         self._vos = vos
         self._seen: tuple[int, int] | None = None
         self._site: Any = None
+        self._last_error = ""
+        """Why the owner's present rules last failed on a request, though they could be loaded."""
         self._judged: dict[Hold, object] = {}
         """What each reservation was allowed by: a week has many hours to ask about."""
 
@@ -190,9 +192,17 @@ class NodePolicy(JobHook):
             return ""
         return str(self._load().problem)
 
-    def unmatched(self) -> list[str]:
-        """Return a line for each name in the owner's file that no user, group or node can have."""
-        return list(self._load().unmatched) if self.version() is not None else []
+    def report(self, *, for_owner: bool) -> tuple[str, list[str]]:
+        """Return `trouble` and the warnings about the owner's file, for `xos status`. Both quote the file, so others get no details."""
+        if self.version() is None:
+            return "", []
+        trouble, warnings = self.trouble(), list(self._load().unmatched)
+        if self._last_error:
+            warnings.append(f"{FILE} has refused a request because {self._last_error}")
+        if for_owner:
+            return trouble, warnings
+        details = "(`xos status` shows root the details)"
+        return trouble and f"{FILE} cannot be used {details}", [f"{FILE} has a mistake {details}"] if warnings else []
 
     def sets(self, vo: str) -> tuple[Any, Any] | None:
         """Return the policies of a VO and of the owner; None if neither has any."""
@@ -213,7 +223,7 @@ class NodePolicy(JobHook):
         from xtreemos.vo import policy  # Cedar costs 15 MB: a node without any rule needs none of it
 
         if self._changed() or self._site is None:
-            self._site = policy.load_site(self._folder)
+            self._site, self._last_error = policy.load_site(self._folder), ""
         return self._site
 
     def _check(self, *, user: str, vo: str, address: str = "", when: When | None = None, audited: bool = True, **wish: Any) -> None:
@@ -231,6 +241,8 @@ class NodePolicy(JobHook):
         request = self._request(policy, user, vo, when or _now(), wish)
         decision = policy.decide(request, policy.no_rules("user"), policy.load_vo(rules), site)
         if not decision.allowed:
+            if not site.problem:
+                self._last_error = decision.opinions[-1].error or self._last_error
             if found is not None and audited:
                 program = {"program": wish["program"].rpartition("/")[2]} if "program" in wish else {}
                 found.admission.refuse(

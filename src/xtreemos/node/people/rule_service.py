@@ -143,10 +143,8 @@ def objections(job: Job, base: Request, facts: Mapping[str, Any], vo: Policies, 
         way = remedy("vo", "site") or remedy("vo") or "ask an administrator; `xos vo policy` shows the rules"
         found.append(Objection("vo", f"the VO refuses: {said.why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
     if not (said := opinions(wish)["site"]).allowed:
-        has_error = site.problem or said.why.startswith(policy.NOT_EVALUATED)  # Cedar's errors quote the rule
-        why = "the owner's rules have an error" if has_error else said.why
         way = remedy("vo", "site") or remedy("site") or "ask the owner, or use another node"
-        found.append(Objection("owner", f"the node's owner refuses: {why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
+        found.append(Objection("owner", f"the node's owner refuses: {said.why}"[:TEXT_CHARS_MAX], way[:TEXT_CHARS_MAX]))
     return found
 
 

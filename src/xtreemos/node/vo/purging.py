@@ -11,6 +11,7 @@ of its accounts without their names, so that no uid is given twice.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import fcntl
@@ -40,6 +41,7 @@ from xtreemos.node.files import binds, mounts
 from xtreemos.node.images import service as images
 from xtreemos.node.jobs import reservations
 from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.node.jobs.output.saving import unsaved
 from xtreemos.node.people.accounts import drop_from_snapshot
 from xtreemos.node.renewing import STOP_S, end_process, renew
 from xtreemos.node.supervisor.supervise import read_pids
@@ -58,6 +60,9 @@ KILL_S: Final = 10.0
 ON_A_DISK: Final = ("columns", "marks", "audit.jsonl", "leaving", "locked")
 """What an object server keeps in its folder on a further disk, beside NAME_FILE. The owner may have other files there."""
 PATHS_AT_ONCE: Final = 500
+OUTPUT_S: Final = 30.0
+LOOK_S: Final = 0.5
+DISCARD: Final = "give that data up with --discard-data"
 
 
 class HoldsData(UsageError):
@@ -72,6 +77,27 @@ def check_known(paths: NodePaths, vo: str) -> None:
         raise NotFound(f"this machine keeps nothing of a VO {vo}", "see `xos vo list`")
     if has_issuing_keys(paths.private / "vo" / vo) and not paths.purge_mark(vo).exists():  # the mark: the VO is dissolved
         raise UsageError(f"this machine has the issuing keys of VO {vo}, and a core node cannot be purged", "see `xos status`")
+
+
+def check_output_saved(paths: NodePaths, vo: str) -> None:
+    """Raise HoldsData if an ended job's output has no copy in its user's home."""
+    if keys := [copy.key for _user, of_vo, copy in unsaved(paths.jobs) if of_vo == vo and copy.size_bytes]:
+        raise HoldsData(
+            f"the output of {len(keys)} jobs of VO {vo} exists only on this machine, such as {paths.jobs / keys[0]}",
+            f"move those folders away, or {DISCARD}",
+        )
+
+
+async def wait_output_saved(paths: NodePaths, vo: str) -> None:
+    """Raise as `check_output_saved` after OUTPUT_S: output is copied some moments after its job's end."""
+    end_s = time.monotonic() + OUTPUT_S
+    while True:
+        try:
+            return await asyncio.to_thread(check_output_saved, paths, vo)
+        except HoldsData:
+            if time.monotonic() > end_s:
+                raise
+        await asyncio.sleep(LOOK_S)
 
 
 def stored_objects(paths: NodePaths, vo: str) -> list[Path]:
@@ -170,9 +196,10 @@ def delete_contents(paths: NodePaths, vo: str) -> None:
 
 
 def delete_personal(paths: NodePaths, vo: str, attempts: Iterable[tuple[str, int]], users: Collection[str]) -> None:
-    """Delete the folders of these attempts, and these users' local homes, cached images and captures' hashes. Raises TryLater, OSError."""
+    """Delete the folders of these attempts, and these users' entries in /home, cached images and captures' hashes. Raises TryLater, OSError."""
     with contextlib.closing(Accounts(paths.private / "accounts.sqlite")) as accounts:
         uids = [uid for user in users if (uid := accounts.find(user, vo)) is not None]
+    binds.unbind_all(vo, users)
     homes, state = {unix_name(user, vo) for user in users}, images.Places.of(paths, vo).state
     cached = [one for one in state.glob("cache/*") if any(is_personal(one.name.rpartition(".")[0], user) for user in users)]
     hashes = [state / "hashes" / str(uid) for uid in uids]

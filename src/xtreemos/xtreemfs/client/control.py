@@ -111,10 +111,11 @@ class Control:
     async def _sync(self, _call: ServerCall) -> dict[str, Any]:
         return await self.sync()
 
-    async def sync(self) -> dict[str, Any]:
+    async def sync(self, *, is_parting: bool = False) -> dict[str, Any]:
         """Bring everything written so far to the disks of the object servers.
 
         `failed` counts the files for which that did not work, now or earlier: bytes that were given up before somebody asked are lost as well.
+        With `is_parting`, a file that may no longer be synced, because its writer has logged out, counts only if the object servers lack bytes of it.
         """
         await self._client.flush_all()
         failed = []
@@ -124,7 +125,10 @@ class Control:
                     await inode.data.sync()
                     await self._client.updates.surely(inode)
                 except FuseError as error:
-                    if error.errno != errno.ESTALE:  # else it was moved, and its new copies were synced by their makers
+                    is_delivered = is_parting and error.errno == errno.EACCES and not inode.data.at_stake
+                    if (
+                        error.errno != errno.ESTALE and not is_delivered
+                    ):  # ESTALE: it was moved, and its new copies were synced by their makers
                         failed.append(inode)
                         continue
                 failed += [inode] if _has_lost(inode) else []
@@ -133,7 +137,7 @@ class Control:
     async def _part(self, _call: ServerCall) -> dict[str, Any]:
         """Say the last word to all servers: the node leaves the VO, and they will not hear it any more. If it stays after all, sessions are opened anew."""
         try:
-            return await self.sync()
+            return await self.sync(is_parting=True)
         finally:
             await asyncio.gather(*(part(session, self._client.recall) for session in self._client.sessions.values()))
 
