@@ -79,7 +79,8 @@ class Person:
 
 def ports(grid, node, vo):
     rows = json.loads(grid.file(node, f"{STATE}/node/services.json").read_text())
-    return [row["argv"] for row in rows if row["name"].endswith(f".{vo}")]
+    unrelated = f" --mrc-disk {STATE}/node"  # goes with the machine's last metadata server, of whichever VO
+    return [" ".join(row["argv"]).replace(unrelated, "") for row in rows if row["name"].endswith(f".{vo}")]
 
 
 def wait_gone(grid, vo, accounts, words=()):
