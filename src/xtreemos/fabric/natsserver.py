@@ -135,7 +135,7 @@ def config_text(config: ServerConfig) -> str:
         "logtime_utc: true",
         f"operator: {_quoted(config.operator_jwt)}",
         f"system_account: {_quoted(config.system_account)}",
-        f'resolver: {{ type: full, dir: {_quoted(config.jwt_dir)}, allow_delete: true, hard_delete: true, interval: "30s", timeout: "2s" }}',
+        f'resolver: {{ type: full, dir: {_quoted(config.jwt_dir)}, allow_delete: true, interval: "30s", timeout: "2s" }}',
     ]
     if not config.relays:
         lines += [

@@ -304,3 +304,15 @@ def test_a_delivered_file_whose_writer_has_logged_out_is_no_loss_at_leaving(numb
     control._files = lambda: [MagicMock(data=data, ino=2)]
     assert asyncio.run(control._part(None))["failed"] == failed
     assert asyncio.run(control.sync())["failed"] == 1, "a sync promises the disks"
+
+
+def test_only_the_streams_of_an_account_that_nats_has_deleted_are_removed(tmp_path):
+    paths = NodePaths(tmp_path)
+    for name in ("AGONE.jwt.deleted", "ABACK.jwt.deleted", "ABACK.jwt"):
+        put(paths.fabric / "jwt" / name)
+    for account in ("AGONE", "ABACK", "AUNKNOWN"):
+        put(paths.fabric / "cluster/jetstream" / account / "streams/one")
+    purging.remove_deleted_accounts(paths, 0)
+    assert len(list(paths.fabric.rglob("AGONE*"))) == 2
+    purging.remove_deleted_accounts(paths, float("inf"))
+    assert {path.name for path in paths.fabric.rglob("A*")} == {"ABACK", "ABACK.jwt", "ABACK.jwt.deleted", "AUNKNOWN"}

@@ -15,7 +15,7 @@ import asyncio
 import collections
 import contextlib
 import logging
-import shutil
+import math
 import socket
 import time
 from collections.abc import Awaitable, Callable
@@ -76,6 +76,12 @@ class Dissolving(Component):
                 node.spawn(self._watch(entry), f"end of {entry.vo}")
             elif entry.vo not in node.config.vos and archive.is_dissolved(node.paths, entry.vo, entry.root_sha256):
                 node.spawn(self._remove(entry), f"removal of {entry.vo}")
+        while node.config.core:
+            try:
+                await asyncio.to_thread(purging.remove_deleted_accounts, node.paths, time.time() - LOOK_S)
+            except OSError as error:
+                log.warning("the streams of a dissolved VO are not removed yet: %s", error)
+            await asyncio.sleep(LOOK_S)
 
     async def answer(self, sock: socket.socket) -> None:
         """Serve a connection that begins with `obituary.MARK`."""
@@ -147,9 +153,7 @@ class Dissolving(Component):
         await system.purge_streams(accounts[0])
         await system.delete_accounts(jwt.mint_deletion(KeyPair.from_seed(grid.signing_seed), accounts, now=int(time.time())))
         await system.purge_streams(accounts[0])  # another core node may have created one in between
-        # A server stops the streams of a deleted account, and may then leave their folder. So does the store from before the grid grew.
-        for stored in self._node.paths.fabric.glob(f"*/jetstream/{accounts[0]}"):
-            await asyncio.to_thread(shutil.rmtree, stored)
+        await asyncio.to_thread(purging.remove_deleted_accounts, self._node.paths, math.inf)
 
 
 def _should_ask(runtime: VoRuntime | None, since_s: float) -> bool:

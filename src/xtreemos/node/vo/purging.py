@@ -195,6 +195,19 @@ def delete_contents(paths: NodePaths, vo: str) -> None:
     _remove([*(disk / "columns" for disk in disks), *images.left_by(paths, vo)])
 
 
+def remove_deleted_accounts(paths: NodePaths, before_at: float) -> None:
+    """Remove what this node's NATS server has left of the accounts that it deleted before that time.
+
+    The server renames the account's JWT, stops its streams, and may leave their folder. That happens on every core node of the
+    grid, also on one that never knew the VO.
+    """
+    for mark in paths.fabric.glob("jwt/*.jwt.deleted"):
+        if mark.stat().st_ctime < before_at and not mark.with_suffix("").exists():
+            for stored in paths.fabric.glob(f"*/jetstream/{mark.name.partition('.')[0]}"):
+                shutil.rmtree(stored)
+            mark.unlink()
+
+
 def delete_personal(paths: NodePaths, vo: str, attempts: Iterable[tuple[str, int]], users: Collection[str]) -> None:
     """Delete the folders of these attempts, and these users' entries in /home, cached images and captures' hashes. Raises TryLater, OSError."""
     with contextlib.closing(Accounts(paths.private / "accounts.sqlite")) as accounts:
