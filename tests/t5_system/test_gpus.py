@@ -123,6 +123,12 @@ def test_each_task_of_srun_is_told_the_cards_of_its_own_node(grid):
     assert dict(line.split() for line in said.splitlines()) == {node: uuids(grid, node)[0] for node in ("n1", "n2")}
 
 
+def test_gpus_per_task_gives_each_task_its_own_card(grid):
+    srun = "cd; xos batch slurm srun -w n2 -n2 --gpus-per-task=1 {} printenv CUDA_VISIBLE_DEVICES"
+    assert sorted(grid.out(srun.format("")).split()) == ["0", "1"]
+    assert grid.out(srun.format("--gpu-bind=none")).count("GPU-") == 4
+
+
 def test_what_cannot_be_had_is_said_at_submission(grid):
     refused = grid.sh("xos run --cwd home --gpus 'memory>=100G' -- true")
     assert refused.returncode

@@ -47,6 +47,7 @@ def resources_of(chosen: Chosen, grid: Grid = NO_GRID) -> Resources:
         is_limited = is_limited or cpus[0] > 1
     variables = {f"SLURM_{key[2:].upper().replace('-', '_')}": chosen.get(key) for key in _TOLD if chosen.has(key)} if gpus else {}
     variables |= {"SLURM_GPUS_ON_NODE": str(gpus)} if gpus else {}
+    variables |= {"SLURM_GPU_BIND": "none"} if slurm_options.unbinds_gpus(chosen) else {}
     variables |= {"SLURM_CPUS_PER_TASK": str(per_task)} if per_task else {}
     variables |= {"SLURM_NTASKS_PER_NODE": chosen.get("--ntasks-per-node")} if chosen.has("--ntasks-per-node") else {}
     memory = None

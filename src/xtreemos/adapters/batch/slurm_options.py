@@ -11,7 +11,7 @@ import signal
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from xtreemos.adapters.batch.options import Table, ignored, implied, number, obeyed, refused
+from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
 from xtreemos.errors import UsageError
 
 VERSION: Final = "slurm 22.05.8"
@@ -30,6 +30,7 @@ _SHARED: Final = (
     obeyed("-h --help --usage, -V --version, -Q --quiet, -J --job-name=, -D --chdir=, -t --time=, --signal=, --exclusive[=]"),
     obeyed("-N --nodes=, -n --ntasks=, --ntasks-per-node --tasks-per-node=, -c --cpus-per-task=, --mincpus=, -O --overcommit"),
     obeyed("--mem=, --mem-per-cpu=, --mem-per-gpu=, --tmp=, -w --nodelist=, -x --exclude=, -C --constraint=, --reservation="),
+    obeyed("--gpu-bind="),
     obeyed("-G --gpus=, --gpus-per-node=, --gpus-per-task=, --gres=, --cpus-per-gpu=, --ntasks-per-gpu=, -m --distribution="),
     obeyed(
         "-p --partition=, -A --account=, -q --qos=, -M --clusters --cluster=, --comment=, --wckey=, -b --begin=, -d --dependency="
@@ -37,7 +38,7 @@ _SHARED: Final = (
     implied("-s --oversubscribe --share, --use-min-nodes"),
     ignored("--mail-type=, --mail-user=", "no mail is sent; see `xos sub --notify`"),
     ignored("--nice[=], --priority=, --prefer=, --deadline=, --time-min=", "jobs start by fair share, with their full time limit"),
-    ignored("--mem-bind --mem_bind=, --hint=, --gpu-bind=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
+    ignored("--mem-bind --mem_bind=, --hint=, --gres-flags=, --tres-bind=, -B --extra-node-info=", LAYOUT),
     ignored("--cores-per-socket=, --sockets-per-node=, --threads-per-core=, --ntasks-per-core=, --ntasks-per-socket=", LAYOUT),
     ignored("--cpu-bind --cpu_bind=, -S --core-spec=, --thread-spec=", LAYOUT),
     ignored("--contiguous, --spread-job, --switches=, --network=", "the scheduler prefers nodes in one network by itself"),
@@ -190,3 +191,10 @@ def name_pieces(pattern: str) -> Iterator[tuple[str, str, int]]:
         return
     for found in re.finditer(r"%%|%([0-9]{0,9})([A-Za-z])|%|[^%]+", pattern):
         yield "%" if found[0] == "%%" else found[0], found[2] or "", min(int(found[1] or 0), PAD_MAX)
+
+
+def unbinds_gpus(chosen: Chosen) -> bool:
+    """Tell whether --gpu-bind lets every task see all GPUs of its node. Its other values are ignored with a warning."""
+    if chosen.get("--gpu-bind", "none") != "none":
+        chosen.ignore("--gpu-bind", LAYOUT)
+    return chosen.get("--gpu-bind") == "none"

@@ -18,6 +18,7 @@ from xtreemos.errors import UsageError
 TASKS_MAX: Final = 4096
 _KEPT: Final = ("SLURM", "XOS_", "HOME", "USER", "LOGNAME", "PATH")
 """Prefixes of the variables that a task gets even with --export=NONE."""
+_CARDS: Final = "CUDA_VISIBLE_DEVICES"
 _OF_JOB: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu", "--gres", "--gpus", "--gpus-per-node", "--gpus-per-task")
 
 
@@ -68,6 +69,8 @@ class Step:
     stdout: str
     stderr: str
     append: bool
+    gpus_per_task: int = 0
+    """With 0, every task sees all the job's GPUs on its host."""
 
 
 def step_of(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> Step:
@@ -107,7 +110,16 @@ def step_of(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> Step:
         stdout=chosen.get("--output"),
         stderr=chosen.get("--error"),
         append=(chosen.choice("--open-mode", ("", "truncate", "append")) or env.get("SLURM_OPEN_MODE", "")).startswith("a"),
+        gpus_per_task=_gpus_per_task(chosen, env),
     )
+
+
+def _gpus_per_task(chosen: Chosen, env: Mapping[str, str]) -> int:
+    """Return the job's --gpus-per-task, unless the user has chosen the cards: the node names them by UUID."""
+    is_unbound = slurm_options.unbinds_gpus(chosen) or env.get("SLURM_GPU_BIND") == "none"
+    if is_unbound or "GPU-" not in env.get(_CARDS, ""):
+        return 0
+    return sum(number(one.rpartition(":")[2], "--gpus-per-task") for one in (env.get("SLURM_GPUS_PER_TASK") or "0").split(","))
 
 
 def _layout(chosen: Chosen, job: Allocation, env: Mapping[str, str]) -> tuple[list[int], list[int]]:
@@ -190,6 +202,8 @@ def tasks_of(step: Step, job: Allocation, hosts: Sequence[int], step_id: int, en
     for rank, (node, local) in enumerate(seats):
         own = {"SLURM_PROCID": str(rank), "SLURM_LOCALID": str(local), "SLURM_NODEID": str(node), "SLURM_GTIDS": ranks[node]}
         own |= {"SLURMD_NODENAME": job.hosts[hosts[node]], "SLURM_CPUS_ON_NODE": str(job.cpus[hosts[node]])}
+        if (each := step.gpus_per_task) and step.counts[node] > 1:  # indexes count the job's own cards, on every host
+            own[_CARDS] = ",".join(str((local * each + at) % len(env[_CARDS].split(","))) for at in range(each))
         tasks.append(Task(rank, hosts[node], base | own))
     return tasks
 
