@@ -207,7 +207,8 @@ def rm(
     vo: Vo = None,
 ) -> None:
     """Remove the names of images. Their data stays for 30 days, for the jobs that have been submitted."""
-    from xtreemos.images import sources
+    from xtreemos.cli import fs_text
+    from xtreemos.images import pins, sources
     from xtreemos.images.errors import ImageUnknown
     from xtreemos.images.store import unknown
 
@@ -235,4 +236,6 @@ def rm(
         for name in filter(offered.__contains__, wanted):
             _cda("offer_image", {"name": name, "image": None}, own)
         removed = [store.remove(name).digest for name in stored]
-        store.collect(removed if now else (), wait=now)
+        store.collect(removed if now else (), wait=now, keeps_leftovers=not now)
+        if now and pins.pinned(store.folder).intersection(removed):
+            fs_text.note("the data stays while a checkpoint needs it; see `xos checkpoint`")

@@ -108,7 +108,8 @@ def capture(
     except OSError as error:
         what = f"{error.filename}: " if str(error.filename).startswith("/") else ""
         raise ImportFailed(
-            f"cannot store this machine's software in {store.folder}: {what}{error.strerror}", "see `xos fs quota`"
+            f"cannot store this machine's software in {store.folder}: {what}{error.strerror}",
+            "see `xos fs quota` and `xos fs osds`",
         ) from error
 
 

@@ -32,6 +32,11 @@ JSON_BYTES_MAX: Final = 4 << 20
 PROGRESS_S: Final = 2.0
 _POLICIES: Final = ("~/.config/containers/policy.json", "/etc/containers/policy.json")
 _FULL: Final = re.compile("no space left on device|disk quota exceeded", re.IGNORECASE)
+_HINTS: Final = {
+    "x509:": "put the registry's CA certificate into ~/.config/containers/certs.d/HOST:PORT/ca.crt",
+    "unauthorized": "log in to the registry: skopeo login HOST",
+    "invalid tar header": "if the archive is compressed, decompress it first",
+}
 
 T = TypeVar("T")
 Say = Callable[[str], None]
@@ -90,7 +95,9 @@ def add(store: Store, source: Source, name: str, *, say: Say, arch: str = "", if
             store.put_name(named)
             return named
     except OSError as error:
-        raise ImportFailed(f"cannot store the image in {store.folder}: {error.strerror}", "see `xos fs quota`") from error
+        raise ImportFailed(
+            f"cannot store the image in {store.folder}: {error.strerror}", "see `xos fs quota` and `xos fs osds`"
+        ) from error
 
 
 def _scratch(temporary: str) -> tempfile.TemporaryDirectory[str]:
@@ -128,7 +135,8 @@ def _fetch(source: Source, scratch: Path, machine: str, say: Say) -> None:
         last = said.strip().rpartition("\n")[2]
         reason = found[1].replace('\\"', '"') if (found := re.search(r'msg="(.*)"', last)) else last
         printable = "".join(filter(str.isprintable, reason))[-400:]
-        raise ImportFailed(f"cannot fetch {source.name}: {printable or f'skopeo ended with {process.returncode}'}")
+        hint = next((hint for word, hint in _HINTS.items() if word in reason), "")
+        raise ImportFailed(f"cannot fetch {source.name}: {printable or f'skopeo ended with {process.returncode}'}", hint)
 
 
 def _check_sif() -> None:

@@ -137,7 +137,13 @@ class Store:
             except BlockingIOError:
                 waiting()
                 fcntl.flock(own, fcntl.LOCK_EX)
-            yield
+            try:
+                yield
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):  # the packs of this import must not keep the disks full
+                    fcntl.flock(shared, fcntl.LOCK_UN)
+                    self.collect(keeps_leftovers=False)
+                raise
 
     def put_pack(self, key: bytes, data: bytes) -> None:
         """Store a pack durably."""
@@ -152,10 +158,7 @@ class Store:
         with contextlib.suppress(BadImage):  # a malformed link is replaced
             if (before := self.find(named.name)) is not None and before.digest != named.digest:
                 self._retire(before.digest)
-        with self._entered(NAMES, make=True) as names:
-            os.symlink(f"{named.arch}:{named.digest}:{named.stamp}", fresh := _fresh(), dir_fd=names)
-            os.replace(fresh, file_name(named.name), src_dir_fd=names, dst_dir_fd=names)
-            os.fsync(names)
+        self._put_link(NAMES, file_name(named.name), f"{named.arch}:{named.digest}:{named.stamp}")
 
     def remove(self, name: str) -> Named:
         """Remove a name. The image stays for RETIRED_S, since jobs may still use it. Raises ImageUnknown."""
@@ -166,10 +169,10 @@ class Store:
         self._unlink(NAMES, file_name(name))
         return found
 
-    def collect(self, at_once: Collection[str] = (), *, wait: bool = False) -> None:
+    def collect(self, at_once: Collection[str] = (), *, wait: bool = False, keeps_leftovers: bool = True) -> None:
         """Delete the images that have had no name for RETIRED_S, those of `at_once` that have none now, and unused packs.
 
-        An image that a checkpoint needs counts as named.
+        An image that a checkpoint needs counts as named. Leftovers are the packs of a broken import, which the next one can reuse.
 
         While an import runs, it waits for that with `wait`, and does nothing otherwise.
         """
@@ -193,7 +196,7 @@ class Store:
                     self._unlink(CATALOGS, digest)
                     self._unlink(_RETIRED, digest)
             for pack, written_at in self._list(PACKS).items():
-                if pack not in used and (pack in freed or now - written_at > LEFTOVER_S):
+                if pack not in used and (pack in freed or not keeps_leftovers or now - written_at > LEFTOVER_S):
                     self._unlink(PACKS, pack)
 
     def _packs_of(self, digest: str) -> Iterator[str]:
@@ -204,8 +207,13 @@ class Store:
             return catalog.Catalog(file.read(min(os.fstat(file.fileno()).st_size, catalog.CATALOG_BYTES_MAX)))
 
     def _retire(self, digest: str) -> None:
-        with self._open(_RETIRED, digest, "ab") as file:
-            os.utime(file.fileno())
+        self._put_link(_RETIRED, digest, "retired")  # a link needs no space on the object servers, which may be full
+
+    def _put_link(self, kind: str, name: str, target: str) -> None:
+        with self._entered(kind, make=True) as folder:
+            os.symlink(target, fresh := _fresh(), dir_fd=folder)
+            os.replace(fresh, name, src_dir_fd=folder, dst_dir_fd=folder)
+            os.fsync(folder)
 
     def _put(self, kind: str, name: str, data: bytes) -> None:
         """Write a file unless it has this content. A damaged one is replaced, so adding an image again repairs it."""

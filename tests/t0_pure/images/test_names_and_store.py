@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import errno
 import os
 import time
 from types import SimpleNamespace
@@ -118,6 +119,22 @@ def test_an_image_is_kept_for_thirty_days_after_it_has_lost_its_name(tmp_path):
         store.config(moved)
 
 
+def test_an_import_that_fills_the_disks_leaves_nothing_and_removal_needs_no_new_file(tmp_path):
+    def fill():
+        with store.importing("two", pytest.fail):
+            store.put_pack(bytes(32), b"y")
+            raise OSError(errno.ENOSPC, "full")
+
+    store = Store(tmp_path)
+    put(store, "one", b"x")
+    packs = list(tmp_path.glob("packs/*"))
+    with pytest.raises(OSError, match="full"):
+        fill()
+    assert list(tmp_path.glob("packs/*")) == packs
+    store.remove("one")
+    assert [path.is_symlink() for path in tmp_path.glob("retired/*")] == [True]
+
+
 def test_nothing_is_collected_during_an_import_or_while_another_name_needs_it(tmp_path):
     store = Store(tmp_path)
     digest = put(store, "one", b"x")
@@ -161,9 +178,9 @@ def test_a_link_in_place_of_a_file_of_the_store_is_not_followed(tmp_path):
     for path in (store.folder / "locks/store", store.folder / "retired" / digest):
         path.parent.mkdir()
         path.symlink_to(tmp_path / "outside")
-    for action in (store.collect, lambda: store.remove("one")):
-        with pytest.raises(BadImage, match="symbolic link"):
-            action()
+    with pytest.raises(BadImage, match="symbolic link"):
+        store.collect()
+    store.remove("one")  # replaces the link
     assert not (tmp_path / "outside").exists()
 
 

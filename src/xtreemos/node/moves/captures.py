@@ -20,6 +20,7 @@ from typing import Final
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import filescope, tools
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.images import stamps
 from xtreemos.images.model import DIGEST, volume_of
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
@@ -53,6 +54,8 @@ class _Capture:
     """One run of `capturing`. It has either `digest` or `trouble` when it is `over`."""
 
     fingerprint: str
+    stamp: str = field(default_factory=stamps.stamp)
+    """Unlike the fingerprint, this also changes with the owner's rules for captures."""
     listeners: list[Tell] = field(default_factory=list)
     over: asyncio.Event = field(default_factory=asyncio.Event)
     ended_s: float = math.inf
@@ -106,6 +109,7 @@ class Captures:
         key, now = (running.vo, running.user), self.fingerprint.value
         before = self._latest.get(key)
         is_fresh = before is not None and before.fingerprint == now and time.monotonic() - before.ended_s < fresh_s
+        is_fresh = is_fresh and before is not None and before.stamp == stamps.stamp()
         if self.obstacle(running) or is_fresh or (before is not None and not before.over.is_set()):
             return False
         uid, gids = self._jobs.accounts.uid_for(running.user, running.vo), self._jobs.guests.gids(running.user, running.vo)
