@@ -14,11 +14,11 @@ import pytest
 from instruments.fsgrid import FsGrid, wait_for
 from kits.fsgrid import on_mounts
 from xtreemos.cli import fs_stat, fs_transfer
-from xtreemos.cli.fs_copy import Copier
 from xtreemos.errors import RemoteError, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.frames import Kind
 from xtreemos.xtreemfs import calls, protocol
+from xtreemos.xtreemfs.copying.copier import Copier
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.mrc.fsck import objects, picture, rules
 from xtreemos.xtreemfs.mrc.fsck.objects import Columns

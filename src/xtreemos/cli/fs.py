@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 from pathlib import Path
@@ -26,15 +25,13 @@ from xtreemos.cli import (
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume
 from xtreemos.cli.fs_options import ask as _ask
-from xtreemos.errors import EXIT_UNREACHABLE, RemoteError, UsageError, XosError
+from xtreemos.errors import RemoteError, UsageError, XosError
 
 app = typer.Typer(help="The grid's files: volumes, quotas, mounts, health.", no_args_is_help=True)
 
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
 
 # Paths are taken as words (`parser=Path`): click would look at the file first, and wait for a server that is away as long as we do again.
-USE_S = 5.0  # a metadata server that is away must not hold up the list of volumes
-ASKING_MAX = 16
 
 _run = context.run
 
@@ -158,22 +155,10 @@ def rmvol(
 async def volumes_with_use(vo: str | None) -> list[dict[str, Any]]:
     """Return the volumes of a VO with `used_bytes` and `used_files`. These are None, and `trouble` says why, if a server does not answer."""
     from xtreemos.cli import fs_desk
+    from xtreemos.xtreemfs.volumeuse import with_use
 
-    place = fs_desk.choose(vo)
-    gate = asyncio.Semaphore(ASKING_MAX)
-    async with place.peer("users") as peer:
-
-        async def use(row: dict[str, Any]) -> dict[str, Any]:
-            async with gate:
-                try:
-                    held = (await peer.call("volstat", {"name": row["name"]}, timeout_s=USE_S))[0]
-                except XosError as error:
-                    silent = f"the metadata server on {row['mrc']} does not answer: what its volumes hold is not known"
-                    trouble = silent if error.exit_code == EXIT_UNREACHABLE else error.line()
-                    return {**row, "used_bytes": None, "used_files": None, "trouble": trouble}
-            return {**row, "used_bytes": held["bytes_used"], "used_files": held["files_used"], "quota_bytes": held["bytes_max"]}
-
-        return await asyncio.gather(*map(use, await peer.call("volumes", timeout_s=fs_desk.CALL_S)))
+    async with fs_desk.choose(vo).peer("users") as peer:
+        return await with_use(peer.call, await peer.call("volumes", timeout_s=fs_desk.CALL_S))
 
 
 @app.command()

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from xtreemos.cli import fs_transfer
 from xtreemos.cli.fs_stat import ASK_OWNER, NUMBER, SNAPSHOTS
 from xtreemos.errors import NotFound, PermissionRefused, UsageError
+from xtreemos.xtreemfs.copying.entry import Entries
 
 THREADS: Final = 8
 
@@ -43,7 +44,7 @@ def restore(path: Path, snapshot: str = "") -> Restored:
     at = time.strftime("%Y-%m-%d-%H%M%S")
     staging = (top if path == top else path.parent) / f".restoring-{name}"
     try:
-        kept = _restore_top(source, top, staging, at) if path == top else _restore_one(source, path, staging, at)
+        kept = _restore_top(source, top, staging, at) if path == top else _restore_one(source, path, staging)
         staging.rmdir()
     except PermissionError as error:
         raise PermissionRefused(f"you may not change {error.filename or path}", ASK_OWNER) from error
@@ -85,13 +86,10 @@ def _copy(source: Path, staging: Path) -> Path:
     return staging / source.name
 
 
-def _restore_one(source: Path, path: Path, staging: Path, at: str) -> str:
-    copy, kept = _copy(source, staging), ""
-    if os.path.lexists(path):
-        kept = f"{path}.replaced-{at}"
-        os.rename(path, kept)
-    os.rename(copy, path)
-    return kept
+def _restore_one(source: Path, path: Path, staging: Path) -> str:
+    entries = Entries()
+    kept = entries.at(bytes(_copy(source, staging))).supersede(entries.at(bytes(path)))
+    return os.fsdecode(kept.path) if kept else ""
 
 
 def _restore_top(source: Path, top: Path, staging: Path, at: str) -> str:

@@ -1,4 +1,4 @@
-"""`xos fs import` and `export`: which folder a VOLUME:DIR is, the copy (see fs_copy) with its progress on the terminal, the sum at the end."""
+"""`xos fs import` and `export`: which folder a VOLUME:DIR is, the copy (see `copying.copier`) with its progress on the terminal, the sum at the end."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn, TransferSpeedColumn
 
 from xtreemos.cli import context, fs_desk, fs_stat, fs_text
-from xtreemos.cli.fs_copy import Copier, CopyIncomplete
-from xtreemos.cli.fs_entry import Entries
 from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.xtreemfs.copying.copier import Copier, CopyIncomplete
+from xtreemos.xtreemfs.copying.entry import Entries
 
 LOOK_S = 0.1
 LINE_S = 30.0  # without a terminal a line is written so often

@@ -13,10 +13,15 @@ def own_vo() -> str | None:
 
     It stands in the account's full name, `alice.demo`; what the account is called may be `alice` or `alice.demo` (see `useranswers`).
     """
+    return (own_name() or "").rpartition(".")[2] or None
+
+
+def own_name() -> str | None:
+    """Return the full name of a grid account, None for an account of the machine's own."""
     uid = os.geteuid()
     if not FIRST_GRID_UID <= uid <= LAST_GRID_UID:
         return None
     try:
-        return pwd.getpwuid(uid).pw_gecos.rpartition(".")[2] or None
+        return pwd.getpwuid(uid).pw_gecos
     except KeyError:
         return None

@@ -57,6 +57,11 @@ def pidfd_getfd(pidfd: int, fd: int) -> int:
     return _call_libc("syscall", _PIDFD_GETFD, pidfd, fd, 0)
 
 
+def renameat2(from_fd: int, name: bytes, to_fd: int, new_name: bytes, flags: int) -> None:
+    """Rename a file, with flags such as RENAME_NOREPLACE."""
+    _call_libc("renameat2", from_fd, name, to_fd, new_name, flags)
+
+
 def setns(fd: int) -> None:
     """Move the calling thread into the namespace of `fd`. Raises OSError."""
     _call_libc("setns", fd, 0)

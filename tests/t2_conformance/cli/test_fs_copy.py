@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from xtreemos.cli import fs_copy, fs_part
-from xtreemos.cli.fs_copy import Copier
 from xtreemos.cli.fs_transfer import transfer
 from xtreemos.errors import NotFound, TryLater, XosError
+from xtreemos.xtreemfs.copying import copier as fs_copy
+from xtreemos.xtreemfs.copying import part as fs_part
+from xtreemos.xtreemfs.copying.copier import Copier
 from xtreemos.xtreemfs.fuse import acl
 
 MIB = 1 << 20

@@ -2,10 +2,10 @@
 
 What makes it resumable: a file is copied under a name of its own (`.xos-part-...`, the same for the same file), synced, given its
 attributes, and renamed last. So whatever has the right size and time under its right name is whole, even after a power cut, and
-need not be copied again; and of a part most can be used, see fs_part. It knows ordinary files only, no volumes and no terminal.
+need not be copied again; and of a part most can be used, see `copying.part`. It knows ordinary files only, no volumes and no terminal.
 
 Others may change both trees meanwhile, to mislead root. So a path says only where to begin: each file is opened without following links
-(see fs_entry), and what is copied, kept and told of it is all taken from what was opened.
+(see `copying.entry`), and what is copied, kept and told of it is all taken from what was opened.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 
-from xtreemos.cli import fs_attributes
-from xtreemos.cli.fs_entry import Entries, Entry, closing
-from xtreemos.cli.fs_part import PART_START, Claim, Part, Parts, extents, open_part
-from xtreemos.cli.fs_tally import Tally
 from xtreemos.errors import NotFound, TryLater, XosError
+from xtreemos.xtreemfs.copying import attributes
+from xtreemos.xtreemfs.copying.entry import Entries, Entry, closing
+from xtreemos.xtreemfs.copying.part import PART_START, Claim, Part, Parts, extents, open_part
+from xtreemos.xtreemfs.copying.tally import Tally
 
 BUFFER_BYTES = 1 << 20
 WAITING_MAX = 1024  # files found and not begun
@@ -66,7 +66,7 @@ class Copier:
         self._folders: list[tuple[bytes, os.stat_result, bytes]] = []
         self._itself: os.stat_result | None = None
         """The folder that is the copy: the source may hold it at another place (a home is seen twice), and there would be no end."""
-        self._inherited = fs_attributes.Heritage()
+        self._inherited = attributes.Heritage()
         """From the folder that the copy comes to."""
         self._linked: dict[tuple[int, int], bytes] = {}
         self._links: list[tuple[bytes, bytes]] = []
@@ -142,7 +142,7 @@ class Copier:
                     branches.append(self._enter(source, target))
                     continue
                 if source == self._source and not self._owners:
-                    self._inherited = fs_attributes.heritage(self._entries.at(target).folder.handle)
+                    self._inherited = attributes.heritage(self._entries.at(target).folder.handle)
             except OSError as error:
                 self._problem(source, error)
                 continue
@@ -174,11 +174,11 @@ class Copier:
             if top:
                 self._itself = os.stat(folder)
                 if not self._owners:
-                    self._inherited = fs_attributes.heritage(folder, source)
+                    self._inherited = attributes.heritage(folder, source)
             if top and made:  # at once: if this run is ended, the next one takes it for a folder with attributes of its own
                 self._keep(source, status, folder)
             if made or not top:
-                fs_attributes.make_writable(folder)  # until it gets its attributes, last
+                attributes.make_writable(folder)  # until it gets its attributes, last
         return made
 
     def _can_be_kept(self, status: os.stat_result) -> bool:
@@ -349,7 +349,7 @@ class Copier:
             self._keep(source, status, made)
 
     def _keep(self, source: int | bytes, status: os.stat_result, target: int | bytes) -> None:
-        for name in fs_attributes.keep(source, status, target, owner=self._owners, inherited=self._inherited):
+        for name in attributes.keep(source, status, target, owner=self._owners, inherited=self._inherited):
             self.tally.leave_out(f"xattr {name}")
 
     def _problem(self, path: bytes, error: OSError) -> None:

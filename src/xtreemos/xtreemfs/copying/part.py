@@ -1,4 +1,4 @@
-"""The bytes of a copy that is not whole yet (see fs_copy): where the next run may go on, whatever has ended this one; and holes.
+"""The bytes of a copy that is not whole yet (see `copying.copier`): where the next run may go on, whatever has ended this one; and holes.
 
 Written bytes reach the disk in any order, so a part's length says nothing of them by itself. Here it does: all but the last
 UNSYNCED_BYTES of a part are on disk.
@@ -15,7 +15,7 @@ import stat
 import threading
 from collections.abc import Iterator
 
-from xtreemos.cli.fs_entry import Entries, Entry
+from xtreemos.xtreemfs.copying.entry import Entries, Entry
 
 PART_START = b".xos-part-"
 UNSYNCED_BYTES = 64 << 20  # are copied again; fewer would mean to wait for the disks more often

@@ -11,16 +11,20 @@ import ctypes
 import os
 import stat
 import struct
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
+from xtreemos.foundation import portable
+
 FOLDERS_OPEN = 64
 _SYS_OPENAT2: Final = 437
 _AT_FDCWD: Final = -100
 _RESOLVE_NO_SYMLINKS: Final = 4
+_RENAME_NOREPLACE: Final = 1
 _HOW: Final = struct.pack("=QQQ", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)  # struct open_how
 _syscall = ctypes.CDLL(None, use_errno=True).syscall
 _syscall.argtypes = [ctypes.c_long, ctypes.c_int, ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t]
@@ -76,6 +80,25 @@ class Entry:
             os.unlink(self.name, dir_fd=self.folder.fd)
         except FileNotFoundError:
             return
+
+    def beside(self, name: bytes) -> Entry:
+        """Return another entry of the same folder."""
+        return Entry(self.folder, os.path.join(os.path.dirname(self.path), name))
+
+    def rename(self, target: Entry, *, replace: bool = False) -> None:
+        """Give it the name of `target`. Without `replace`, raises FileExistsError if that name is taken."""
+        portable.renameat2(self.folder.fd, self.name, target.folder.fd, target.name, 0 if replace else _RENAME_NOREPLACE)
+
+    def supersede(self, target: Entry) -> Entry | None:
+        """Give it the name of `target`. What had that name is kept as NAME.replaced-DATE, and returned."""
+        kept = None
+        if target.look_if_there() is not None:
+            kept = target.beside(target.name + time.strftime(".replaced-%Y-%m-%d-%H%M%S").encode())
+            while kept.look_if_there() is not None:  # twice in one second
+                kept = kept.beside(kept.name + b"+")
+            target.rename(kept)
+        self.rename(target)
+        return kept
 
     def make_folder(self, mode: int) -> bool:
         """Have a folder of that name; whether it is new."""

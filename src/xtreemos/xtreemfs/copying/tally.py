@@ -1,4 +1,4 @@
-"""How far a copy is (see fs_copy): written by its many threads, read by the process that shows it."""
+"""How far a copy is (see `copying.copier`): written by its many threads, read by the process that shows it."""
 
 from __future__ import annotations
 

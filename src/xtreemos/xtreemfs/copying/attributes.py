@@ -1,6 +1,6 @@
 """What a copy keeps of a file besides its bytes: owner, mode, extended attributes with ACLs, times.
 
-Files are given by descriptors or handles (see fs_entry), never by paths: those could lead to another file meanwhile.
+Files are given by descriptors or handles (see `copying.entry`), never by paths: those could lead to another file meanwhile.
 """
 
 from __future__ import annotations
