@@ -89,9 +89,9 @@ class Console:
 
 
 @contextlib.contextmanager
-def running(grid: Grid, user: str = "alice", node: str = "n1") -> Iterator[Console]:
+def running(grid: Grid, user: str | None = "alice", node: str = "n1", *variables: str) -> Iterator[Console]:
     """Run `xos console`. It must log no exception."""
-    argv = grid.inside(node, "xos", "console", "--no-open", user=user)
+    argv = grid.inside(node, "env", *variables, "xos", "console", "--no-open", user=user)
     with tempfile.TemporaryFile("w+") as log:
         with subprocess.Popen(
             argv, env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, text=True

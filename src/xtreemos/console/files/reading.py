@@ -1,0 +1,156 @@
+"""Lists folders, and reads files for previews, the editor and downloads."""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import itertools
+import os
+import pwd
+import stat
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from xtreemos.console.files.places import Place, regular, version_of
+from xtreemos.errors import XosError
+from xtreemos.xtreemfs.copying.entry import Entry, Folder
+
+NAMES_MAX: Final = 100_000
+TEXT_BYTES_MAX: Final = 512 << 10
+"""A form can take six bytes for each byte of text."""
+_KINDS: Final = {stat.S_IFDIR: "folder", stat.S_IFREG: "file", stat.S_IFLNK: "link"}
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """An entry of a folder."""
+
+    place: Place
+    status: os.stat_result
+
+    @property
+    def kind(self) -> str:
+        """`folder`, `file`, `link` or `special`."""
+        return _KINDS.get(stat.S_IFMT(self.status.st_mode), "special")
+
+
+@dataclass(frozen=True, slots=True)
+class Details(Row):
+    """An entry, and what its page may offer."""
+
+    owner: str
+    mode: str
+    link: bytes
+    may_read: bool
+    may_write: bool
+    may_remove: bool
+    may_share: bool
+
+
+def user_name(uid: int) -> str:
+    """Return the name of an account, or else its number."""
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+def details_of(place: Place) -> Details:
+    """Look at one entry."""
+    entry, is_current = place.entry(), place == place.current
+    with entry.handle() as handle:
+        status = os.stat(handle)
+        is_plain = stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)
+        return Details(
+            place,
+            status,
+            owner=user_name(status.st_uid),
+            mode=stat.filemode(status.st_mode),
+            link=entry.words() if stat.S_ISLNK(status.st_mode) else b"",
+            may_read=is_plain and os.access(handle, os.R_OK),
+            may_write=is_current and is_plain and os.access(handle, os.W_OK),
+            may_remove=is_current and len(place.names) > 1 and os.access(entry.folder.handle, os.W_OK),
+            may_share=is_current and is_plain and status.st_uid == os.geteuid(),
+        )
+
+
+def names_in(place: Place, containing: str) -> list[bytes]:
+    """Return at most NAMES_MAX matching names: folders first, hidden names last. No file is looked at."""
+    folder, wanted = Folder(place.path), containing.casefold()
+    with os.scandir(folder.handle) as entries:
+        keys = (
+            (one.name.startswith(b"."), not one.is_dir(follow_symlinks=False), folded, one.name)
+            for one in entries
+            if wanted in (folded := one.name.decode(errors="replace").casefold())
+        )
+        return [key[-1] for key in sorted(itertools.islice(keys, NAMES_MAX))]
+
+
+def rows_of(place: Place, names: Iterable[bytes]) -> list[Row]:
+    """Return the entries of a folder that still exist."""
+    folder, places = Folder(place.path), [place / name for name in names]
+    return [Row(one, status) for one in places if (status := Entry(folder, one.path).look_if_there())]
+
+
+@dataclass(frozen=True, slots=True)
+class Head:
+    """The first bytes of a file: one more than TEXT_BYTES_MAX, if there are as many."""
+
+    data: bytes
+
+    @classmethod
+    def read(cls, descriptor: int) -> Head:
+        """Read a file that has just been opened."""
+        with open(descriptor, "rb", closefd=False) as file:
+            return cls(file.read(TEXT_BYTES_MAX + 1))
+
+    @property
+    def text(self) -> str | None:
+        """The text for a preview; None for a binary file."""
+        return None if b"\0" in self.data else codecs.decode(self.data, errors="replace")
+
+    @property
+    def newline(self) -> bytes:
+        """The file's line ending."""
+        return b"\r\n" if b"\r\n" in self.data else b"\n"
+
+    @property
+    def digest(self) -> str:
+        """The version that an editor has loaded."""
+        return hashlib.sha256(self.data).hexdigest()
+
+    @property
+    def obstacle(self) -> str:
+        """Why a browser's text field would not return these bytes unchanged; "" if it would."""
+        if len(self.data) > TEXT_BYTES_MAX:
+            return f"only the first {TEXT_BYTES_MAX >> 10} KiB are shown, and the file is too large to edit here"
+        if (text := self.text) is None or text.encode() != self.data:
+            return "the file is not UTF-8 text, so it cannot be edited here"
+        rest = self.data.replace(self.newline, b"")
+        return "the file has mixed line endings, so it cannot be edited here" if b"\r" in rest or b"\n" in rest else ""
+
+
+def head_of(place: Place) -> Head:
+    """Read the beginning of a file."""
+    with regular(place.entry()) as descriptor:
+        return Head.read(descriptor)
+
+
+def status_of(place: Place) -> os.stat_result:
+    """Return the status of a file that the user can read."""
+    with regular(place.entry()) as descriptor:
+        return os.fstat(descriptor)
+
+
+def piece_of(place: Place, began: os.stat_result, offset: int, count: int) -> bytes:
+    """Read a piece of a download. The file may have grown, as a log does; any other change raises XosError.
+
+    Each piece opens the file anew, so that the event loop never has a descriptor to close: `close` can hang, too.
+    """
+    with regular(place.entry()) as descriptor:
+        data, now = os.pread(descriptor, count, offset), os.fstat(descriptor)
+    has_grown = now.st_ino == began.st_ino and now.st_size > began.st_size
+    if not data or not (has_grown or version_of(now) == version_of(began)):
+        raise XosError("the file changed during the download", "download it again")
+    return data

@@ -1,0 +1,340 @@
+"""Files: volumes, folders, previews, the editor, transfers, snapshots and sharing. `?path=` is a `Place.key`."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import os
+import shlex
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from typing import Any, Final
+from urllib.parse import quote
+
+import msgspec
+from aiohttp import web
+
+from xtreemos.console import guards
+from xtreemos.console.agent import CALL_S
+from xtreemos.console.files import changing, reading, sharing, uploads
+from xtreemos.console.files.mount import TREE_S, Mount
+from xtreemos.console.files.places import Place, shown, version_of
+from xtreemos.console.rendering import plural
+from xtreemos.console.session import SESSION, Session
+from xtreemos.console.views import View, done, form_of, page, paged
+from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.foundation.ownaccount import own_name
+from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.names import unix_name
+from xtreemos.xtreemfs.volumeuse import with_use
+
+routes = web.RouteTableDef()
+MOUNT: Final = web.AppKey("mount", Mount)
+ACCOUNT: Final = web.AppKey("account", str)
+FINISHED: Final = web.AppKey("finished", deque[str])
+"""The tokens of the last uploads, for a browser that has missed the last answer."""
+FINISHED_MAX: Final = 64
+VOLUMES_BESIDE: Final = 6
+UNFINISHED_SHOWN: Final = 10
+READ_BYTES: Final = 2 << 20
+IMAGE_BYTES_MAX: Final = 32 << 20
+IMAGES: Final = {"png": "png", "jpg": "jpeg", "jpeg": "jpeg", "gif": "gif", "webp": "webp", "avif": "avif", "svg": "svg+xml"}
+
+
+async def lifetime(app: web.Application) -> AsyncIterator[None]:
+    """Keep the threads that work on the mount."""
+    app[MOUNT], app[FINISHED], app[ACCOUNT] = Mount(), deque(maxlen=FINISHED_MAX), own_name() or ""
+    yield
+
+
+def _is_mounted(request: web.Request) -> bool:
+    """The mount acts for the process's account, which must be that of the session's user."""
+    who = request.app[SESSION].who
+    return request.app[ACCOUNT] == unix_name(who.user, who.vo)
+
+
+def _named(request: web.Request) -> Place:
+    who = request.app[SESSION].who
+    return Place.parse(bytes(GRID_FILES / who.vo), request.query.get("path", f"home-{who.user}"))
+
+
+def _place(request: web.Request) -> Place:
+    if not _is_mounted(request):
+        raise PermissionRefused("the grid's files are not mounted for this account", "the page Files says what to do")
+    return _named(request)
+
+
+def _bytes(text: str) -> bytes:
+    return text.encode(errors="replace")
+
+
+def _count(text: str, what: str) -> int:
+    if not (text.isdecimal() and len(text) <= 15):
+        raise UsageError(f"{what} must be a whole number")
+    return int(text)
+
+
+def _word(place: Place) -> str:
+    """Return a path as a word of bash."""
+    text = shown(place.path)
+    return shlex.quote(text) if text.encode() == place.path else "$'" + quote(place.path).replace("%", r"\x") + "'"
+
+
+def _image_type(place: Place) -> str | None:
+    return IMAGES.get(os.path.splitext(place.title)[1][1:].lower())
+
+
+# -- volumes and snapshots: through the agent, so they need no mount
+
+
+async def _ask(session: Session, method: str, params: dict[str, Any], timeout_s: float = CALL_S) -> Any:
+    return await session.agent.call("files", {"method": method, "params": params}, timeout_s)
+
+
+async def _all_volumes(session: Session) -> list[dict[str, Any]]:
+    """Return the user's home, their other volumes, those of others, and last the homes of others."""
+
+    def rank(row: dict[str, Any]) -> tuple[bool, bool]:
+        is_own = row["owner"] == session.who.user
+        return not is_own, (row["kind"] == "home") != is_own
+
+    async def fetch() -> list[dict[str, Any]]:
+        return sorted(await _ask(session, "volumes", {}), key=rank)
+
+    return await session.snapshots.get("files.volumes", fetch)
+
+
+async def _with_use(session: Session, rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
+    key = ("files.use", *(row["name"] for row in rows))
+    return await session.snapshots.get(key, lambda: with_use(functools.partial(_ask, session), rows))
+
+
+async def _volumes(request: web.Request, session: Session) -> View:
+    wanted = request.query.get("q", "").lower()
+    found = paged(request, [row for row in await _all_volumes(session) if wanted in row["name"]])
+    return View("volumes.html", shown=found, volumes=await _with_use(session, found.rows), is_mounted=_is_mounted(request))
+
+
+routes.get("/files/volumes")(page(_volumes))
+
+
+@routes.post("/files/volumes")
+async def _make_volume(request: web.Request) -> web.Response:
+    form = await form_of(request)
+    policy = {"ahead": True, "quota_bytes": min(_count(form["quota"] or "0", "the quota"), 1 << 32) << 30}
+    asked = {"name": form["name"], "group": form["group"], "mode": 0o2770 if form["group"] else 0o700, "policy": policy}
+    made = await _ask(request.app[SESSION], "mkvol", asked)
+    return done(request, "/files/volumes", f"The volume is at {made['path']} on every machine.")
+
+
+async def _snapshots(request: web.Request, session: Session) -> View:
+    place = _named(request).current
+    found = await _ask(session, "snapshots", {"name": place.volume})
+    is_own = any(row["name"] == place.volume and row["owner"] == session.who.user for row in await _all_volumes(session))
+    return View("snapshots.html", place=place, may_manage=is_own or session.who.is_admin, is_mounted=_is_mounted(request), **found)
+
+
+routes.get("/files/snapshots")(page(_snapshots))
+
+
+@routes.post("/files/snapshots")
+async def _take_snapshot(request: web.Request) -> web.Response:
+    place = _named(request)
+    made = await _ask(request.app[SESSION], "snapshot", {"name": place.volume, "snapshot": (await form_of(request))["name"]})
+    warning = f"it may lack the last writes to {plural(made['unheard'], 'file')}, from machines that do not answer"
+    return done(request, place.url("snapshots"), f"Took the snapshot {made['name']}.", [warning] if made["unheard"] else [])
+
+
+@routes.post("/files/remove-snapshot")
+async def _remove_snapshot(request: web.Request) -> web.Response:
+    place, name = _named(request), (await form_of(request))["name"]
+    await _ask(request.app[SESSION], "rmsnapshot", {"name": place.volume, "snapshot": name})
+    return done(request, place.url("snapshots"), f"Removed the snapshot {name}.")
+
+
+# -- looking
+
+
+@routes.get("/files")
+@page
+async def _browse(request: web.Request, session: Session) -> View:
+    if not _is_mounted(request):
+        return await _volumes(request, session)
+    place, mount = _place(request), request.app[MOUNT]
+    if place != place.current and not place.snapshot:
+        return await _snapshots(request, session)
+    item = await mount.run(lambda: reading.details_of(place))
+    grants = await mount.run(lambda: sharing.grants_of(place)) if item.may_share else []
+    common = {"place": place, "item": item, "grants": grants, "word": _word(place)}
+    if item.kind == "folder":
+        return View("folder.html", **common, **await _contents(request, item))
+    is_image = item.may_read and bool(_image_type(place)) and item.status.st_size <= IMAGE_BYTES_MAX
+    head = await mount.run(lambda: reading.head_of(place)) if item.may_read and not is_image else None
+    link, home = item.link + b"/", _bytes(session.who.home + "/")
+    if link.startswith(home):
+        link = place.root + _bytes(f"/home-{session.who.user}/") + link.removeprefix(home)
+    return View("file.html", **common, is_image=is_image, head=head, link_text=shown(item.link), target=place.resolve(link))
+
+
+async def _contents(request: web.Request, item: reading.Details) -> dict[str, object]:
+    session, mount, place, wanted = request.app[SESSION], request.app[MOUNT], item.place, request.query.get("q", "")
+
+    def scan() -> tuple[list[bytes], list[bytes]]:
+        names = reading.names_in(place, wanted)
+        return names, [name for name in names if item.may_write and name.startswith(uploads.PART_START)][:UNFINISHED_SHOWN]
+
+    key = ("files.names", place, wanted, version_of(item.status), item.status.st_ctime_ns)
+    names, parts = await session.snapshots.get(key, lambda: mount.run(scan))
+    found = paged(request, names)
+    unfinished = await mount.run(lambda: {name: upload for name in parts if (upload := uploads.unfinished(place / name))})
+    near = [row for row in await _all_volumes(session) if row["kind"] != "home" or row["owner"] == session.who.user]
+    return {
+        "shown": found,
+        "rows": await mount.run(lambda: reading.rows_of(place, [name for name in found.rows if name not in unfinished])),
+        "is_cut": len(names) == reading.NAMES_MAX,
+        "unfinished": unfinished,
+        "volumes": await _with_use(session, near[:VOLUMES_BESIDE]),
+        "cwd": cwd if (cwd := shown(place.path)).strip().encode() == place.path else "",
+    }
+
+
+def _range_of(request: web.Request, size: int, tag: str) -> range | None:
+    """Return the requested bytes; None for the whole file. Source: RFC 9110, section 14."""
+    if "Range" not in request.headers or request.headers.get("If-Range", tag) != tag:
+        return None
+    try:
+        return range(size)[request.http_range]
+    except ValueError:  # several ranges, or another unit
+        return None
+
+
+@routes.get("/files/download")
+async def _download(request: web.Request) -> web.StreamResponse:
+    place, mount = _place(request), request.app[MOUNT]
+    status = await mount.run(lambda: reading.status_of(place))
+    size, tag, image = status.st_size, f'"{version_of(status)}"', _image_type(place)
+    headers = {
+        "Content-Security-Policy": guards.CONTENT_POLICY,
+        "Content-Type": f"image/{image}" if image else "application/octet-stream",
+        "Content-Disposition": f"attachment; filename*=UTF-8''{quote(place.names[-1].decode(errors='replace'))}",
+        "Accept-Ranges": "bytes",
+        "ETag": tag,
+    }
+    if (asked := _range_of(request, size, tag)) is not None:
+        if not asked:
+            return web.Response(status=416, headers={"Content-Range": f"bytes */{size}"})
+        headers["Content-Range"] = f"bytes {asked[0]}-{asked[-1]}/{size}"
+    left = asked or range(size)
+    response = web.StreamResponse(status=206 if asked else 200, headers={**headers, "Content-Length": str(len(left))})
+    with contextlib.suppress(ConnectionError):  # the download was cancelled
+        while left and request.method == "GET":
+            data = await mount.run(functools.partial(reading.piece_of, place, status, left.start, min(len(left), READ_BYTES)))
+            await response.prepare(request)
+            await response.write(data)
+            if left := left[len(data) :]:
+                await request.app[SESSION].check()
+    return response
+
+
+# -- changing
+
+
+@routes.get("/files/edit")
+@page
+async def _editor(request: web.Request, _session: Session) -> View:
+    place = _place(request)
+    head = await request.app[MOUNT].run(lambda: reading.head_of(place))
+    if head.obstacle:
+        raise UsageError(head.obstacle)
+    return View("editor.html", place=place, head=head, word=_word(place))
+
+
+@routes.post("/files/edit")
+async def _save(request: web.Request) -> web.Response:
+    place, form = _place(request), await form_of(request)
+    if "text" not in form:
+        raise UsageError("the form has no text")
+    if form["copy"]:
+        saved, data = place.parent / _bytes(form["copy"]), changing.encoded(form["text"], b"\r\n" if form["crlf"] else b"\n")
+        await request.app[MOUNT].run(lambda: changing.save_copy(place, saved, data))
+    else:
+        saved = place
+        await request.app[MOUNT].run(lambda: changing.save(place, form["text"], form["digest"]))
+    return done(request, saved.url(), f"Saved {saved.title}.")
+
+
+@routes.post("/files/new-{kind:file|folder}")
+async def _create(request: web.Request) -> web.Response:
+    place, is_file = _place(request) / _bytes((await form_of(request))["name"]), request.match_info["kind"] == "file"
+    await request.app[MOUNT].run(lambda: changing.make_file(place) if is_file else changing.make_folder(place))
+    return done(request, place.url("edit" if is_file else ""), f"Created {place.title}.")
+
+
+@routes.post("/files/rename")
+async def _rename(request: web.Request) -> web.Response:
+    place, name = _place(request), _bytes((await form_of(request))["name"])
+    target = place.resolve(name + place.names[-1] if name.endswith(b"/") else name)
+    if target is None or target.volume != place.volume:
+        raise UsageError("the new name must be in the same volume")
+    await request.app[MOUNT].run(lambda: changing.rename(place, target))
+    return done(request, target.url(), f"Renamed {place.title}.")
+
+
+@routes.post("/files/delete")
+async def _delete(request: web.Request) -> web.Response:
+    place = _place(request)
+    back = place.parent.url()  # refuses a whole volume
+    await request.app[MOUNT].run(lambda: changing.delete(place), TREE_S)
+    return done(
+        request, back, f"Deleted {'the unfinished upload' if place.names[-1].startswith(uploads.PART_START) else place.title}."
+    )
+
+
+@routes.post("/files/restore")
+async def _restore(request: web.Request) -> web.Response:
+    place = _place(request)
+    kept = await request.app[MOUNT].run(lambda: changing.restore(place), TREE_S)
+    return done(
+        request, place.current.url(), f"Restored from {place.snapshot}." + (kept and f" The later version is kept as {kept}.")
+    )
+
+
+@routes.post("/files/share")
+async def _share(request: web.Request) -> web.Response:
+    place, form, mount = _place(request), await form_of(request), request.app[MOUNT]
+    if (bits := sharing.LEVELS.get(form["level"])) is None:
+        raise UsageError("the access is read, write or none")
+    party = await mount.run(lambda: sharing.party_of(form["name"].strip(), request.app[SESSION].who.vo))
+    warnings = await mount.run(lambda: sharing.share(place, party, bits, opens_way=bool(form["way"])), TREE_S)
+    return done(request, place.url(), f"Shared. They find it at {shown(place.path)}." if bits else "Removed the share.", warnings)
+
+
+@routes.post("/files/upload/{step:begin|piece|finish}")
+async def _upload(request: web.Request) -> web.Response:
+    def given(name: str) -> str:
+        return request.query.get(name, "")
+
+    place, token, mount, finished = (
+        _place(request) / _bytes(given("name")),
+        given("token"),
+        request.app[MOUNT],
+        request.app[FINISHED],
+    )
+
+    def finish() -> None:
+        uploads.finish(place, token)
+        finished.append(token)
+
+    answer: object = {}
+    if request.match_info["step"] == "begin":
+        answer = await mount.run(lambda: uploads.begin(place, _count(given("size"), "the size"), given("replaces")))
+    elif request.match_info["step"] == "piece":
+        try:
+            data = await request.read()
+        except (ConnectionError, web.RequestPayloadError) as error:
+            raise UsageError("the piece did not arrive whole") from error
+        answer = await mount.run(lambda: uploads.add(place, token, _count(given("offset"), "the offset"), data, given("digest")))
+    elif token not in finished:
+        await mount.run(finish)
+        request.app[SESSION].snapshots.forget()
+    return web.json_response(msgspec.to_builtins(answer))
