@@ -283,6 +283,7 @@ CDA = (
     Row("cda.end_temporary_vo", "A X + A F + F A A", lambda s: {"name": "guards-member" if s.caller == "member" else "guards-other" if s.caller == "admin" else "guards-admin"}),
     Row("cda.isolation",        "A X + + F + F A A"),
     Row("cda.set_isolation",    "A X A A F + F A A", then=BAD),
+    Row("cda.member",           "A X + A F + F A A", lambda s: {"user": s.member}),
     Row("cda.member_sessions",  "A X A A F + F A A", lambda s: {"user": s.member}),
     Row("cda.end_dates",        "A X + + F + F A A"),
     Row("cda.set_end_date",     "A X A A F + F A A", then=BAD),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import enum
 import json
-import re
 import shutil
 import sys
 import time
@@ -20,9 +19,7 @@ from xtreemos.errors import NotFound, NotLoggedIn, RemoteError, UsageError, XosE
 
 if TYPE_CHECKING:  # every command imports this module, and has to start quickly
     from xtreemos.aem.usage.model import Period
-    from xtreemos.aem.usage.summary import Summary
 
-DEFAULT_DAYS = 30
 READ_S = 15.0
 
 
@@ -49,6 +46,7 @@ def usage(
     vo: Vo = None,
 ) -> None:
     """Show core hours, memory hours, GPU hours and storage. A member sees their own and the VO's total, an administrator everybody's."""
+    from xtreemos.aem.usage import tables
     from xtreemos.cli import usage_text
 
     if as_plot + as_csv + as_json > 1:
@@ -57,43 +55,26 @@ def usage(
         raise UsageError(f"--here cannot be combined with --by {by}", "write --by user, --by vo or --by day")
     if by is By.VO and not here:
         raise UsageError("--by vo is for the owner of a machine", "write: sudo xos usage --here --by vo")
-    period, vo = period_of(which, is_month=month, now_at=time.time()), vo or context.vo_option()
+    period, vo = tables.period_of(which, is_month=month, now_at=time.time()), vo or context.vo_option()
     answer = context.run(_of_machine(period, by, vo) if here else _of_vo(period, by, vo))
     if as_json:
         print(json.dumps(answer, indent=1))
     elif as_csv:
-        sys.stdout.write(usage_text.as_csv(by, answer["rows"]))
+        sys.stdout.write(tables.as_csv(by, answer["rows"]))
     elif as_plot:
         print(usage_text.plot(answer, shutil.get_terminal_size().columns, is_unicode=sys.stdout.encoding.lower() == "utf-8"))
     else:
         print(usage_text.table(answer))
     sys.stdout.flush()
-    for line in (*map(usage_text.gap_line, answer["gaps"]), *answer["notes"]):
+    for line in (*map(tables.gap_line, answer["gaps"]), *answer["notes"]):
         text.note(line)
-
-
-def period_of(which: str | None, *, is_month: bool, now_at: float) -> Period:
-    """Return the days that the user means, up to today."""
-    from xtreemos.aem.usage.model import KEPT_DAYS, Period, date_of, day_of, month
-
-    today = day_of(now_at)
-    if which is None and not is_month:
-        return Period(today - DEFAULT_DAYS + 1, today)
-    found = re.fullmatch(r"([1-8][0-9]{3})-(0?[1-9]|1[0-2])", date_of(today)[:7] if which is None else which)
-    if found is None:
-        raise UsageError(f"{str(which)[:20]!r} is no month", f"write for example: xos usage --month {date_of(today)[:7]}")
-    first, last = month(int(found[1]), int(found[2]))
-    if first > today:
-        raise UsageError(f"the month {which} has not begun")
-    if first < today - KEPT_DAYS:
-        raise UsageError(f"usage is kept for {KEPT_DAYS} days, and the month {which} began earlier")
-    return Period(first, min(last, today))
 
 
 async def _of_vo(period: Period, by: By, vo: str | None) -> dict[str, Any]:
     import msgspec
 
     from xtreemos.aem.usage.summary import Summary
+    from xtreemos.aem.usage.tables import answer_of
     from xtreemos.fabric.rpc import NoSuchMethod
 
     try:
@@ -132,35 +113,6 @@ async def _stored_by_owner(vo: str) -> tuple[list[tuple[str, int | None]] | None
     return [(row["owner"], row["used_bytes"]) for row in volumes], sorted({row["trouble"] for row in volumes if "trouble" in row})
 
 
-def answer_of(summary: Summary, period: Period, by: str, stored: list[tuple[str, int | None]] | None) -> dict[str, Any]:
-    """Return a summary as `--json` prints it. `stored`: see `_stored_by_owner`. By day, every day has a row."""
-    import msgspec
-
-    from xtreemos.aem.usage.model import Totals, date_of
-    from xtreemos.aem.usage.summary import names_for
-    from xtreemos.cli.usage_text import figures
-
-    sizes: dict[str, list[int | None]] = {}
-    for owner, size in stored or ():
-        if summary.only_user in (None, owner) and size != 0:
-            for name in names_for(owner, by, summary.groups):
-                sizes.setdefault(name, []).append(size)
-
-    def added(parts: list[int | None]) -> int | None:
-        return None if stored is None or None in parts else sum(filter(None, parts))
-
-    names = map(date_of, period.days) if by == By.DAY else sorted({*summary.rows, *sizes})
-    return {
-        "from": date_of(period.first),
-        "to": date_of(period.last),
-        "by": str(by),
-        "only_user": summary.only_user,
-        "rows": [{str(by): name, **figures(summary.rows.get(name, Totals()), added(sizes.get(name, [])))} for name in names],
-        "total": figures(summary.total, added([size for _owner, size in stored or ()])),
-        "gaps": msgspec.to_builtins(list(summary.gaps)),
-    }
-
-
 async def _of_machine(period: Period, by: By, vo: str | None) -> Mapping[str, Any]:
     """Read the node's own store, which needs neither a core node nor the daemon."""
     import sqlite3
@@ -169,6 +121,7 @@ async def _of_machine(period: Period, by: By, vo: str | None) -> Mapping[str, An
 
     from xtreemos.aem.usage.model import DAY_S
     from xtreemos.aem.usage.summary import Entry, Gap, summarize
+    from xtreemos.aem.usage.tables import answer_of
     from xtreemos.node.config import load_node
     from xtreemos.node.usage.store import FILE, read_period
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
-import re
 from typing import Annotated, Any
 
 import typer
@@ -42,9 +40,11 @@ def budget(
                 "--since or --monthly goes with a number of core hours", "for example: xos vo budget students 5000 --monthly"
             )
         if hours is not None:
-            params = {"holder": check_group(who), "core_hours": _hours(hours)}
+            from xtreemos.vo.budgets import parse_day, parse_hours
+
+            params = {"holder": check_group(who), "core_hours": parse_hours(hours)}
             kept = [row["since"] for row in await _rows(who, vo) if not (row["monthly"] or monthly)]
-            await ask("set_budget", params | {"first_day": _day(next(iter(kept), None) if since is None else since)}, vo)
+            await ask("set_budget", params | {"first_day": parse_day(next(iter(kept), None) if since is None else since)}, vo)
         rows = await _rows(who, vo)  # this also makes the core node compare the budget with the use
         if who and hours is None and not rows:
             raise NotFound(f"{who[:64]} has no budget that you may see", "`xos vo budget` lists them")
@@ -68,21 +68,3 @@ def _line(row: dict[str, Any]) -> tuple[str, ...]:
     state = "spent" if row["level"] >= 100 else f"over {row['level']}%" if row["level"] else "ok"
     period = row["since"][:7] + ", monthly" if row["monthly"] else f"since {row['since']}"
     return row["holder"], row["kind"], f"{row['core_hours']:.12g}", f"{row['used_core_hours']:.2f}", period, state
-
-
-def _hours(given: str) -> float | None:
-    if given == "none":
-        return None
-    if not re.fullmatch(r"\d{1,12}(\.\d+)?", given, re.ASCII):
-        raise UsageError(f"{given[:20]!r} is no number of core hours", "write for example 5000 or 2.5, or `none`")
-    return float(given)
-
-
-def _day(given: str | None) -> int:
-    if given is None:
-        return 0
-    try:
-        date = dt.datetime.now(dt.UTC).date() if given == "today" else dt.date.fromisoformat(given)
-    except ValueError:
-        raise UsageError(f"--since {given[:20]!r} is no date", "write for example 2027-01-15, or today") from None
-    return max(1, (date - dt.date(1970, 1, 1)).days)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 
@@ -11,14 +11,14 @@ from xtreemos.aem.agent.login.default import logged_in
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
-from xtreemos.errors import NotLoggedIn, RemoteError, UsageError
+from xtreemos.errors import NotLoggedIn, UsageError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.paths import agent_dir
+from xtreemos.vo import member_pages
 
 app = typer.Typer()
 
 Vo = Annotated[str | None, typer.Option("--vo", metavar="VO", help="The VO, if you are logged in to several.")]
-PAGE: Final = 1000
 
 
 def need_log_in(vo: str) -> None:
@@ -51,20 +51,7 @@ async def ask(method: str, params: dict[str, Any], vo: str | None) -> Any:
 
 async def fetch(vo: str | None, *, match: str = "", after: str = "", limit: int = sys.maxsize) -> list[dict[str, Any]]:
     """Return the rows of the first `limit` members whose names sort behind `after` and contain `match`."""
-    rows: list[dict[str, Any]] = []
-    while len(rows) < limit:
-        params = {"match": match, "after": rows[-1]["user"] if rows else after, "limit": min(PAGE, limit - len(rows))}
-        try:
-            page = (await ask("members", params, vo))["members"]
-        except RemoteError as error:
-            if error.code != "bad-params":
-                raise
-            everybody = (await ask("members", {}, vo))["members"]  # a core node of an earlier version has no pages
-            return [row for row in everybody if row["user"] > after and match in row["user"]][:limit]
-        rows += page
-        if len(page) < PAGE:
-            break
-    return rows
+    return await member_pages.fetch(lambda params: ask("members", params, vo), match=match, after=after, limit=limit)
 
 
 @app.command()

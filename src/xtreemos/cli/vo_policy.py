@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import time
 from argparse import ArgumentTypeError
 from collections.abc import Mapping
@@ -58,16 +57,13 @@ def policy(
 
 
 async def _warn_of_strangers(rules: str, vo: str | None) -> None:
-    """Name the groups and users of the rules that the VO lacks. They may be typos, or may be meant for later."""
+    from xtreemos.aem.rule_cases import strangers
     from xtreemos.vo.policy import load_vo
 
     named = load_vo(rules)
     if named.groups or named.users:
-        members = await fetch(vo)
-        for group in sorted(named.groups - {group for row in members for group in row["groups"]}):
-            text.note(f"the rules name the group {group}, which has no members")
-        for user in sorted(named.users - {row["user"] for row in members}):
-            text.note(f"the rules name the user {user}, who is not a member")
+        for line in strangers(named, await fetch(vo)):
+            text.note(line)
 
 
 def _new_rules(file: str) -> str:
@@ -157,6 +153,8 @@ def try_rules(
     """Try rules without setting them. Fails if a case is decided against its expectation, or if the real jobs of a machine are missing."""
 
     async def work() -> bool:
+        from xtreemos.vo.rule_questions import summed
+
         rules = (await ask("rules", {}, vo))["text"] if file is None else _new_rules(file)
         await _warn_of_strangers(rules, vo)
         answer: dict[str, Any] = {}
@@ -185,24 +183,17 @@ def _since(given: str) -> int:
 
 
 async def _try_cases(rules: str, file: str, vo: str | None) -> list[dict[str, Any]]:
-    from xtreemos.cli import vo_cases
+    from xtreemos.aem import rule_cases
     from xtreemos.foundation import documents
-    from xtreemos.vo.policy import load_vo, opinion_of_vo
 
     data, name = documents.read_argument(file)
-    rows = vo_cases.read(data, name)
-    members = {row["user"]: row for row in await fetch(vo)}
+    rows = rule_cases.read(data, name)
     nodes = {}
     if any("node" in row.cells for row in rows):
         facts = await context.agent_call("node_facts", vo=vo)
-        nodes = {row["node"]: facts[row["node"]] | row for row in (await ask("node_list", {}, vo))["nodes"] if row["node"] in facts}
+        nodes = rule_cases.nodes_up((await ask("node_list", {}, vo))["nodes"], facts)
     own_vo = (await context.agent_call("whoami", vo=vo))["vo"]
-    found = []
-    for row in rows:
-        request, expected = vo_cases.case_of(row, name, own_vo, members, nodes)
-        said = opinion_of_vo(request, load_vo(rules))
-        found.append({"line": row.line, "case": row.cells, "expected": expected, "allowed": said.allowed, "why": said.why})
-    return found
+    return rule_cases.judge(rules, rows, name=name, vo=own_vo, members=await fetch(vo), nodes=nodes)
 
 
 def _cases_text(rows: list[dict[str, Any]]) -> str:
@@ -215,27 +206,6 @@ def _cases_text(rows: list[dict[str, Any]]) -> str:
             outcome = "allowed, but should be refused" if row["allowed"] else f"refused ({row['why']}), but should be allowed"
             lines.append(printable(f"line {row['line']}: {case}: {outcome}"))
     return "\n".join([*lines, f"{len(rows) - len(lines)} of {len(rows)} cases are decided as expected"])
-
-
-def summed(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
-    """Add up the answers of all nodes to `policy.replay`."""
-    from xtreemos.vo.audit_search import printable
-
-    jobs: collections.Counter[tuple[str, str, bool, str]] = collections.Counter()
-    nodes = collections.defaultdict(list)
-    for node, answer in answers.items():
-        for one in answer["changes"]:
-            key = printable(one["user"]), printable(one["program"]), one["allowed"], printable(one["why"])
-            jobs[key] += one["jobs"]
-            nodes[key].append(node)
-    return {
-        **{name: sum(answer[name] for answer in answers.values()) for name in ("jobs", "refused", "allowed")},
-        "changes": [
-            {"user": key[0], "program": key[1], "allowed": key[2], "why": key[3], "jobs": count, "nodes": nodes[key]}
-            for key, count in jobs.most_common()
-        ],
-        "gaps": [{"node": node, "problem": printable(answer["problem"])} for node, answer in answers.items() if answer["problem"]],
-    }
 
 
 def _past_text(past: Mapping[str, Any]) -> str:

@@ -70,3 +70,14 @@ def merge(answers: Mapping[str, Answer], question: Question, vo: str) -> list[di
 def printable(text: str) -> str:
     """Return a stranger's text without the characters that a terminal would act on."""
     return "".join(one if one.isprintable() else "?" for one in text)
+
+
+def subject_of(row: Mapping[str, Any]) -> str:
+    """Return whom or what an entry is about, with the values that were set."""
+    detail = row["detail"]
+    about = str(detail.get("subject") or detail.get("program") or detail.get("address") or "-")
+    if "set" in detail:
+        about += f": {detail['set'] or 'none'}"
+    if "tasks" in detail:
+        about += f" ({detail['tasks']} tasks)"
+    return about

@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import datetime as dt
+import re
 import time
 from collections.abc import Iterable
 from typing import Annotated, Any, Final
@@ -61,6 +63,26 @@ def in_words(budget: Budget, user: str) -> str:
     if budget.level >= SPENT:
         return f"{whose} is spent, so no new job starts{until}"
     return f"over {budget.level}% of {whose} is used; once it is spent, no new job starts{until}"
+
+
+def parse_hours(given: str) -> float | None:
+    """Return the core hours that a person has typed; None for `none`. Raises UsageError."""
+    if given == "none":
+        return None
+    if not re.fullmatch(r"\d{1,12}(\.\d+)?", given, re.ASCII):
+        raise UsageError(f"{given[:20]!r} is no number of core hours", "write for example 5000 or 2.5, or `none`")
+    return float(given)
+
+
+def parse_day(given: str | None) -> int:
+    """Return the `first_day` of a date or of `today`; 0, which means monthly, for None. Raises UsageError."""
+    if given is None:
+        return 0
+    try:
+        date = dt.datetime.now(dt.UTC).date() if given == "today" else dt.date.fromisoformat(given)
+    except ValueError:
+        raise UsageError(f"--since {given[:20]!r} is no date", "write for example 2027-01-15, or today") from None
+    return max(1, (date - dt.date(1970, 1, 1)).days)
 
 
 def _was_set(params: BudgetParams, _answer: Any) -> dict[str, str]:

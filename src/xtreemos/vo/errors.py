@@ -100,6 +100,12 @@ class BadKeyFile(UsageError):
     code = "bad-key-file"
 
 
+class RulesChanged(UsageError):
+    """Somebody has changed the VO's rules since you read them, so yours were not set. Read them again, and repeat your change."""
+
+    code = "rules-changed"
+
+
 class BadPolicy(UsageError):
     """A policy text does not parse, breaks the schema, or names a user, group or node that cannot exist; it was not taken."""
 

@@ -27,7 +27,7 @@ from xtreemos.vo.errors import (
     NoSuchMember,
     NotAllowed,
 )
-from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, PublicUser, TokenRecord, User
+from xtreemos.vo.model import GROUPS_MAX, INVITE_S, USER_ROLES, Application, EndDates, PublicUser, TokenRecord, User
 from xtreemos.vo.overdue import check_renewed
 from xtreemos.vo.passwords import check_new
 from xtreemos.vo.proving import ROBOT
@@ -258,6 +258,20 @@ class Members:
             ]
         }
 
+    async def member(self, caller: Caller, params: UserParams) -> dict[str, Any]:
+        """Answer `{user, state, roles, groups, is_robot, manages, member_until, admin_until, ended_at}` of the caller, or for an administrator of any member."""
+        registry, name = self.desk.registry, names.check_user(params.user)
+        if name != caller.name and not await self.desk.administers(caller):
+            raise NotAllowed(f"{caller} is not an administrator of VO {self.desk.vo}")
+        user, dates, manager = await self._held(name), await registry.end_dates.get(name), await registry.managers.get(name)
+        return msgspec.structs.asdict(dates.record if dates else EndDates(user=name)) | {
+            "state": user.state,
+            "roles": list(user.roles),
+            "groups": list(user.groups),
+            "is_robot": user.password == ROBOT,
+            "manages": list(manager.record.groups) if manager else [],
+        }
+
     async def member_sessions(self, _caller: Caller, params: UserParams) -> dict[str, Any]:
         """Answer as `sessions`, for any member."""
         name = (await self._held(names.check_user(params.user))).name
@@ -410,6 +424,7 @@ def table(desk: Desk) -> dict[str, Method]:
         ),
         "set_password": Method(user, PasswordParams, members.set_password),
         "members": Method(reader, MembersParams, members.members, audited=False),
+        "member": Method(kinds("user", "local"), UserParams, members.member, audited=False),
         "member_sessions": Method(admin, UserParams, members.member_sessions, admin=True, audited=False),
         "suspend": Method(admin, UserParams, members.suspend, admin=True),
         "restore": Method(admin, UserParams, members.restore, admin=True),

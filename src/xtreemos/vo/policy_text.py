@@ -6,11 +6,14 @@ nested deeply enough overflows the stack and kills the process. Every text there
 
 from __future__ import annotations
 
+import hashlib
 import re
 import unicodedata
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
+
+from xtreemos.vo.errors import RulesChanged
 
 NESTING_MAX: Final = 200
 """Open brackets and `if` expressions of one rule."""
@@ -75,3 +78,14 @@ def _excess(tokens: list[str]) -> str:
     if sum(token == "is" and tokens[at] not in _BEFORE_OPERAND for at, token in enumerate(tokens[2:])) > TYPE_TESTS_MAX:  # noqa: S105
         return f"has more than {TYPE_TESTS_MAX} compound expressions before `is`"
     return f"has more than {OPERATORS_MAX} operators" if sum(token in _OPERATORS for token in tokens) > OPERATORS_MAX else ""
+
+
+def digest_of(text: str) -> str:
+    """Return the SHA-256 that identifies a text of rules."""
+    return hashlib.sha256(text.encode()).hexdigest()
+
+
+def check_unchanged(text: str, digest: str) -> None:
+    """Raise RulesChanged unless `text` is the one that an editor has read."""
+    if digest_of(text) != digest:
+        raise RulesChanged("the rules were changed meanwhile, so nothing was set", "copy your change, and load the rules again")

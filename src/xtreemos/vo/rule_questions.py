@@ -5,9 +5,14 @@ Nodes belong to strangers, so an answer is decoded against these types and bound
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+import collections
+import math
+from collections.abc import Mapping
+from typing import Annotated, Any, Final, Literal, NamedTuple
 
 import msgspec
+
+from xtreemos.vo.audit_search import printable
 
 TEXT_CHARS_MAX: Final = 500
 CHANGES_MAX: Final = 200
@@ -67,3 +72,43 @@ class Replayed(msgspec.Struct, frozen=True, kw_only=True):
     allowed: Count = 0
     changes: Annotated[list[Change], msgspec.Meta(max_length=CHANGES_MAX)] = []
     problem: Text = ""
+
+
+class Size(NamedTuple):
+    """The limits of a job or a reservation; None or 0: there is none."""
+
+    cpus: float | None
+    memory_bytes: int | None
+    time: float | None
+    gpus: int = 0
+
+    def for_rules(self, facts: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of `policy.Request` on a node with these facts. A job without `--cpus` can use all cores."""
+        limits = {"cpus": self.cpus, "memory": self.memory_bytes, "time": self.time}
+        return {
+            "cpus": int(self.cpus or 0),
+            "memory_bytes": self.memory_bytes or 0,
+            "wall_s": int(self.time or 0),
+            "millicpus": math.ceil(round((self.cpus or facts.get("cpus", 0)) * 1000, 6)),
+            "gpus": self.gpus,
+            "unlimited": tuple(name for name, limit in limits.items() if not limit),
+        }
+
+
+def summed(answers: Mapping[str, Mapping[str, Any]]) -> dict[str, Any]:
+    """Add up the answers of all nodes to `policy.replay`."""
+    jobs: collections.Counter[tuple[str, str, bool, str]] = collections.Counter()
+    nodes = collections.defaultdict(list)
+    for node, answer in answers.items():
+        for one in answer["changes"]:
+            key = printable(one["user"]), printable(one["program"]), one["allowed"], printable(one["why"])
+            jobs[key] += one["jobs"]
+            nodes[key].append(node)
+    return {
+        **{name: sum(answer[name] for answer in answers.values()) for name in ("jobs", "refused", "allowed")},
+        "changes": [
+            {"user": key[0], "program": key[1], "allowed": key[2], "why": key[3], "jobs": count, "nodes": nodes[key]}
+            for key, count in jobs.most_common()
+        ],
+        "gaps": [{"node": node, "problem": printable(answer["problem"])} for node, answer in answers.items() if answer["problem"]],
+    }

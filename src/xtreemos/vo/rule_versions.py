@@ -16,6 +16,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists
 from xtreemos.vo import isolation, policy_text
 from xtreemos.vo.desk import Desk, Method, kinds
+from xtreemos.vo.errors import RulesChanged
 from xtreemos.vo.model import Record, Rules
 from xtreemos.vo.registry import CHANGES_MAX, Shelf
 from xtreemos.vo.sessions import NoParams
@@ -56,14 +57,32 @@ async def _add(desk: Desk, text: str, by: str = "", at: int = 0) -> int:
     raise TryLater("many administrators set rules at once", "try again")
 
 
-async def put_in_force(desk: Desk, text: str, by: str) -> int:
-    """Make a checked text the VO's rules, and return its version. Of two at once, the higher version stays."""
+async def put_in_force(desk: Desk, text: str, by: str, *, replaces: str | None = None) -> int:
+    """Make a checked text the VO's rules, and return its version. Of two at once, the higher version stays.
+
+    Raises:
+        RulesChanged: `replaces` is given, and is not the SHA-256 of the text in force.
+    """
+
+    def check(old: Rules | None) -> None:
+        if replaces is not None:
+            policy_text.check_unchanged(isolation.without_guard(old.text) if old else "", replaces)
+
+    def decide(old: Rules | None) -> Rules:
+        check(old)
+        return old if replaces is None and old is not None and old.version > new.version else new
+
     held = await desk.registry.rules.get("vo")
+    check(held.record if held else None)
     if held is None or not held.record.version:
         await _add(desk, isolation.without_guard(held.record.text) if held else "")
     number = await _add(desk, text, by, desk.now())
     new = Rules(text=isolation.with_guard(text, isolated=await desk.registry.is_isolated()), version=number)
-    await desk.registry.rules.change("vo", lambda old: old if old is not None and old.version > new.version else new)
+    try:
+        await desk.registry.rules.change("vo", decide)
+    except RulesChanged:
+        await _shelf(desk).delete(str(number))  # it was never in force, so no revert may lead to it
+        raise
     await isolation.settle_guard(desk)
     return number
 

@@ -5,7 +5,6 @@ Its rules are Cedar policies that nodes ask beside their owners' own, and metada
 
 from __future__ import annotations
 
-import hashlib
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -24,9 +23,10 @@ AUDITED_CHARS: Final = 2000
 
 
 class RulesParams(msgspec.Struct, forbid_unknown_fields=True):
-    """The whole text from now on; an empty one permits everything."""
+    """The whole text from now on; an empty one permits everything. `replaces`: the SHA-256 of the text that must be in force."""
 
     text: str
+    replaces: str | None = None
 
 
 class SettingsParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -58,7 +58,7 @@ class ShareParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def _rules_set(params: RulesParams, answer: Any) -> dict[str, str]:
-    digest = hashlib.sha256(params.text.encode()).hexdigest()
+    digest = policy_text.digest_of(params.text)
     summary = f"{len(policy_text.split(params.text))} rules, sha256 {digest[:12]}, version {answer['version']}"
     return {"set": summary, "sha256": digest, "text": params.text[:AUDITED_CHARS]}
 
@@ -107,11 +107,11 @@ def table(desk: Desk) -> dict[str, Method]:
         return {"text": isolation.without_guard(held.record.text) if held else ""}
 
     async def set_rules(caller: Caller, params: RulesParams) -> dict[str, Any]:
-        """Take new rules, if they are any; answer `{text, version}`. Raises BadPolicy."""
+        """Take new rules, if they are any; answer `{text, version}`. Raises BadPolicy, and RulesChanged unless the text in force has the SHA-256 `replaces`."""
         from xtreemos.vo.policy import check_new  # Cedar costs 15 MB: a core node of a VO without rules needs none of it
 
         check_new(params.text)
-        version = await rule_versions.put_in_force(desk, params.text, caller.name or "root")
+        version = await rule_versions.put_in_force(desk, params.text, caller.name or "root", replaces=params.replaces)
         await desk.void_topics()
         return {"text": params.text, "version": version}
 

@@ -8,8 +8,9 @@ import pytest
 
 from kits.vo import ROOT, World
 from xtreemos.errors import NotFound
-from xtreemos.vo.errors import BadPolicy
+from xtreemos.vo.errors import BadPolicy, RulesChanged
 from xtreemos.vo.model import Rules
+from xtreemos.vo.policy_text import digest_of
 from xtreemos.vo.rule_versions import KEPT_MAX
 
 
@@ -44,5 +45,20 @@ def test_of_rules_set_at_once_the_highest_version_is_in_force_and_old_versions_a
         assert len((await world.cda.call("rule_versions", ROOT, {}))["versions"]) == KEPT_MAX
         with pytest.raises(NotFound):
             await world.cda.call("rule_version", ROOT, {"version": 2})
+
+    asyncio.run(scene())
+
+
+def test_of_editors_who_have_read_the_same_rules_one_wins_and_the_others_leave_no_version(tmp_path):
+    world = World(tmp_path)
+
+    async def scene():
+        await world.cda.call("set_rules", ROOT, {"text": rule("z"), "replaces": digest_of("")})
+        calls = [
+            world.another_cda().call("set_rules", ROOT, {"text": rule(one), "replaces": digest_of(rule("z"))}) for one in "abc"
+        ]
+        (won,) = [one for one in await asyncio.gather(*calls, return_exceptions=True) if not isinstance(one, RulesChanged)]
+        assert (await world.cda.call("rules", ROOT, {}))["text"] == won["text"]
+        assert [row["version"] for row in (await world.cda.call("rule_versions", ROOT, {}))["versions"]] == [1, 2, won["version"]]
 
     asyncio.run(scene())

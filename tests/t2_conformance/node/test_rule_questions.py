@@ -15,10 +15,9 @@ from xtreemos.names import job_id
 from xtreemos.node.jobs.audit import ProgramAudit
 from xtreemos.node.jobs.refusals import NodeFull, OwnerRefuses
 from xtreemos.node.people import rule_service
-from xtreemos.node.people.policy import Size
 from xtreemos.vo import programs
 from xtreemos.vo.policy import Policies, Request
-from xtreemos.vo.rule_questions import Job, Replay
+from xtreemos.vo.rule_questions import Job, Replay, Size
 
 FACTS = {"cpus": 16, "memory": 32 << 30}
 BASE = Request(user="bob", vo="demo", action="run", node="n2", weekday=5, hour=12)

@@ -7,11 +7,10 @@ opens a machine; it is read again when it changed. The user's own rule is the st
 from __future__ import annotations
 
 import asyncio
-import math
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Any, Literal, Protocol
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.holds import Hold
@@ -23,6 +22,7 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.jobs.refusals import OwnerRefuses
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.model import PublicUser
+from xtreemos.vo.rule_questions import Size
 
 FILE = "policy.cedar"
 RESERVE = "reserve"
@@ -47,27 +47,6 @@ def when_at(at: float) -> When:
 def hours_of(begins_at: float, ends_at: float) -> list[When]:
     """Return each hour of the week that a span touches."""
     return list(dict.fromkeys(map(when_at, [*range(int(begins_at), int(ends_at), 3600), max(begins_at, ends_at - 1)])))
-
-
-class Size(NamedTuple):
-    """The limits of a job or a reservation; None or 0: there is none."""
-
-    cpus: float | None
-    memory_bytes: int | None
-    time: float | None
-    gpus: int = 0
-
-    def for_rules(self, facts: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the fields of `policy.Request` on a node with these facts. A job without `--cpus` can use all cores."""
-        limits = {"cpus": self.cpus, "memory": self.memory_bytes, "time": self.time}
-        return {
-            "cpus": int(self.cpus or 0),
-            "memory_bytes": self.memory_bytes or 0,
-            "wall_s": int(self.time or 0),
-            "millicpus": math.ceil(round((self.cpus or facts.get("cpus", 0)) * 1000, 6)),
-            "gpus": self.gpus,
-            "unlimited": tuple(name for name, limit in limits.items() if not limit),
-        }
 
 
 class Ruled(Protocol):

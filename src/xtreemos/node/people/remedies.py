@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from xtreemos.aem.scheduling.model import memory_text
-from xtreemos.node.people.policy import WEEK, Size, When
+from xtreemos.node.people.policy import WEEK, When
+from xtreemos.vo.rule_questions import Size
 
 DAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 GROUPS_TRIED_MAX: Final = 32

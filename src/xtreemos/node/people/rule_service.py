@@ -17,14 +17,14 @@ from xtreemos.fabric.caller import CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.service import guarded
-from xtreemos.node.people.policy import NodePolicy, Size, When, when_at
+from xtreemos.node.people.policy import NodePolicy, When, when_at
 from xtreemos.node.people.remedies import Wish, remedies
 from xtreemos.node.usage.spending import REMEDY
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import programs
 from xtreemos.vo.cda import BadParams
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.rule_questions import CHANGES_MAX, TEXT_CHARS_MAX, Change, Job, Objection, Objections, Replay, Replayed
+from xtreemos.vo.rule_questions import CHANGES_MAX, TEXT_CHARS_MAX, Change, Job, Objection, Objections, Replay, Replayed, Size
 
 if TYPE_CHECKING:
     from xtreemos.vo.policy import Policies, Request

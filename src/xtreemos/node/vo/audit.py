@@ -21,7 +21,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.node.vo import archive
 from xtreemos.vo import programs
 from xtreemos.vo.audit import Audit, Head, verify_file, verify_rest
-from xtreemos.vo.audit_search import Question, printable
+from xtreemos.vo.audit_search import Question, printable, subject_of
 from xtreemos.vo.errors import AuditBroken
 
 log = logging.getLogger(__name__)
@@ -140,12 +140,7 @@ def audit_lines(paths: NodePaths, vo: str, count: int, **filters: Any) -> tuple[
 
 def audit_text(row: Mapping[str, Any]) -> str:
     """Return a record as a line for people: when, whether, who, what, of or to whom, why. Strangers chose some of it: it does not reach a terminal raw."""
-    detail = row["detail"]
-    about = str(detail.get("subject") or detail.get("program") or detail.get("address") or "-")
-    if "set" in detail:
-        about += f": {detail['set'] or 'none'}"
-    if "tasks" in detail:
-        about += f" ({detail['tasks']} tasks)"
+    about = subject_of(row)
     when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row["at"]))
     when += f"  {row['node']:<12}" if "node" in row else ""
     line = f"{when}  {'yes' if row['allowed'] else 'NO':<4} {row['who']:<22} {row['what']:<19} {about:<19} {row['why']}".rstrip()

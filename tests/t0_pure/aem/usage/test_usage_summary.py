@@ -8,11 +8,13 @@ import datetime as dt
 import msgspec
 import pytest
 
+from xtreemos.aem.usage import tables
 from xtreemos.aem.usage.merge import Progress
 from xtreemos.aem.usage.model import DAY_S, Period, Totals, date_of
 from xtreemos.aem.usage.summary import Entry, Gap, Question, missing, summarize
+from xtreemos.aem.usage.tables import answer_of, period_of
 from xtreemos.cli import usage_text
-from xtreemos.cli.usage import answer_of, period_of, storage_notes
+from xtreemos.cli.usage import storage_notes
 from xtreemos.errors import UsageError
 from xtreemos.foundation.query import gpus_asked
 
@@ -83,8 +85,8 @@ def test_the_longest_bar_fills_the_terminal():
 
 @pytest.mark.parametrize("name", ["=1+1", "+x", "-x", "@x", "\t=x", "1e5", "007", "1-2", "true", "mar-1", "sept2"])
 def test_a_name_that_a_spreadsheet_would_convert_stays_text(name):
-    rows = [{"node": one, **usage_text.figures(Totals(0.036), None)} for one in (name, "marion", 'a,"b"')]
-    read = list(csv.DictReader(usage_text.as_csv("node", rows).splitlines()))
+    rows = [{"node": one, **tables.figures(Totals(0.036), None)} for one in (name, "marion", 'a,"b"')]
+    read = list(csv.DictReader(tables.as_csv("node", rows).splitlines()))
     assert [row["node"] for row in read] == [f"'{name}", "marion", 'a,"b"']
     assert (read[0]["core_hours"], read[0]["stored_bytes"]) == ("0.000010", "")
 
@@ -104,7 +106,7 @@ def test_nodes_whose_reports_do_not_cover_the_period_are_named():
     nodes = {**{one.node: one.joined_at for one in known[:-1]}, "old": 0}
     gaps = missing(nodes, {one.node: one for one in known}, PERIOD, NOW)
     assert gaps == [Gap("off", "silent", NOW - 100), Gap("old", "never"), Gap("upgraded", "late-start", DAY * DAY_S)]
-    assert all(gap.node in usage_text.gap_line(msgspec.to_builtins(gap)) for gap in gaps)
+    assert all(gap.node in tables.gap_line(msgspec.to_builtins(gap)) for gap in gaps)
     assert missing({"off": 0, "later": NOW}, {"off": known[2]}, Period(DAY - 9, DAY), NOW) == []
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kits.editors import SAVED
-from xtreemos.cli import vo_cases
+from xtreemos.aem import rule_cases
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.vo import policy
 
@@ -37,7 +37,7 @@ TABLE = "user,groups,program,cpus,memory,time,note,expect\nbob,,./fit -v,0.5,2G,
 
 def cases(data):
     data = data.encode() if isinstance(data, str) else data
-    return [vo_cases.case_of(row, "c.csv", "demo", MEMBERS, NODES) for row in vo_cases.read(data, "c.csv")]
+    return [rule_cases.case_of(row, "c.csv", "demo", MEMBERS, NODES) for row in rule_cases.read(data, "c.csv")]
 
 
 def test_the_manual_has_ten_rules_that_go_into_one_file():

@@ -1,4 +1,4 @@
-"""The table of cases of `xos vo policy test`: reads it as editors and spreadsheets save it, and turns its rows into requests. Pure."""
+"""The table of cases of the test bench for rules: reads it as editors and spreadsheets save it, and turns its rows into requests. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import argparse
 import csv
 import io
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final, NamedTuple, get_args
 
 from xtreemos.aem.options import duration_s, size_bytes
@@ -14,8 +14,8 @@ from xtreemos.errors import XosError
 from xtreemos.foundation import documents
 from xtreemos.foundation.documents import BadDocument
 from xtreemos.names import check_group, check_user
-from xtreemos.node.people.policy import Size
 from xtreemos.vo import policy
+from xtreemos.vo.rule_questions import Size
 
 COLUMNS: Final = (
     "expect", "user", "groups", "roles", "action", "topic", "node", "site", "core", "tags", "gpus", "program", "cpus", "memory", "time",
@@ -151,7 +151,7 @@ def _limit(parse: Callable[[str], Any]) -> Callable[[str], Any]:
     return lambda cell: None if cell.lower() in NOTHING else parse(cell)
 
 
-_PARSERS: Final[dict[str, Callable[[str], Any]]] = {
+PARSERS: Final[dict[str, Callable[[str], Any]]] = {
     "expect": _choice(_EXPECTED),
     "groups": lambda cell: tuple(map(check_group, _words(cell))),
     "roles": lambda cell: tuple(map(_choice({"member": "member", "admin": "admin"}), _words(cell))),
@@ -177,7 +177,7 @@ def case_of(row: Row, name: str, vo: str, members: Mapping[str, Any], nodes: Map
     given: dict[str, Any] = {}
     for column, cell in row.cells.items():
         try:
-            given[column] = check_user(cell.removesuffix(f"@{vo}")) if column == "user" else _PARSERS.get(column, str)(cell)
+            given[column] = check_user(cell.removesuffix(f"@{vo}")) if column == "user" else PARSERS.get(column, str)(cell)
         except (ValueError, argparse.ArgumentTypeError, XosError) as error:
             raise BadDocument(f"{name}:{row.line}: {column} {cell[:40]!r}: {error}") from error
     if missing := [column for column in ("user", "expect") if column not in given]:
@@ -216,3 +216,28 @@ def case_of(row: Row, name: str, vo: str, members: Mapping[str, Any], nodes: Map
         **(job if action == "run" else {}),
     )
     return request, given["expect"]
+
+
+def nodes_up(registered: Sequence[dict[str, Any]], facts: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the `nodes` of `case_of`, from the CDA's `node_list` and the agent's `node_facts`."""
+    return {row["node"]: facts[row["node"]] | row for row in registered if row["node"] in facts}
+
+
+def judge(
+    rules: str, rows: Sequence[Row], *, name: str, vo: str, members: Sequence[Mapping[str, Any]], nodes: Mapping[str, Any]
+) -> list[dict[str, Any]]:
+    """Return `{line, case, expected, allowed, why}` for each case. Raises BadDocument."""
+    by_name, found = {member["user"]: member for member in members}, []
+    for row in rows:
+        request, expected = case_of(row, name, vo, by_name, nodes)
+        said = policy.opinion_of_vo(request, policy.load_vo(rules))
+        found.append({"line": row.line, "case": row.cells, "expected": expected, "allowed": said.allowed, "why": said.why})
+    return found
+
+
+def strangers(named: policy.Policies, members: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    """Name the groups and users of the rules that the VO lacks. They may be typos, or may be meant for later."""
+    for group in sorted(named.groups - {group for row in members for group in row["groups"]}):
+        yield f"the rules name the group {group}, which has no members"
+    for user in sorted(named.users - {row["user"] for row in members}):
+        yield f"the rules name the user {user}, who is not a member"
