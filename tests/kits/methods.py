@@ -172,6 +172,7 @@ XOSD = (
     Row("ping",                 "+ + + + + + + + +"),
     Row("grid.facts",           "+ + + + + + + + +"),
     Row("node.reach",           "F F F F F F F + +"),
+    Row("node.console",         "F + + + F + F F F"),
     Row("core.ready",           "F F F F F F F + +"),
     Row("core.enlist",          "F F F F F F F P +", then="usage"),
     Row("core.moved",           "F F F F F F F P +", lambda s: s.answers["grid.facts"]),

@@ -11,12 +11,12 @@ from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from xtreemos.console import assets, guards, views
-from xtreemos.console.pages import files, flow, home, job, jobs, run, terminal
+from xtreemos.console.pages import audit, files, flow, home, invitations, job, jobs, machines, people, rules, run, terminal, usage
 from xtreemos.console.rendering import STATIC
 from xtreemos.console.session import SESSION, Session
 from xtreemos.errors import NotFound, UsageError, XosError
 
-PAGES: Final = (home, jobs, job, flow, run, terminal, files)
+PAGES: Final = (home, jobs, job, flow, run, terminal, files, machines, people, invitations, rules, usage, audit)
 """A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
 FORM_BYTES_MAX: Final = 4 << 20
 

@@ -21,6 +21,7 @@ from xtreemos.aem.agent import jobcalls
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.auditing import search_audit
 from xtreemos.aem.agent.commands import dispatch
+from xtreemos.aem.agent.consoles import core_console
 from xtreemos.aem.agent.ghost.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.hints.learner import Learner
@@ -131,6 +132,7 @@ class Agent:
         handlers = {
             "audit": lambda call: search_audit(self.pool, self.session.cda, call.params),
             "budgets": lambda _call: asking.ask_core(self.session.cda, "usage.budgets", {}),
+            "core_console": lambda _call: core_console(self.pool, self.session.cda),
             "cda": self._cda,
             "files": self._files,
             "logout": self._logout,

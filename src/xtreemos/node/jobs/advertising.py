@@ -6,6 +6,7 @@ import functools
 
 from xtreemos.fabric import subjects
 from xtreemos.fabric.link import Message
+from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.availability import Availability
@@ -14,6 +15,7 @@ from xtreemos.node.context import Node
 from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.reservations import Reservations
+from xtreemos.node.jobs.service import guarded
 from xtreemos.node.outdated import GENERATION
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.vo.runtime import VoRuntime
@@ -38,6 +40,13 @@ class Advertising(Component):
         self._reachability = reachability
         self._reservations = reservations
         self._ssh = ssh
+
+    def methods(self) -> dict[str, Handler]:
+        return {"node.console": guarded(frozenset({"user"}), self._console)}
+
+    async def _console(self, call: ServerCall) -> dict[str, str]:
+        """`node.console` of a user: `{origin}` of the shared console that this node serves; empty if there is none."""
+        return {"origin": str(self._jobs.facts(call.caller.vo).get("console", ""))}
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         await runtime.fabric.subscribe(subjects.nodes("query"), functools.partial(self._answer, runtime), concurrency=4)

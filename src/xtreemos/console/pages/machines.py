@@ -1,0 +1,152 @@
+"""Machines: those in trouble, the health of the files, the load by site, and the token for a new machine."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from aiohttp import web
+
+from xtreemos.aem.discovery.nodes import Candidate
+from xtreemos.aem.scheduling.model import why_withheld
+from xtreemos.console import listings
+from xtreemos.console.organisation import registered_nodes, words_in
+from xtreemos.console.session import SESSION, Session
+from xtreemos.console.views import View, done, form_of, page, paged
+from xtreemos.errors import NotFound, XosError
+from xtreemos.foundation.dayclock import off_line
+from xtreemos.xtreemfs.health import ANSWER_S, Report
+
+routes = web.RouteTableDef()
+TROUBLES_SHOWN: Final = 8
+
+
+class Condition(NamedTuple):
+    """The state of a machine. One that is in trouble has a `command`, which its owner types there."""
+
+    kind: str
+    word: str
+    text: str = ""
+    command: str = ""
+
+
+class Machine(NamedTuple):
+    """A node's entry in the registry, and its answer if it is up."""
+
+    entry: Mapping[str, Any]
+    answer: Candidate | None
+    condition: Condition
+
+
+def condition_of(one: Candidate | None) -> Condition:
+    """Judge a node's answer. A machine that its owner withholds is not in trouble."""
+    if one is None:
+        return Condition("failed", "silent", "it does not answer: it is off, stopped or cut off", "sudo xos up")
+    if off_s := one.facts.get("clock_off"):
+        return Condition("failed", "clock", off_line(one.node, off_s), "sudo timedatectl set-ntp true")
+    if one.is_shut:
+        return Condition(
+            "failed",
+            "closed",
+            f"it cannot be reached at {one.address}:{one.port}: its firewall must open the grid's ports",
+            "sudo xos status",
+        )
+    if withheld := why_withheld(one.facts):
+        return Condition("waiting", "not lent", f"it {withheld}")
+    if not (one.free or one.running):
+        return Condition(
+            "waiting", "no slots", "it takes no jobs: it is paused, reserved or leaving, or has a fault", "sudo xos status"
+        )
+    return Condition("running", "busy") if one.running else Condition("done", "ready")
+
+
+def machines_of(registered: Sequence[Mapping[str, Any]], answers: Sequence[Candidate]) -> list[Machine]:
+    """Return the VO's machines by their attested sites, and those without one last."""
+    up = {one.node: one for one in answers}
+    entries = [{"site": "", "owner": "", "labels": (), **entry} for entry in registered]  # earlier core nodes attest nothing
+    entries.sort(key=lambda entry: (not entry["site"], entry["site"], entry["node"]))
+    return [Machine(entry, up.get(entry["node"]), condition_of(up.get(entry["node"]))) for entry in entries]
+
+
+async def _all(session: Session) -> list[Machine]:
+    registered, (answers, _absent) = await asyncio.gather(registered_nodes(session), listings.nodes_of(session))
+    return machines_of(registered, answers)
+
+
+async def _health(session: Session) -> Report | str:
+    """Return the report, or the reason why there is none: the page is needed most when servers are away."""
+    try:
+        return msgspec.convert(await session.agent.call("files", {"method": "health"}, timeout_s=ANSWER_S + 2), Report)
+    except XosError as error:
+        return error.message
+
+
+def _matches(one: Machine, text: str) -> bool:
+    entry = one.entry
+    return text in " ".join([entry["node"], entry["site"], entry["owner"], *entry["labels"], one.condition.word]).lower()
+
+
+@routes.get("/machines")
+@page
+async def _machines(request: web.Request, session: Session) -> View:
+    machines, health = await asyncio.gather(_all(session), session.snapshots.get("health", lambda: _health(session)))
+    troubled = [one for one in machines if one.condition.command]
+    text = request.query.get("q", "").strip().lower()
+    found = [one for one in (troubled if "trouble" in request.query else machines) if _matches(one, text)]
+    shown, up = paged(request, found), [one.answer for one in machines if one.answer]
+    return View(
+        "machines.html",
+        troubled=sorted(troubled, key=lambda one: (not one.entry["core"], one.condition.kind))[:TROUBLES_SHOWN],
+        trouble_count=len(troubled),
+        health=health,
+        shown=shown,
+        sites=[(site, list(rows)) for site, rows in itertools.groupby(shown.rows, lambda one: one.entry["site"])],
+        site_counts=collections.Counter(one.entry["site"] for one in found),
+        count=len(machines),
+        up_count=len(up),
+        cores=int(sum(one.facts.get("cpus", 0) for one in up)),
+        memory_bytes=sum(one.facts.get("memory", 0) for one in up),
+        running=sum(one.running for one in up),
+    )
+
+
+@routes.get("/machines/{node}")
+@page
+async def _machine(request: web.Request, session: Session) -> View:
+    for one in await _all(session):
+        if one.entry["node"] == request.match_info["node"]:
+            return View("machine.html", one=one)
+    raise NotFound("the VO has no such machine")
+
+
+async def _attested(request: web.Request) -> dict[str, object]:
+    form = await form_of(request)
+    return {"site": form["site"].strip(), "owner": form["owner"].strip(), "labels": words_in(form["labels"])}
+
+
+@routes.post("/machines")
+@page
+async def _invite(request: web.Request, session: Session) -> View:
+    is_core = bool((await form_of(request))["core"])
+    return View(
+        "machine_token.html", made=await session.agent.cda("resource_invite", core=is_core, attested=await _attested(request))
+    )
+
+
+@routes.post("/machines/{node}/set")
+async def _set(request: web.Request) -> web.Response:
+    node = request.match_info["node"]
+    await request.app[SESSION].agent.cda("attest_node", node=node, **await _attested(request))
+    return done(request, "/machines", f"The site, owner and labels of {node} are saved.")
+
+
+@routes.post("/machines/{node}/remove")
+async def _remove(request: web.Request) -> web.Response:
+    node = request.match_info["node"]
+    volumes = (await request.app[SESSION].agent.cda("remove_node", node=node)).get("volumes")
+    lost = [f"these volumes are unavailable until it joins again with its disk: {', '.join(volumes)}"] if volumes else []
+    return done(request, "/machines", f"The machine {node} is removed.", lost)
