@@ -171,7 +171,7 @@ def test_a_rule_is_added_tested_and_taken_back(grid, page):
     expect(page.locator("#result")).to_contain_text(re.compile(r"1 of 2 cases\s+Line 3 is refused"))
     fill(page, "Command", "true")
     press(page, "Ask the machines")
-    expect(page.locator("#result")).to_contain_text("would run on")
+    expect(page.locator("#result")).to_contain_text(re.compile("would (run on|take this job)"))
     press(page, "Test on last week's jobs")
     expect(page.locator("#result")).to_contain_text(re.compile("refuses [1-9]"))
     inspect(page, "rules-bench")
@@ -307,5 +307,5 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
         assert "intact on 1 of 2" in console.post("/audit/verify").text
     finally:
         grid.lab("heal", "n2")
-        change(console, "/machines/n2/set", site="")
+        change(console, "/machines/n2/set", site="s1", owner="org1")
     expect(page.locator("#machine-n2 progress")).to_have_count(2)

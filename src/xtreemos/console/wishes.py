@@ -148,7 +148,7 @@ def with_wish(text: str, name: str, form: Mapping[str, str]) -> str:
         raise UsageError(f"the message has at most {WHY_CHARS_MAX} characters")
     try:
         condition = wish.condition.format(_value(name, typed) if wish.label else "")
-    except (ValueError, OverflowError, argparse.ArgumentTypeError) as error:
+    except (ValueError, argparse.ArgumentTypeError) as error:
         raise UsageError(f"{wish.label}: {error}") from error
     taken = {notes_of(rule).get("id") for rule in policy_text.split(text)}
     ids = (f"{name}-{number}" if number > 1 else name for number in itertools.count(1))

@@ -10,6 +10,7 @@ runtimes) matches if one of its elements does. An attribute that a node does not
 from __future__ import annotations
 
 import functools
+import math
 import operator
 import re
 from collections.abc import Callable, Iterable, Mapping
@@ -55,6 +56,8 @@ def number(text: str) -> float | int | None:
     if not found:
         return None
     value = float(found[1]) * _SUFFIX[found[2].upper()]
+    if math.isinf(value):
+        return None
     return int(value) if value == int(value) else value
 
 

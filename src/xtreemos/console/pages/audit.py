@@ -18,7 +18,7 @@ from xtreemos.errors import UsageError
 from xtreemos.vo.audit_search import COUNT_MAX, printable, subject_of
 
 routes = web.RouteTableDef()
-KINDS: Final = {"cda.": "Administration", "program.": "Jobs", "policy.": "Rules", "": "Everything"}
+KINDS: Final = {"cda.": "Administration", "program.": "Jobs", "policy.": "Decided by rules", "": "Everything"}
 
 
 def _at(typed: str) -> int | None:

@@ -42,7 +42,7 @@ CDA_METHODS = (
     "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp",
     "add_robot", "add_robot_token", "revoke_robot_token", "robots", "trust_vo", "login_by_vo", "vouch", "confirm_member",
     "services", "claim_service", "release_service",
-    "member_sessions", "end_dates", "set_end_date", "reminders",
+    "member", "member_sessions", "end_dates", "set_end_date", "reminders",
     "add_form", "forms", "remove_form", "set_manager", "read_form", "apply", "applications", "approve", "reject",
     "create_temporary_vo", "temporary_vos", "temporary_vo", "renew_temporary_vo", "end_temporary_vo", "isolation", "set_isolation",
     "close", "reopen", "erase",
