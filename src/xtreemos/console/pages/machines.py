@@ -45,21 +45,21 @@ class Machine(NamedTuple):
 def condition_of(one: Candidate | None) -> Condition:
     """Judge a node's answer. A machine that its owner withholds is not in trouble."""
     if one is None:
-        return Condition("failed", "silent", "it does not answer: it is off, stopped or cut off", "sudo xos up")
+        return Condition("failed", "silent", "it does not answer, and may be off, stopped or cut off", "sudo xos up")
     if off_s := one.facts.get("clock_off"):
         return Condition("failed", "clock", off_line(one.node, off_s), "sudo timedatectl set-ntp true")
     if one.is_shut:
         return Condition(
             "failed",
             "closed",
-            f"it cannot be reached at {one.address}:{one.port}: its firewall must open the grid's ports",
+            f"it cannot be reached at {one.address}:{one.port}, so its firewall must open the grid's ports",
             "sudo xos status",
         )
     if withheld := why_withheld(one.facts):
         return Condition("waiting", "not lent", f"it {withheld}")
     if not (one.free or one.running):
         return Condition(
-            "waiting", "no slots", "it takes no jobs: it is paused, reserved or leaving, or has a fault", "sudo xos status"
+            "waiting", "no slots", "it takes no jobs, and may be paused, reserved, leaving or faulty", "sudo xos status"
         )
     return Condition("running", "busy") if one.running else Condition("done", "ready")
 
