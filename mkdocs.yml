@@ -53,6 +53,7 @@ nav:
       - Administrators of a VO: run/vo.md
       - Rules and budgets: run/rules.md
       - Ways of logging in: run/login.md
+      - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
       - Keep files healthy: run/storage.md

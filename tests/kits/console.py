@@ -63,11 +63,14 @@ class Console:
         self.origin, self.cookie = f"http://{parts.netloc}", ""
         self.cookie = self.get(link.removeprefix(self.origin)).headers["Set-Cookie"].partition(";")[0]
 
+    def connect(self) -> socket.socket:
+        return connect(self.grid, self.node, self.port)
+
     def request(self, method: str, path: str, body: bytes | None = None, headers: dict | None = None) -> Answer:
         """Send what a page of the console would. A header with the value None is left out."""
         sent = {"Host": self.host, "Origin": self.origin, "Cookie": self.cookie, **(headers or {})}
         with contextlib.closing(http.client.HTTPConnection(self.host)) as line:
-            line.sock = connect(self.grid, self.node, self.port)
+            line.sock = self.connect()
             line.request(method, path, body, {name: value for name, value in sent.items() if value is not None})
             with line.getresponse() as answer:
                 return Answer(answer.status, answer.headers, answer.read())

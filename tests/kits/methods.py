@@ -512,6 +512,10 @@ SSH_SOCKET = (
     Row("seat.pass",            "+ + F", lambda s: {"user": s.member, "service": "su", "by": "nobody"}, then="refused: no session has said so"),
     *(Row(method, "+ + F", lambda s: {"user": s.member}, then="nobody-sits") for method in ("seat.login", "seat.account", "seat.shell")),
 )
+CONSOLE_SOCKET = (
+    Row("console.status",       "+ X X"),
+    *(Row(f"console.{name}", "+ X X", then="not-found: switched off") for name in ("certificate", "serve", "ask", "sign_in")),
+)
 MRC_SOCKET = (
     Row("mrc.alone",            "+ X X", lambda s: protocol_standby.Alone()),
 )
@@ -535,6 +539,7 @@ TABLES: dict[str, tuple[Row, ...]] = {
     "xosd.sock": XOSD_SOCKET,
     "guests.sock": GUESTS_SOCKET,
     "ssh.sock": SSH_SOCKET,
+    "console.sock": CONSOLE_SOCKET,
     "fs/demo/mrc.sock": MRC_SOCKET,
     "fs/demo/osd.sock": OSD_SOCKET,
 }

@@ -31,6 +31,18 @@ REACHES = (
     'for host in 10.78.2.2 10.78.1.11; do timeout 3 bash -c "exec 3<>/dev/tcp/$host/22" 2>&- && echo $host || echo no $host; done'
 )
 REACHED = ["10.78.2.2", "no 10.78.1.11"]
+SIGN_IN = f"""
+from http.client import HTTPConnection
+line = HTTPConnection("127.0.0.1", 8080)
+headers = dict(Host="localhost:8080", Origin="http://localhost:8080")
+headers["Content-Type"] = "application/x-www-form-urlencoded"
+for path, form in ("/sign-in", "vo=physics&user=carol&password={PASSWORD}"), ("/apps", None), ("/static/vendor/xterm.css", None):
+    line.request("POST" if form else "GET", path, form, headers)
+    answer = line.getresponse()
+    body = answer.read()
+    print(answer.status, body if answer.status >= 400 else "")
+    headers.setdefault("Cookie", answer.getheader("Set-Cookie", "").partition(";")[0])
+"""
 
 
 @pytest.fixture(scope="module")
@@ -264,6 +276,17 @@ def test_a_job_cannot_open_a_foreign_device_even_if_it_has_the_file(node):
     node.out("""mknod -m 666 /proc/$(pgrep -nf '^bash -c echo ready; until test -e /dev/foreig[n]')/root/dev/foreign c 195 0""")
     node.out(f"xos wait {job}")
     assert node.out(f"xos logs {job}").endswith("Operation not permitted\n1")
+
+
+def test_a_member_signs_in_at_the_shared_console_and_leaves_no_process(node):
+    node.out("xos up --console http://localhost:8080")
+    try:
+        assert node.out(f"/opt/xtreemos/bin/python - <<'END'{SIGN_IN}END").split() == ["303", "200", "200"]
+        assert "user-xtreemos.slice" in node.out("cat /proc/$(pgrep -of '[c]onsole.shared.worker')/cgroup")
+        assert not node.out("pgrep -u root -f '[c]onsole.shared' || true")
+    finally:
+        node.out("xos up --console off")
+    node.wait("! pgrep -f '[c]onsole.shared|[-]-attached'")
 
 
 def test_the_kernel_has_logged_no_io_error(node):

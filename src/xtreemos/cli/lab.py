@@ -77,6 +77,17 @@ def exec_(
 
 
 @app.command()
+def console(
+    port: Annotated[int, typer.Option("--port", metavar="PORT", min=0, max=65535, help="The local port; 0 is any free one.")] = 0,
+    name: Name = DEFAULT_NAME,
+) -> None:
+    """Serve the lab's web console to this machine's browser, until Ctrl-C."""
+    from xtreemos.lab.console import serve
+
+    serve(name, port, _say)
+
+
+@app.command()
 def kill(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
     """Cut a node's power: all its processes die at once; its disk stays as it is."""
     from xtreemos.lab import lab

@@ -31,6 +31,9 @@ HOURS_HELP = "Lend this machine only at these local times, for example 'Mon-Fri 
 WHEN_IDLE_HELP = "Lend this machine only while nobody uses its keyboard, mouse or terminals."
 IDLE_AFTER_HELP = "How long you must be away before the machine counts as idle; 15m by default. Implies --when-idle."
 GUESTS_HELP = "What running jobs do while the machine is not lent. yield, the default: use only spare processor time; freeze; leave: migrate, or else freeze."
+CONSOLE_HELP = "Serve the web console to the members of this machine's VOs at this address, such as https://console.example.org; off ends that."
+CERTIFICATE_HELP = "The console's certificate chain in PEM, which is read again when it changes. Apps need it to cover *.NAME, too."
+KEY_HELP = "The key of that certificate, unless it is in the same file."
 
 MOVED_S = 60.0  # a core node that moves tells the others sooner
 TMP_BYTES_MIN = 16 << 20
@@ -185,27 +188,27 @@ def up(
     when_idle: Annotated[bool | None, typer.Option("--when-idle/--no-when-idle", help=WHEN_IDLE_HELP, show_default=False)] = None,
     idle_after: Annotated[str | None, typer.Option(metavar="TIME", help=IDLE_AFTER_HELP)] = None,
     guests: Annotated[str | None, typer.Option(metavar="yield|freeze|leave", help=GUESTS_HELP)] = None,
+    console: Annotated[str | None, typer.Option(metavar="URL|off", help=CONSOLE_HELP)] = None,
+    console_certificate: Annotated[Path | None, typer.Option(metavar="FILE", help=CERTIFICATE_HELP)] = None,
+    console_key: Annotated[Path | None, typer.Option(metavar="FILE", help=KEY_HELP)] = None,
 ) -> None:
     """Start this machine's node; the first one founds a grid."""
 
     def work() -> None:
         from xtreemos.node import start
         from xtreemos.node.config import load_node
+        from xtreemos.node.console import switch
         from xtreemos.node.files.space import Gives, takes_back
         from xtreemos.node.lending import terms
-        from xtreemos.vo.founding import has_grid_keys
 
         context.need_root()
         paths, given, factor = context.node_paths(), given_address(address), overbook_factor(overbook)
         shares, cards, lent_bytes = vo_shares(share), gpu_choice(gpus), lent_memory_bytes(memory)
         new_terms = terms.changes_of(hours, when_idle, idle_after, guests)
-        if start.is_node(paths):
-            _settle_address(paths, given)
-        else:
-            start.found(paths, name or host_name(), given or own_address(), grid_name)
-            print(f"founded grid {grid_name} on {name or host_name()}; make a VO next: xos vo create NAME --admin USER")
-        if core and not has_grid_keys(paths.private):
-            raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
+        shared = switch.chosen(console, console_certificate, console_key)
+        _make_node(paths, name, given, grid_name, core=core)
+        if console is not None:
+            switch.save(paths, shared)
         dropped = tuple(folder.resolve() for folder in drop_disk or ())
         gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), dropped, tmp_bytes(tmp), storage_vo(storage), factor, image_cache_bytes(images), lent_bytes)
         if gives.storage_vo and gives.storage_vo not in load_node(paths).vos:
@@ -223,12 +226,29 @@ def up(
             print(f"xos: {line(full)}", file=sys.stderr)
         status = start.up(paths, restart=restart)
         print(f"node {status['node']} is up ({status['address']})")
+        if shared is not None:
+            asyncio.run(switch.wait_serving(paths, shared.origin))
+            print(f"members sign in at {shared.origin}")
         if new_terms and "lending" not in status:
             raise UsageError("the running node is of an earlier version, and ignores when it is lent", "type: xos up --restart")
         if new_terms:
             _print_lending(status["lending"] | {"terms": ""})
 
     context.guarded(work)
+
+
+def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_name: str, *, core: bool) -> None:
+    """Found a grid, unless this machine is a node already."""
+    from xtreemos.node import start
+    from xtreemos.vo.founding import has_grid_keys
+
+    if start.is_node(paths):
+        _settle_address(paths, address)
+    else:
+        start.found(paths, name or host_name(), address or own_address(), grid_name)
+        print(f"founded grid {grid_name} on {name or host_name()}; make a VO next: xos vo create NAME --admin USER")
+    if core and not has_grid_keys(paths.private):
+        raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
 
 
 def down() -> None:

@@ -3,22 +3,42 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
+import socket
 import sys
+from collections.abc import AsyncIterator
 from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler, Middleware
 
 from xtreemos.console import assets, guards, views
-from xtreemos.console.pages import audit, files, flow, home, invitations, job, jobs, machines, people, rules, run, terminal, usage
+from xtreemos.console.apps import APPS, Apps
+from xtreemos.console.pages import (
+    apps,
+    audit,
+    files,
+    flow,
+    home,
+    invitations,
+    job,
+    jobs,
+    machines,
+    people,
+    rules,
+    run,
+    terminal,
+    usage,
+)
 from xtreemos.console.rendering import STATIC
 from xtreemos.console.session import SESSION, Session
 from xtreemos.errors import NotFound, UsageError, XosError
 
-PAGES: Final = (home, jobs, job, flow, run, terminal, files, machines, people, invitations, rules, usage, audit)
+PAGES: Final = (home, jobs, job, flow, run, terminal, files, apps, machines, people, invitations, rules, usage, audit)
 """A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
 FORM_BYTES_MAX: Final = 4 << 20
+STOP_S: Final = 1.0
 
 
 def check_assets() -> None:
@@ -29,11 +49,12 @@ def check_assets() -> None:
         )
 
 
-def build(session: Session, gate: Middleware) -> web.Application:
+def build(session: Session, gate: Middleware, app_origins: str = "") -> web.Application:
     """Return the application. `gate` sees every request first, and answers those that must not pass."""
     check_assets()
     app = web.Application(middlewares=[gate, _in_session], client_max_size=FORM_BYTES_MAX)
     app[SESSION] = session
+    app[APPS] = Apps(session, app_origins)
     app.on_response_prepare.append(guards.add_headers)
     app.on_shutdown.append(_close)
     app.router.add_static("/static", STATIC)
@@ -44,7 +65,20 @@ def build(session: Session, gate: Middleware) -> web.Application:
     return app
 
 
+@contextlib.asynccontextmanager
+async def serving(session: Session, gate: Middleware, listener: socket.socket, app_origins: str) -> AsyncIterator[None]:
+    """Serve the application. `gate` hands the requests for `app_origins` to `Apps`."""
+    runner = web.AppRunner(build(session, gate, app_origins), access_log=None, shutdown_timeout=STOP_S, auto_decompress=False)
+    await runner.setup()
+    try:
+        await web.SockSite(runner, listener).start()
+        yield
+    finally:
+        await runner.cleanup()
+
+
 async def _close(app: web.Application) -> None:
+    await app[APPS].close()
     await asyncio.gather(*(socket.close() for socket in app[SESSION].sockets if socket.prepared))
     await app[SESSION].snapshots.close()
 

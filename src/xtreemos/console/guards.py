@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import secrets
 from typing import Final
 
 from aiohttp import web
@@ -26,6 +27,42 @@ HEADERS: Final = {
 }
 
 
+class Relayed(web.StreamResponse):
+    """The answer of a worker or an app, which has chosen its own headers."""
+
+
+def host_of(request: web.Request) -> str:
+    """Return the host and port that a request is for."""
+    return request.headers.get("Host", "").lower()
+
+
+def is_secret(given: str, secret: str) -> bool:
+    """Compare in constant time."""
+    return given.isascii() and secrets.compare_digest(given, secret)
+
+
+def is_own_cookie(text: str) -> bool:
+    """Tell whether `NAME=VALUE` is a cookie of the console, which no app may see or set."""
+    return text.strip().removeprefix("__Host-").startswith("xos-console")
+
+
+def _cookie_name(origin: str, name: str) -> str:
+    """Browsers let no other host set a cookie with this prefix."""
+    return f"__Host-{name}" if origin.startswith("https:") else name
+
+
+def cookie_of(request: web.Request, origin: str, name: str) -> str:
+    """Return a cookie that `with_cookie` has set, or an empty text."""
+    return request.cookies.get(_cookie_name(origin, name), "")
+
+
+def with_cookie(response: web.Response, origin: str, name: str, value: str) -> web.Response:
+    """Add a cookie for this host alone. An empty value removes it."""
+    secure, max_age = origin.startswith("https:"), None if value else 0
+    response.set_cookie(_cookie_name(origin, name), value, httponly=True, samesite="Lax", secure=secure, max_age=max_age)
+    return response
+
+
 def wants_socket(request: web.Request) -> bool:
     """Tell whether a request asks for a WebSocket, or any other protocol."""
     return "Upgrade" in request.headers
@@ -36,7 +73,7 @@ def check_origin(request: web.Request, origin: str) -> None:
 
     Cookies do not suffice: a job's page is on the same site, so the browser sends them along whatever their `SameSite`.
     """
-    if request.headers.get("Host", "").lower() != origin.partition("://")[2]:
+    if host_of(request) != origin.partition("://")[2]:
         raise PermissionRefused("this is not the console's address")
     if (request.method not in ("GET", "HEAD") or wants_socket(request)) and request.headers.getall("Origin", []) != [origin]:
         raise PermissionRefused("the request did not come from a page of the console")
@@ -44,6 +81,8 @@ def check_origin(request: web.Request, origin: str) -> None:
 
 async def add_headers(request: web.Request, response: web.StreamResponse) -> None:
     """Add HEADERS to a response, unless the handler has set them. For `on_response_prepare`."""
+    if isinstance(response, Relayed):
+        return
     if request.path.startswith("/static/"):
         response.headers["Cache-Control"] = "no-cache"
     for name, value in HEADERS.items():

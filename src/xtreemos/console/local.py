@@ -9,24 +9,23 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import os
 import secrets
-import socket
 import weakref
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from xtreemos.console import app, guards, views
+from xtreemos.console.apps import APPS
 from xtreemos.console.session import Session
-from xtreemos.errors import NotLoggedIn, PermissionRefused, UsageError, XosError
+from xtreemos.errors import NotLoggedIn, PermissionRefused, XosError
 from xtreemos.foundation.tcptable import owner_of, read_table
+from xtreemos.foundation.weborigin import Origin, listening
 
 COOKIE: Final = "xos-console"
-STOP_S: Final = 1.0
 
 
 class Gate:
@@ -49,8 +48,10 @@ class Gate:
         """Pass a request on, or refuse it."""
         try:
             self._check_account(request.transport)
+            if request.app[APPS].is_addressed(request):
+                return await request.app[APPS].serve(request)
             guards.check_origin(request, self._origin)
-            is_known = _equal(request.cookies.get(COOKIE, ""), self._cookie)
+            is_known = guards.is_secret(request.cookies.get(COOKIE, ""), self._cookie)
             if request.path == "/enter" and (is_known or self._redeem(request.query.get("key", ""))):
                 response = views.redirect(request, "/")
                 response.set_cookie(COOKIE, self._cookie, httponly=True, samesite="Lax")
@@ -70,42 +71,17 @@ class Gate:
         self._own.add(line)
 
     def _redeem(self, key: str) -> bool:
-        if not _equal(key, self._key):
+        if not guards.is_secret(key, self._key):
             return False
         self._key = secrets.token_urlsafe(24)
         self._announce(self.link)
         return True
 
 
-def _equal(given: str, secret: str) -> bool:
-    return given.isascii() and secrets.compare_digest(given, secret)
-
-
 @contextlib.asynccontextmanager
 async def serving(session: Session, port: int, announce: Callable[[str], None]) -> AsyncIterator[str]:
     """Serve the console, and yield its first link. Raises UsageError if the port is taken."""
-    try:
-        listener = socket.create_server(("127.0.0.1", port))
-    except OSError as error:
-        raise UsageError(f"port {port} of this machine is not available", "name another one, or none") from error
-    with listener, _reserved_on_ipv6(port := listener.getsockname()[1]):
-        gate = Gate(port, announce)
-        runner = web.AppRunner(app.build(session, gate.admit), access_log=None, shutdown_timeout=STOP_S)
-        await runner.setup()
-        try:
-            await web.SockSite(runner, listener).start()
+    with listening(port, is_loopback=True) as listener:
+        gate = Gate(port := listener.getsockname()[1], announce)
+        async with app.serving(session, gate.admit, listener, Origin("http", "localhost", port).of_apps(secrets.token_hex(8))):
             yield gate.link
-        finally:
-            await runner.cleanup()
-
-
-@contextlib.contextmanager
-def _reserved_on_ipv6(port: int) -> Iterator[None]:
-    """Browsers try ::1 first for `*.localhost`, where another account could listen and pose as the console."""
-    with contextlib.ExitStack() as held:
-        try:
-            held.enter_context(socket.socket(socket.AF_INET6)).bind(("::1", port))
-        except OSError as error:
-            if error.errno not in (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL):  # else the machine has no IPv6
-                raise UsageError(f"port {port} of this machine is not available", "name another one") from error
-        yield

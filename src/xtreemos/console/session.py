@@ -14,6 +14,7 @@ from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.console.agent import Agent
 from xtreemos.console.snapshots import Snapshots
 from xtreemos.errors import NotLoggedIn
+from xtreemos.foundation.tools import SYSTEM_PATH
 from xtreemos.names import unix_name
 
 MESSAGES_MAX: Final = 8
@@ -70,7 +71,10 @@ class Session:
 
     def caller(self) -> Hello:
         """Return the process in whose name jobs are submitted: it has the console's variables, and stands in the home."""
-        env = tuple(name + b"=" + value for name, value in os.environb.items() if name != b"XOS_CWD")
+        variables = dict(os.environb)
+        if self.is_shared:  # for jobs only: this process runs outside the sandbox, and must start nothing from the home
+            variables[b"PATH"] = f"{self.who.home}/.local/bin:{SYSTEM_PATH}".encode()
+        env = tuple(name + b"=" + value for name, value in variables.items() if name != b"XOS_CWD")
         return Hello(argv=(b"xos",), env=env, cwd=self.who.home.encode())
 
 

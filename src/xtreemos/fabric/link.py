@@ -19,14 +19,16 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import ParseResult
 
-from nats import errors as nats_errors
-from nats.aio.client import PING_PROTO, Client
-from nats.aio.transport import TcpTransport
-from nats.protocol import command as protocol
-
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
+from xtreemos.foundation.importing import hidden
+
+with hidden("aiohttp"):  # nats-py would load it into every daemon, for WebSockets that the fabric does not use
+    from nats import errors as nats_errors
+    from nats.aio.client import PING_PROTO, Client
+    from nats.aio.transport import TcpTransport
+    from nats.protocol import command as protocol
 
 PENDING_BYTES_MAX = 2 << 20
 INFO_BYTES_MAX = 256 << 10

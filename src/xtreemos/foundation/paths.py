@@ -97,6 +97,16 @@ class NodePaths:
         """Where xosd takes descriptors from agents of this machine; anybody may connect."""
         return self.run / "guests.sock"
 
+    @property
+    def console_socket(self) -> Path:
+        """Where xosd listens for the front of the shared console, for uid 0 only."""
+        return self.run / "console.sock"
+
+    @property
+    def sign_ins(self) -> Path:
+        """One folder per sign-in at the shared console: its worker's socket and private HOME."""
+        return self.run / "console"
+
     @cached_property
     def jobs(self) -> Path:
         """One folder per job attempt: bundle, spool, init's FIFO."""

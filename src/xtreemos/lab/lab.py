@@ -358,6 +358,7 @@ def _closing_lines(lab: Lab) -> list[str]:
     return [
         f"lab {lab.name} is up: {len(lab.nodes)} nodes, VO {VO}",
         f"  passwords: {store.lab_dir(lab.name)}/users.json",
+        f"  open it in your browser: xos lab console{option}",
         f"  log in as alice: xos lab exec{option} n1 --user alice -- bash",
         f"  then run a program in the grid: xos run -- hostname; take the lab down with: xos lab down{option}",
     ]

@@ -36,6 +36,11 @@ def boot(lab: Lab, node: Node) -> None:
     _xos(lab, node, ["up"])
 
 
+def set_console(lab: Lab, node: Node, address: str) -> None:
+    """Switch a node's shared console on at an address, or `off`."""
+    _xos(lab, node, ["up", "--console", address])
+
+
 def _attested(node: Node) -> list[str]:
     """Return the options that give a machine its site, and the owner that each site has."""
     return ["--site", f"s{node.site}", "--owner", f"org{node.site}"]

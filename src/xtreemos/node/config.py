@@ -33,6 +33,14 @@ class Exposed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     key: str = ""
 
 
+class SharedConsole(msgspec.Struct, frozen=True, kw_only=True):
+    """The address at which members sign in with a browser. `certificate` and `key` are as in `Exposed`."""
+
+    origin: str
+    certificate: str = ""
+    key: str = ""
+
+
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The private file. `address` is where other nodes and agents reach this one; `core` nodes carry NATS and the CDA."""
 
@@ -80,6 +88,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     part_addresses: str = ""
     service_addresses: str = ""
     exposed: list[Exposed] = []
+    console: SharedConsole | None = None
     site: str = ""
     """Where the machine stands, in the owner's word, for policies that are the same on many machines."""
     files: Literal["grid", "local"] = "grid"

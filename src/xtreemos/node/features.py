@@ -19,6 +19,7 @@ from xtreemos.node.address.relay import Relay
 from xtreemos.node.admin import Admin, GuestSocket
 from xtreemos.node.availability import Availability
 from xtreemos.node.component import Background, Component, PerVo
+from xtreemos.node.console.service import Consoles
 from xtreemos.node.context import Node, Protocols
 from xtreemos.node.core.quorum import Quorum
 from xtreemos.node.core.service import CoreService
@@ -168,6 +169,7 @@ class Features:
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
             self.logins,
+            self.consoles,
             self.moving,
             self.relay,
             self.ingress,
@@ -342,6 +344,7 @@ class Features:
             within_budget=self.spending.ssh_session,
         )
         self.logins = Logins(node, by_ssh, seats)
+        self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)
         self.revocations = Revocations(node, jobs=jobs, availability=self.availability, core=self.core, ssh=self.ssh, seats=seats)
 
     def _is_isolated(self, vo: str) -> bool:

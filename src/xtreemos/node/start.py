@@ -30,6 +30,7 @@ from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePat
 from xtreemos.foundation.tools import modules
 from xtreemos.names import check_node, check_vo
 from xtreemos.node.config import NodeConfig, complaints, listens_at, load_node, save_node
+from xtreemos.node.console import switch as console
 from xtreemos.node.core.certificate import renew_server_certificate
 from xtreemos.node.core.replacing import Place
 from xtreemos.node.files import binds, mounts, servers
@@ -152,7 +153,7 @@ def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
         command = argv(server_config(paths, config, load_grid(paths.private)))
         rows.append({"name": "nats-server", "argv": command, "env": {}, "slack_us": SLACK_US})
     rows.append({"name": "xosd", "argv": [sys.executable, "-m", "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env})
-    return rows + servers.services(paths, config, env) + images.rows(paths, config, env)
+    return rows + servers.services(paths, config, env) + images.rows(paths, config, env) + console.rows(paths, config, env)
 
 
 def refresh_services(paths: NodePaths, config: NodeConfig) -> None:
@@ -276,6 +277,8 @@ def down(paths: NodePaths) -> bool:
     if supervise.SELF not in running:  # it was killed: only a supervisor can end what it has left in good order
         _start_supervisor(paths)
     try:
+        if console.SERVICE in running:
+            console.stop(paths)
         stop_service(paths, "jobd")  # a job that outlived its files would fail by itself, and would not be retried
     except OSError as error:
         say(f"the jobs cannot be ended first: {error}")

@@ -73,6 +73,8 @@ from xtreemos.xtreemfs.errors import NoFilesHere
 log = logging.getLogger("xtreemos.aem.agent")
 
 TICKET_S = 3.0  # an ssh log-in waits no longer for the node's answer
+ATTACHED_END_S = 12  # then the kernel ends an attached agent whose VO does not answer
+ATTACHED_MARK = "attached"  # in such a folder no agent is resumed: the keyring would give it another session
 SIT_S = 50.0
 SURVEYED_MAX = 256  # nodes that a grid shell knows
 HOME_AGAIN_S = 1.0
@@ -83,8 +85,14 @@ REFUSED = "Authorization Violation"  # the server's own words
 class Agent:
     """The process: wires session, nodes, ghosts and the command line's socket."""
 
-    def __init__(self, session: Session, directory: Path, grid: Path, local: LocalNode, *, resumed: bool) -> None:
-        """`resumed`: nobody logged in, so which VO is the default stays as it is."""
+    def __init__(
+        self, session: Session, directory: Path, grid: Path, local: LocalNode, *, resumed: bool, attached: bool = False
+    ) -> None:
+        """`resumed`: nobody logged in, so which VO is the default stays as it is.
+
+        `attached`: the session ends with this process. It stays out of the keyring, whose one entry belongs to the account's usual agent.
+        """
+        self._attached = attached
         self.session = session
         self._resumed = resumed
         self.directory = directory
@@ -103,6 +111,8 @@ class Agent:
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
             locality=self.locality,
         )  # fmt: skip
+        if attached:
+            self.core.imaging.forbid_imports()
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
         self._named = True
@@ -154,7 +164,8 @@ class Agent:
             set_default(self.directory, vo)
         await self.ssh.start()
         self.session.tell(self._renewed)
-        self.session.keep(self.core.grid)
+        if not self._attached:
+            self.session.keep(self.core.grid)
         self._beside.start(self.session.renew_for_ever(), "renew")
         self._beside.start(self._ending.wait_revoked(), "revoked")
         self._beside.start(self._ending.wait_over(), "over")
@@ -215,6 +226,9 @@ class Agent:
             loop.add_signal_handler(number, self._stop.set)
         loop.add_signal_handler(signal.SIGHUP, lambda: None)  # the terminal that logged in may go away
         await self._stop.wait()
+        if self._attached:
+            signal.alarm(ATTACHED_END_S)
+            await self._leave_vo()
         await self.ghosts.close()
         await self.learner.close()
         await self.server.close()
@@ -468,15 +482,19 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         if prolonged is not None:
             _answer(prolonged)
             return
+        if args.attached:
+            (directory / ATTACHED_MARK).touch()
         if args.resume:
-            session = kept_session(entry, args.grid)
+            session = None if (directory / ATTACHED_MARK).exists() else kept_session(entry, args.grid)
             if session is None:
                 raise PermissionRefused("no session lies in the keyring", "log in: xos login USER@VO")
         elif args.given:
             session = shared_session(entry, secret)
         else:
             session = await _log_in(entry, args, password, directory)
-        agent = Agent(session, directory, args.grid.absolute(), LocalNode(grid.node, args.grid), resumed=args.resume)
+        agent = Agent(
+            session, directory, args.grid.absolute(), LocalNode(grid.node, args.grid), resumed=args.resume, attached=args.attached
+        )
         try:
             await agent.start()
         except XosError:
@@ -508,6 +526,7 @@ def main() -> int:
     parser.add_argument(
         "--given", action="store_true", help="what comes on standard input is no password but a session (`Session.share`)"
     )
+    parser.add_argument("--attached", action="store_true", help="keep nothing in the keyring, and log out at SIGTERM")
     args = parser.parse_args()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s", stream=sys.stderr)
     secret = "" if args.resume else sys.stdin.readline().rstrip("\n")

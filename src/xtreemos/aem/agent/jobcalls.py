@@ -5,8 +5,10 @@ Records travel whole, unlike in `--json`. A list can be larger than a frame, so 
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import itertools
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Final
 
@@ -14,6 +16,7 @@ import msgspec
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.api import JobsApi, Submitted, Warn
+from xtreemos.aem.agent.commands import notebook, stat, sub
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.named import mark_arrays
 from xtreemos.aem.discovery.attendance import Attendance
@@ -21,6 +24,9 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.fabric.rpc import Handler, ServerCall
 
+log = logging.getLogger(__name__)
+
+NOTEBOOK_S: Final = 60.0
 BATCH_ROWS: Final = 100
 COMMAND_CHARS_MAX: Final = 2000
 
@@ -54,7 +60,8 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
 
     looking = (_list, _get, _stat, _flow, _logs, _nodes, _would, _submission)
     acting = (_submit, _stop, _migrate, _checkpoint)
-    return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting)}
+    apps = (_services, _forward, _notebook)
+    return {f"jobs.{method.__name__.lstrip('_')}": served(method) for method in (*looking, *acting, *apps)}
 
 
 async def _send_rows(call: ServerCall, rows: Iterable[object]) -> None:
@@ -168,3 +175,42 @@ async def _migrate(api: JobsApi, params: Params, _call: ServerCall) -> Any:
 async def _checkpoint(api: JobsApi, params: Params, _call: ServerCall) -> Any:
     """A `Checkpoint`."""
     return await api.checkpoint(params.name, warn=_collecting([]))
+
+
+async def _services(api: JobsApi, _params: Params, call: ServerCall) -> None:
+    """Rows of the `Service`s that the user may reach, with the `live` jobs of the user's own."""
+    found = await api.services.reachable(api.user)
+    await _send_rows(call, [{**one, "live": await api.services.live_jobs(one) if one["user"] == api.user else []} for one in found])
+
+
+async def _forward(api: JobsApi, params: Params, call: ServerCall) -> None:
+    """Send the EVENT `{local_port, port, job, token}`, and forward that local port to the service until the caller leaves."""
+
+    async def warn(line: str) -> None:
+        log.info("service %s: %s", params.name, line)
+
+    service = await api.services.record(params.name)
+    await api.services.knock(params.name)
+    is_notebook = (params.name, service["user"]) == (notebook.name_of(api.user), api.user)
+    token = notebook.token_of(await api.services.submission_of(params.name)) if is_notebook else ""
+    async with api.services.forwarded(params.name, warn=warn) as port:
+        call.send_event({"local_port": port, "port": service["port"], "job": service["job"], "token": token})
+        await call.receive()
+
+
+async def _notebook(api: JobsApi, params: Params, _call: ServerCall) -> Any:
+    """Start JupyterLab as `xos notebook WORDS` does, unless it runs, and wait a while for it: `{is_open, warnings}`."""
+    warnings: list[str] = []
+    name, words = notebook.submission(api.user, notebook.parser().parse_args(params.words))
+    if (status := await api.services.job_of(name)) is None or status.has_ended:
+        done = await api.submit(sub.parse(words), params.caller, stdin=notebook.new_input(), warn=_collecting(warnings))
+        if done.errors:
+            raise done.errors[0]
+    try:
+        ended = await asyncio.wait_for(api.services.wait_open(name), NOTEBOOK_S)
+    except TimeoutError:
+        return {"is_open": False, "warnings": warnings}
+    if ended is not None:
+        hint = "if it is not installed, type in the Terminal: pip install --user --break-system-packages jupyterlab"
+        raise NotFound(await stat.failure_line(api, ended, "JupyterLab"), hint)
+    return {"is_open": True, "warnings": warnings}

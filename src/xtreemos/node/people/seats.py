@@ -177,6 +177,10 @@ class Seats:
                 "the owner of this machine lets nobody of the grid sit down at it",
                 "use `xos run` or ssh; as root: pam-auth-update --enable xtreemos",
             )
+        return await self.check_member(account, address)
+
+    async def check_member(self, account: Account, address: str) -> Vo:
+        """As `_judge`, whether or not people may sit down: the shared console gives no shell outside the sandbox."""
         vo = self._vos[account.vo]
         try:
             async with asyncio.timeout(SYNC_S):

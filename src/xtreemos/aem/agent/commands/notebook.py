@@ -75,10 +75,15 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     return await browser.show(api, name, call, token=token_of(await services.submission_of(name)))
 
 
+def name_of(user: str) -> str:
+    """Return the service name of a user's notebook."""
+    return f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
+
+
 def submission(user: str, args: Namespace) -> tuple[str, list[str]]:
     """Return the name of a user's notebook, and the words for `xos sub` that start it. Pure."""
     given = [f"--{option}={value}" for option, values in vars(args).items() if option in OPTIONS for value in values or ()]
-    name = f"notebook-{re.sub('[^a-z0-9]', '-', user)}".rstrip("-")
+    name = name_of(user)
     return name, [*given, f"--name={name}", f"--port={PORT}", "--retry=3", *TOKEN_VARIABLES, RUNTIME_FOLDER, "--", *JUPYTER]
 
 

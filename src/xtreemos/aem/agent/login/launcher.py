@@ -12,14 +12,14 @@ import os
 import pwd
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from xtreemos.errors import RemoteError, TryLater
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.paths import SEATS, NodePaths
-from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
+from xtreemos.foundation.tools import SYSTEM_PATH, as_user, ending_with_us, modules
 
 ANSWER_S = 60.0
 
@@ -63,6 +63,18 @@ def start_for(
     return _start(vo, options, secret, before=["setsid", "--fork", *before, *as_user(uid, gids)], env=env, cwd="/")
 
 
+@contextlib.contextmanager
+def attached(directory: Path, vo: str, user: str, session: str) -> Iterator[int]:
+    """Run an agent for a given session, and yield its pid. It logs out when the block or the calling thread ends. Errors as `login`."""
+    options = ["--grid", str(directory), "--vo", vo, "--user", user, "--given", "--attached"]
+    with _spawn(options, ending_with_us("TERM"), os.environ) as process:
+        try:
+            _answer_in(vo, _first_line(process, session))
+            yield process.pid
+        finally:
+            process.terminate()
+
+
 def resume(directory: Path, vo: str) -> dict[str, Any]:
     """Start an agent again that died, from the session in the kernel's keyring; answers and errors as `login`."""
     return _start(vo, ["--grid", str(directory), "--vo", vo, "--user", "-", "--resume"], "")
@@ -72,9 +84,17 @@ def _start(
     vo: str, options: list[str], password: str, *, before: Sequence[str] = (), env: Mapping[str, str] = os.environ, **how: Any
 ) -> dict[str, Any]:
     """Start an agent and return its first words. `before`: a program that starts it and ends at once, so that it is nobody's child; `how`: of Popen."""
+    process = _spawn(options, before, env, **how)
+    line = _first_line(process, password)
+    if before:
+        process.wait()
+    return _answer_in(vo, line)
+
+
+def _spawn(options: list[str], before: Sequence[str], env: Mapping[str, str], **how: Any) -> subprocess.Popen[str]:
     words = [*before, sys.executable, "-P", "-m", "xtreemos.aem.agent", *options]
     env = {**env, "PYTHONPATH": str(modules())}
-    process = subprocess.Popen(
+    return subprocess.Popen(
         words,
         env=env,
         stdin=subprocess.PIPE,
@@ -84,14 +104,19 @@ def _start(
         errors="surrogateescape",
         **how,
     )
+
+
+def _first_line(process: subprocess.Popen[str], password: str) -> str:
     assert process.stdin is not None
     assert process.stdout is not None
     process.stdin.write(password + "\n")
     process.stdin.close()
-    line = process.stdout.readline()
+    line: str = process.stdout.readline()
     process.stdout.close()
-    if before:
-        process.wait()
+    return line
+
+
+def _answer_in(vo: str, line: str) -> dict[str, Any]:
     try:
         answer: dict[str, Any] = json.loads(line)
     except ValueError:

@@ -53,6 +53,7 @@ class Imaging:
         self._tickets = tickets
         self._registry = registry
         self._imports = weakref.WeakValueDictionary[str, asyncio.Lock]()
+        self._may_import = True
         self.mine = Capturing(vo, functools.partial(self._import, MINE))
 
     async def resolved(self, chosen: RunOptions, hello: Hello, parent: JobSpec | None, *, wrapper: str = "") -> RunOptions:
@@ -82,6 +83,10 @@ class Imaging:
         await self._check_architecture(found[0])
         return await self._checked(chosen, *found, wrapper)
 
+    def forbid_imports(self) -> None:
+        """Neither import nor capture: that reads the machine's files and runs programs from the caller's PATH, outside the sandbox."""
+        self._may_import = False
+
     async def _default(self) -> str:
         """Return the name of the VO's default image. `mine` does not apply to an account that cannot capture."""
         try:
@@ -90,7 +95,7 @@ class Imaging:
             if self._registry and self._registry.has_default_image:
                 raise
             return ""  # placement needs the same answer, and reports this
-        return "" if name == MINE and not await asyncio.to_thread(is_mounted, self._vo) else name
+        return "" if name == MINE and not (self._may_import and await asyncio.to_thread(is_mounted, self._vo)) else name
 
     async def _named(self, wanted: str, hello: Hello, *, is_job: bool, may_import: bool) -> Found:
         """Return the user's own image of a name or reference, else the VO's."""
@@ -144,6 +149,8 @@ class Imaging:
 
     async def _import(self, reference: str, hello: Hello | None) -> None:
         """Run `xos image add` for a caller; without one, at low priority."""
+        if not self._may_import:
+            raise UsageError("a shared console neither imports nor captures images", "on your own machine: xos image add")
         theirs = os.environ if hello is None else hello.environment
         env = {bytes_of(name): bytes_of(value) for name, value in theirs.items() if not name.startswith("PYTHON")}
         env |= {b"PYTHONPATH": os.fsencode(modules()), JSON_ERRORS.encode(): b"1"}

@@ -57,12 +57,8 @@ class Services:
     async def claim(self, spec: JobSpec, chosen: options.RunOptions) -> JobSpec:
         """Get the name that a submission asks for; return the job as one of that service. Raises UsageError, or what the VO says."""
         old = (await self._records()).get(chosen.name)
-        if old is not None and old["user"] == spec.user and (old["alone"] or chosen.standby):
-            rows = await self._detached.statuses_of(await self._detached.tasks(array_of(old["job"])))
-            if not all(row.has_ended for row in rows):
-                raise UsageError(
-                    f"service {chosen.name} runs, and with --standby there are never two", f"first: xos kill {rows[0].job}"
-                )
+        if old and old["user"] == spec.user and (old["alone"] or chosen.standby) and (live := await self.live_jobs(old)):
+            raise UsageError(f"service {chosen.name} runs, and with --standby there are never two", f"first: xos kill {live[0]}")
         wanted = {"name": chosen.name, "port": chosen.port, "share": chosen.share, "job": spec.job, "alone": chosen.standby}
         await self._cda("claim_service", wanted | {"after": old["job"] if old else ""})
         return msgspec.structs.replace(spec, service=chosen.name, where=both(spec.where, "serves"))
@@ -98,6 +94,28 @@ class Services:
             for name, record in (await self._records()).items()
         ]
 
+    async def record(self, name: str) -> Service:
+        """Return a service without its `nodes`. Raises NotFound, UsageError."""
+        if (found := (await self._records()).get(check_service(name))) is None:
+            raise NotFound(f"there is no service {name}", "see `xos services`")
+        return found
+
+    async def reachable(self, user: str) -> list[Service]:
+        """Return the services to which a member may connect. Their nodes decide that anew for each connection."""
+        found = await self.listing()
+        rows = (await self._cda("members", {"match": user}))["members"] if any(":" in one["share"] for one in found) else []
+        shares = {"vo", "world", *(f"group:{group}" for row in rows if row["user"] == user for group in row["groups"])}
+        return [one for one in found if one["user"] == user or one["share"] in shares]
+
+    async def live_jobs(self, service: Service) -> list[str]:
+        """Return the jobs of the user's last submission of a service that have not ended."""
+        rows = await self._detached.statuses_of(await self._detached.tasks(array_of(service["job"])))
+        return [row.job for row in rows if not row.has_ended]
+
+    async def knock(self, name: str) -> None:
+        """Return if a service takes a connection of this user. Raises XosError."""
+        await self._dialer.knock(name)
+
     async def release(self, name: str) -> None:
         """Release a service's name. Its jobs keep running."""
         await self._cda("release_service", {"name": name})
@@ -105,8 +123,7 @@ class Services:
     @contextlib.asynccontextmanager
     async def forwarded(self, name: str, wanted_port: int = 0, *, warn: Warn) -> AsyncIterator[int]:
         """Forward a loopback port to a service, for this user's processes only, and yield the port. Raises NotFound, UsageError."""
-        if check_service(name) not in await self._records():
-            raise NotFound(f"there is no service {name}", "see `xos services`")
+        await self.record(name)
         try:
             listener = socket.create_server(("127.0.0.1", wanted_port), backlog=CONNECTIONS_MAX)
         except (OSError, OverflowError) as error:

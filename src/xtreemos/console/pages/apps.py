@@ -1,0 +1,58 @@
+"""Apps: the user's JupyterLab, and the services that the user may reach."""
+
+from __future__ import annotations
+
+import signal
+from typing import Any, Final
+
+from aiohttp import web
+
+from xtreemos.aem.agent.commands import notebook
+from xtreemos.console.apps import APPS
+from xtreemos.console.session import SESSION, Session
+from xtreemos.console.views import View, done, form_of, page, paged
+from xtreemos.errors import NotFound, UsageError
+
+routes = web.RouteTableDef()
+SIZES: Final = ("cpus", "memory", "gpus", "time")
+
+
+async def _services(session: Session) -> list[dict[str, Any]]:
+    return (await session.agent.rows(dict[str, Any], "jobs.services"))[0]
+
+
+@routes.get("/apps")
+@page
+async def _list(request: web.Request, session: Session) -> View:
+    user, found = session.who.user, await session.snapshots.get("services", lambda: _services(session))
+    own = next((one for one in found if (one["name"], one["user"]) == (notebook.name_of(user), user)), None)
+    others = sorted((one for one in found if one is not own), key=lambda one: (one["user"] != user, one["name"]))
+    return View("apps.html", notebook=own, shown=paged(request, others), can_open=bool(request.app[APPS].origins))
+
+
+@routes.post("/apps/notebook")
+async def _notebook(request: web.Request) -> web.Response:
+    session, form, apps = request.app[SESSION], await form_of(request), request.app[APPS]
+    words = [f"--{name}={form[name].strip()}" for name in SIZES if form[name].strip()]
+    if any("\0" in word for word in words):
+        raise UsageError("the form has a value that the console does not offer")
+    answer = await session.agent.call("jobs.notebook", {"words": words, "caller": session.caller()}, timeout_s=None)
+    if answer["is_open"] and apps.origins:
+        return done(request, await apps.link(notebook.name_of(session.who.user)), warnings=answer["warnings"])
+    waiting = [] if answer["is_open"] else ["JupyterLab is not ready yet; its job says why"]
+    return done(request, "/apps", warnings=[*answer["warnings"], *waiting])
+
+
+@routes.post("/apps/{name}/open")
+async def _open(request: web.Request) -> web.Response:
+    return done(request, await request.app[APPS].link(request.match_info["name"]))
+
+
+@routes.post("/apps/{name}/stop")
+async def _stop(request: web.Request) -> web.Response:
+    session, name = request.app[SESSION], request.match_info["name"]
+    jobs = [job for one in await _services(session) if one["name"] == name for job in one["live"]]
+    if not jobs:
+        raise NotFound(f"you run no service {name[:64]}")
+    warnings = await session.agent.call("jobs.stop", {"names": jobs, "signal": int(signal.SIGTERM)})
+    return done(request, "/apps", f"Service {name} was told to stop.", warnings)

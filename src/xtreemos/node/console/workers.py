@@ -1,0 +1,84 @@
+"""Starts the worker of one sign-in under the member's uid, and removes what it leaves.
+
+The worker ends when its connection to xosd does, and its agent ends with the worker. So neither outlives a killed xosd.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextlib
+import os
+import shutil
+import socket
+import sys
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from xtreemos.aem.agent.login.session import pack
+from xtreemos.fabric import rpc
+from xtreemos.foundation.accounts import Account
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.tools import SYSTEM_PATH, as_user, modules
+from xtreemos.foundation.weborigin import FRONT_UID
+from xtreemos.node.console.switch import END_S, SERVICE
+from xtreemos.node.people.scope import member_scope
+from xtreemos.vo.client import Issued
+
+START_S: Final = 120.0
+SOCKET: Final = "http.sock"
+
+
+@contextlib.contextmanager
+def _place(folder: Path, uid: int) -> Iterator[socket.socket]:
+    """Make a folder of root with the member's private HOME, and yield a listener there to which only the front can connect."""
+    folder.mkdir(mode=0o711, parents=True)
+    try:
+        (folder / "home").mkdir(mode=0o700)
+        os.chown(folder / "home", uid, uid)
+        with socket.socket(socket.AF_UNIX) as listener:
+            listener.bind(str(folder / SOCKET))
+            (folder / SOCKET).chmod(0o600)
+            os.chown(folder / SOCKET, FRONT_UID, FRONT_UID)
+            listener.listen()
+            yield listener
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)  # the agent of a killed worker removes its sockets meanwhile
+
+
+@contextlib.asynccontextmanager
+async def running(
+    paths: NodePaths, tag: str, account: Account, *, gids: Sequence[int], issued: Issued, origin: str, apps: str
+) -> AsyncIterator[rpc.Peer]:
+    """Yield the connection to a worker that serves its pages. Raises what the worker or its agent says, and OSError."""
+    home = str(paths.sign_ins / tag / "home")
+    env = {"PATH": SYSTEM_PATH, "HOME": home, "XOS_AGENT_DIR": home, "XOS_GRID": str(paths.dir), "LANG": "C.UTF-8"}
+    python = [sys.executable, "-P", "-s", "-m", "xtreemos.console.shared.worker"]
+    argv = [*member_scope(f"console of {account.unix_name}"), *as_user(account.uid, gids), *python]
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
+    peer = rpc.over_unix(ours, {}, ours_odd=True, label="the console's worker")
+    with theirs, contextlib.closing(peer), _place(paths.sign_ins / tag, account.uid) as listener:
+        with theirs, (paths.log / f"{SERVICE}.log").open("ab") as log:
+            process = await asyncio.create_subprocess_exec(
+                *argv,
+                env=env | {"PYTHONPATH": str(modules())},
+                stdin=theirs.fileno(),
+                stdout=log,
+                stderr=log,
+                cwd="/",
+                start_new_session=True,
+            )
+        try:
+            session = base64.b64encode(pack(issued)).decode()
+            params = {"vo": account.vo, "user": account.user, "session": session, "origin": origin, "apps": apps}
+            await peer.call("start", params, timeout_s=START_S, fds=[listener.fileno()])
+            listener.close()  # else the front would wait for a worker that has ended
+            yield peer
+        finally:
+            peer.close()
+            try:
+                await asyncio.wait_for(process.wait(), END_S)
+            except TimeoutError:
+                process.kill()

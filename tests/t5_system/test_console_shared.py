@@ -1,0 +1,356 @@
+"""The shared console with TLS, and apps in both consoles."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import http.client
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from urllib.parse import quote, urlencode, urlsplit
+
+import msgspec
+import pytest
+from playwright.sync_api import expect
+
+from kits import provider
+from kits.console import WEBSOCKET, chromium, inspect, new_page, running
+from kits.grid import ROOT, WAIT_S, own_lab, until
+from kits.shared_console import (
+    NODE,
+    ON,
+    ORIGIN,
+    PROCESSES,
+    Visitor,
+    app_of,
+    as_owner,
+    cookie_in,
+    make_certificate,
+    password_of,
+    wait_nothing_left,
+)
+from xtreemos.foundation.weborigin import FRONT_UID
+from xtreemos.vo import totp
+from xtreemos.vo.tokens import parse_token
+
+pytestmark = [pytest.mark.root, pytest.mark.timeout(400)]
+PASSWORD = "a long new password"
+JUPYTERLAB = ROOT / "build/jupyterlab"
+ECHO = b"""
+from http.server import *
+class Echo(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response(200); self.send_header("Content-Type", "text/plain"); self.end_headers()
+        self.wfile.write(str(self.headers).encode())
+ThreadingHTTPServer(("127.0.0.1", 8000), Echo).serve_forever()
+"""
+
+
+@pytest.fixture(scope="module")
+def shared(grid):
+    make_certificate(grid)
+    assert ORIGIN in as_owner(grid, ON)
+    yield grid
+    as_owner(grid, "xos up --console off")
+    wait_nothing_left(grid)
+    with pytest.raises(ConnectionRefusedError):
+        Visitor(grid).get("/")
+    log = as_owner(grid, "cat /var/log/xtreemos/console.log; : >/var/log/xtreemos/console.log")
+    assert "Traceback" not in log, log
+
+
+@pytest.fixture(scope="module")
+def browser(shared):
+    with chromium(shared, NODE) as one:
+        yield one
+
+
+@pytest.fixture
+def page(browser):
+    with new_page(browser, ORIGIN, ignore_https_errors=True) as one:
+        yield one
+
+
+@pytest.fixture
+def echo(grid):
+    grid.out('xos sub --name echo --port 8000 -- python3 -c "$(cat)" </dev/null', stdin=ECHO)
+    yield
+    grid.kill_all()
+    grid.out("xos services --remove echo")
+
+
+@contextlib.contextmanager
+def member(grid, prefix):
+    """Yield a new member's name. A removed member's name cannot be used again."""
+    name = f"{prefix}{time.time_ns() % 10**6}"
+    try:
+        yield name
+    finally:
+        grid.sh(f"xos vo remove {name}")
+
+
+def press(page, name):
+    page.get_by_role("button", name=name, exact=True).click()
+
+
+def sign_in(page, user, password):
+    page.get_by_label("User name").fill(user)
+    page.get_by_label("Password").fill(password)
+    if page.locator("select").count():
+        page.locator("select").select_option("demo")
+    press(page, "Sign in")
+
+
+def last_sid(grid):
+    return [one for one in grid.audit(NODE, "console.sign_in") if one["allowed"]][-1]["detail"]["sid"]
+
+
+def test_a_member_signs_in_uses_a_terminal_and_an_app_and_signs_out(shared, page, echo):
+    page.goto("/terminal")
+    sign_in(page, "alice", "wrong")
+    expect(page.locator("form [role=alert]")).to_have_text("User name or password is wrong.")
+    inspect(page, "sign-in")
+    sign_in(page, "alice", password_of(shared, "alice"))
+    page.locator("form[action='/terminal'] button").first.click()
+    expect(page.locator("#terminal")).to_contain_text("$")
+    page.keyboard.type("echo $((6 * 7)) $USER\n")
+    expect(page.locator("#terminal")).to_contain_text("42 alice")
+    page.get_by_role("link", name="Apps").click()
+    expect(page.locator("#app-echo")).to_contain_text("Open")
+    inspect(page, "apps")
+    press(page.locator("#app-echo"), "Open")
+    expect(page.locator("body")).to_contain_text("Host: localhost:8000")
+    assert page.url.startswith("https://echo-")
+    assert "xos-console" not in page.content()
+    page.goto("/apps")
+    press(page.locator("#app-echo"), "Stop")
+    press(page.locator("#app-echo"), "Stop it")
+    expect(page.locator("#app-echo")).to_contain_text("not running")
+    sid = last_sid(shared)
+    assert sid in shared.out("xos vo sessions --json")
+    press(page, "Sign out")
+    page.wait_for_url("**/sign-in")
+    wait_nothing_left(shared)
+    assert sid not in shared.out("xos vo sessions --json")
+
+
+def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared, echo):
+    bob = Visitor(shared).sign_in("bob")
+    assert ORIGIN in shared.out("xos nodes --json")
+    assert as_owner(shared, f"ps -o ruid=,suid=,rgid= -p {shared.pid(NODE, 'console')}").split() == [str(FRONT_UID)] * 3
+    assert as_owner(shared, "stat -c '%u %a' /run/xtreemos/console/*/http.sock") == f"{FRONT_UID} 600\n"
+    for pid in as_owner(shared, PROCESSES).split():
+        assert as_owner(shared, f"stat -c %U /proc/{pid}").startswith("bob")
+        assert not re.search(r"[=:]/(home|xos)/", as_owner(shared, f"cat /proc/{pid}/environ"))
+    job = bob.post("/run", command="env").headers["Location"].rpartition("/")[2]
+    variables = shared.out(f"xos wait {job}; xos logs {job}", user="bob")
+    assert "PATH=/home/bob.demo/.local/bin:" in variables
+    assert not re.search("PYTHON|/run/xtreemos/console", variables)
+    assert "neither imports nor captures" in bob.post("/run", command="true", image="mine").text
+    assert "app-echo" not in bob.get("/apps").text
+    until(lambda: bob.post("/apps/echo/open").status == 403, "the node of alice's service refuses")
+    assert bob.post("/apps/echo/stop").status == 404
+    assert bob.get("/", Cookie=bob.cookie[:-4]).status == 401
+    assert bob.get("/", Host="other.localhost").status == 403
+    assert bob.get("/", Origin="https://other.localhost", **WEBSOCKET).status == 403
+    for path in ("/run", "/sign-in", "/sign-out"):
+        assert bob.request("POST", path, headers={"Origin": None}).status == 403
+    shared.out(f"xos vo revoke {last_sid(shared)}")
+    wait_nothing_left(shared)
+    until(lambda: bob.get("/").status == 401, "the cookie is void")
+
+
+def test_a_wrong_password_and_the_owners_rule_start_no_process(shared):
+    visitor, rules = Visitor(shared), shared.file(NODE, "/var/lib/xtreemos/node/policy.cedar")
+    assert visitor.post("/sign-in", vo="demo", user="bob", password="wrong").status == 403
+    assert not shared.audit(NODE, "console.sign_in")[-1]["allowed"]
+    assert visitor.post("/sign-in", vo="unknown", user="bob", password="wrong").status == 404
+    assert visitor.post("/sign-in", vo="demo", user="../x").status == 400
+    rules.write_text('permit (principal, action, resource);\nforbid (principal, action == Action::"login", resource);\n')
+    try:
+        answer = visitor.post("/sign-in", vo="demo", user="bob", password=password_of(shared, "bob"))
+    finally:
+        rules.unlink()
+    assert (answer.status, "owner" in answer.text) == (403, True), answer.text
+    assert not as_owner(shared, PROCESSES)
+
+
+def test_tokens_reach_only_the_nodes_own_vo_and_a_suspension_ends_the_sign_in(shared):
+    visitor = Visitor(shared)
+    with member(shared, "gina") as name:
+        token = parse_token(json.loads(shared.out(f"xos vo invite {name} --json"))["invite"])
+        for change, status in (({"vo": "other"}, 404), ({"ca": bytes(32)}, 404), ({"kind": "join"}, 400), ({"endpoints": ()}, 303)):
+            text = msgspec.structs.replace(token, **change).text()
+            assert visitor.post("/accept", token=text, password=PASSWORD, again=PASSWORD).status == status
+        assert visitor.sign_in(name, PASSWORD).get("/").status == 200
+        uid = as_owner(shared, f"id -u {name}.demo").strip()
+        assert "xos:session" not in as_owner(
+            shared, f"setpriv --reuid {uid} grep $(stat -c :%d:%i: /var/lib/xtreemos) /proc/keys; true"
+        )
+        shared.out(f"xos vo suspend {name}")
+        wait_nothing_left(shared)
+
+
+@pytest.mark.parametrize(
+    "victim", ["console", *(pytest.param(one, marks=pytest.mark.soak) for one in ("xosd", "worker", "agent", "down"))]
+)
+def test_no_process_of_a_sign_in_outlives_a_part_of_the_console(shared, victim):
+    alice = Visitor(shared).sign_in("alice")
+    sid = last_sid(shared)
+    assert alice.post("/terminal").status == 303
+    until(lambda: "bash -l" in shared.out("xos ps"), "the terminal's shell runs")
+    if victim == "down":
+        assert not as_owner(shared, f"xos down >&2; {PROCESSES}; xos up >&2")
+    else:
+        own = sorted(map(int, as_owner(shared, PROCESSES).split()))
+        as_owner(shared, f"kill -9 {dict(zip(('worker', 'agent'), own, strict=False)).get(victim) or shared.pid(NODE, victim)}")
+    wait_nothing_left(shared)
+    alice.wait_served()
+    until(lambda: alice.get("/").status == 401, "the cookie is void")
+    until(lambda: sid not in shared.out("xos vo sessions --json"), "the session is logged out")
+
+
+@pytest.mark.soak
+def test_the_local_console_opens_an_app_on_its_own_host(shared, browser, echo):
+    with running(shared, node=NODE) as console, console.opened(browser, "/apps") as page:
+        app, entrance = app_of(console, "echo")
+        assert app.get("/", Cookie=console.cookie).status == 401
+        assert console.get("/", Cookie=cookie_in(app.get(entrance))).status == 401
+        press(page.locator("#app-echo"), "Open")
+        expect(page.locator("body")).to_contain_text("Host: localhost:8000")
+
+
+@pytest.mark.soak
+def test_a_new_certificate_is_used_and_without_a_wildcard_apps_show_their_command(shared, echo):
+    alice = Visitor(shared)
+    make_certificate(shared, wildcard=False)
+    try:
+        alice.wait_served()
+        assert "xos open echo" in alice.sign_in("alice").get("/apps").text
+        assert alice.post("/apps/echo/open").status == 400
+        alice.post("/sign-out")
+    finally:
+        make_certificate(shared)
+        alice.wait_served()
+
+
+@pytest.mark.soak
+def test_a_stranger_applies_sets_a_password_and_signs_in_with_a_second_factor(shared, page):
+    form = json.loads(shared.out("xos vo form add --terms - --for 180d --json", stdin=b"Be <b>kind</b>.\nCite the grid."))
+    with member(shared, "hana") as name:
+        page.goto(f"/apply#{quote(form['link'])}")
+        for label, text in (("User name", name), ("Contact", "room 4"), ("Reason", "my thesis")):
+            page.get_by_label(label).fill(text)
+        expect(page.locator(".terms")).to_contain_text("<b>kind</b>")
+        assert Visitor(shared).post("/apply", token=form["link"], user=name, contact="c", reason="r").status == 400
+        page.get_by_label("I accept").check()
+        inspect(page, "apply")
+        press(page, "Apply")
+        link = page.locator("#invitation").inner_text()
+        inspect(page, "applied")
+        shared.out(f"xos vo approve {parse_token(urlsplit(link).fragment).id} && xos vo form remove {form['id']}")
+        page.goto(link)
+        for label in ("New password", "Repeat it"):
+            page.get_by_label(label).fill(PASSWORD)
+        inspect(page, "accept")
+        press(page, "Set the password")
+        expect(page.get_by_label("User name")).to_have_value(name)
+        script = f"export XOS_AGENT_DIR=/tmp/{name}; echo {PASSWORD} | xos login {name}@demo --password-stdin >&2"
+        words = shared.inside("n1", "bash", "-c", f"{script}; xos vo totp --password-stdin 2>&1; xos logout")
+        with subprocess.Popen(words, env=shared.env, text=True, bufsize=1, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as typing:
+            typing.stdin.write(f"{PASSWORD}\n")
+            codes = totp.generator(base64.b32decode(typing.stdout.readline().split()[-1]))
+            typing.communicate(f"{codes.generate(time.time()).decode()}\n")
+        sign_in(page, name, PASSWORD)
+        expect(page.locator("form [role=alert]")).to_contain_text("one-time code")
+        page.get_by_label("One-time code").fill(codes.generate(time.time() + totp.STEP_S).decode())
+        press(page, "Sign in")
+        expect(page.locator(".who")).to_contain_text(name)
+    wait_nothing_left(shared)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not provider.IS_INSTALLED, reason=provider.NOT_INSTALLED)
+def test_a_newcomer_signs_in_with_the_institutes_account(shared, page):
+    settings = shared.file("n1", "/var/lib/xtreemos/node/node.json")
+    before = settings.read_text()
+    with member(shared, "ivo") as name, contextlib.ExitStack() as held:
+        shared.file("n1", "/tmp/people.json").write_text(json.dumps({name: {"preferred_username": name}}))
+        issuer = held.enter_context(provider.running("/tmp/people.json", shared.inside("n1"), env=shared.env))
+        settings.write_text(json.dumps(json.loads(before) | {"private_providers": [issuer]}))
+        held.callback(settings.write_text, before)
+        shared.out(
+            f"xos vo provider add uni --issuer {issuer} --client-id xos --secret-stdin --anybody", stdin=provider.SECRET.encode()
+        )
+        held.callback(shared.out, "xos vo provider rm uni")
+        page.goto("/sign-in?vo=demo")
+        press(page, "Use your institute's account")
+        code, url = page.locator("#user-code").inner_text(), page.get_by_role("link", name="Open your").get_attribute("href")
+        inspect(page, "sign-in-provider")
+        shared.out(f"{sys.executable} -", user=None, stdin=f"from kits.provider import confirm; confirm{url, name, code}".encode())
+        expect(page.locator(".who")).to_contain_text(name)
+    wait_nothing_left(shared)
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(not (JUPYTERLAB / "bin/jupyter").exists(), reason="no JupyterLab: tools/jupyterlab.sh")
+def test_a_cell_runs_in_jupyterlab(shared, browser):
+    with contextlib.ExitStack() as held:
+        page = held.enter_context(browser.new_context(base_url=ORIGIN, ignore_https_errors=True)).new_page()
+        page.set_default_timeout(120_000)
+        page.goto("/apps")
+        sign_in(page, "alice", password_of(shared, "alice"))
+        page.wait_for_url(f"{ORIGIN}/apps")
+        inspect(page, "apps-empty")
+        press(page, "Start")
+        expect(page.locator("#alert")).to_contain_text("pip install")
+        for node in ("n1", "n2"):
+            shared.out(f"mount --bind {JUPYTERLAB} /opt", user=None, node=node)
+            held.callback(shared.out, "umount -l /opt", user=None, node=node)
+        held.callback(shared.out, "cd; rm -f .local/bin/jupyter* Untitled*.ipynb; xos services --remove notebook-alice")
+        held.callback(shared.kill_all)
+        shared.out("mkdir -p ~/.local/bin; cp /opt/bin/jupyter ~/.local/bin")
+        press(page, "Start")
+        page.locator(".jp-LauncherCard[data-category=Notebook]").first.click()
+        page.get_by_text("| Idle").wait_for()
+        page.locator(".jp-Cell .cm-content").first.fill("import os; print(6 * 7, os.environ['USER'])")
+        page.keyboard.press("Shift+Enter")
+        expect(page.locator(".jp-OutputArea-output")).to_contain_text("42 alice")
+        page = page.context.new_page()
+        page.goto("/apps")
+        press(page, "Sign out")
+        wait_nothing_left(shared)
+
+
+@pytest.mark.soak
+def test_the_labs_console_opens_from_the_host(grid):
+    words = [sys.executable, "-m", "xtreemos.cli", "lab", "console", "--name", grid.name]
+    with subprocess.Popen(words, env=grid.env, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            link = urlsplit(process.stdout.readline().strip())
+            headers = {"Host": link.netloc, "Origin": link.geturl(), "Content-Type": "application/x-www-form-urlencoded"}
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", link.port, timeout=WAIT_S)) as line:
+                line.request(
+                    "POST", "/sign-in", urlencode({"vo": "demo", "user": "bob", "password": password_of(grid, "bob")}), headers
+                )
+                with line.getresponse() as answer:
+                    assert answer.status == 303
+        finally:
+            process.terminate()
+    assert (process.returncode, grid.pid("n1", "console")) == (0, 0)
+
+
+@pytest.mark.soak
+def test_a_purge_of_the_vo_ends_its_sign_ins():
+    with own_lab(f"t5-{os.getpid()}-console", "--nodes", "2", "--core", "1") as grid:
+        make_certificate(grid)
+        as_owner(grid, ON)
+        alice = Visitor(grid).sign_in("alice")
+        as_owner(grid, "xos leave demo --purge --yes")
+        wait_nothing_left(grid)
+        alice.wait_served()
+        assert "in no VO" in alice.get("/sign-in").text
