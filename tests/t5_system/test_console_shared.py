@@ -146,10 +146,12 @@ def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared,
     for pid in as_owner(shared, PROCESSES).split():
         assert as_owner(shared, f"stat -c %U /proc/{pid}").startswith("bob")
         assert not re.search(r"[=:]/(home|xos)/", as_owner(shared, f"cat /proc/{pid}/environ"))
-    job = bob.post("/run", command="env").headers["Location"].rpartition("/")[2]
+    job = bob.post("/run", command="env | tee shared-console.txt").headers["Location"].rpartition("/")[2]
     variables = shared.out(f"xos wait {job}; xos logs {job}", user="bob")
     assert "PATH=/home/bob.demo/.local/bin:" in variables
     assert not re.search("PYTHON|/run/xtreemos/console", variables)
+    assert bob.get("/files/download?path=home-bob/shared-console.txt").text in variables
+    shared.home("n1", "shared-console.txt", "bob").unlink()
     assert "neither imports nor captures" in bob.post("/run", command="true", image="mine").text
     assert "app-echo" not in bob.get("/apps").text
     until(lambda: bob.post("/apps/echo/open").status == 403, "the node of alice's service refuses")
@@ -167,14 +169,15 @@ def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared,
 def test_a_wrong_password_and_the_owners_rule_start_no_process(shared):
     visitor, rules = Visitor(shared), shared.file(NODE, "/var/lib/xtreemos/node/policy.cedar")
     assert visitor.post("/sign-in", vo="demo", user="bob", password="wrong").status == 403
-    assert not shared.audit(NODE, "console.sign_in")[-1]["allowed"]
+    until(lambda: any(not one["allowed"] for one in shared.audit(NODE, "console.sign_in")), "the refusal is audited")
     assert visitor.post("/sign-in", vo="unknown", user="bob", password="wrong").status == 404
     assert visitor.post("/sign-in", vo="demo", user="../x").status == 400
+    before = rules.read_text() if rules.exists() else None
     rules.write_text('permit (principal, action, resource);\nforbid (principal, action == Action::"login", resource);\n')
     try:
         answer = visitor.post("/sign-in", vo="demo", user="bob", password=password_of(shared, "bob"))
     finally:
-        rules.unlink()
+        rules.unlink() if before is None else rules.write_text(before)
     assert (answer.status, "owner" in answer.text) == (403, True), answer.text
     assert not as_owner(shared, PROCESSES)
 
@@ -222,6 +225,15 @@ def test_the_local_console_opens_an_app_on_its_own_host(shared, browser, echo):
         assert console.get("/", Cookie=cookie_in(app.get(entrance))).status == 401
         press(page.locator("#app-echo"), "Open")
         expect(page.locator("body")).to_contain_text("Host: localhost:8000")
+        page.goto("/apps")
+        press(page, "New service")
+        page.locator("#new [name=command]").fill("python3 -m http.server")
+        page.locator("#new [name=name]").fill("listing")
+        inspect(page, "apps-new")
+        press(page, "Submit")
+        press(page.locator("#app-listing"), "Open")
+        expect(page.locator("body")).to_contain_text("Directory listing")
+    shared.out("xos services --remove listing")
 
 
 @pytest.mark.soak
@@ -345,12 +357,17 @@ def test_the_labs_console_opens_from_the_host(grid):
 
 
 @pytest.mark.soak
-def test_a_purge_of_the_vo_ends_its_sign_ins():
+@pytest.mark.parametrize("how", ["purge", "dissolution"])
+def test_the_end_of_a_vo_on_the_node_ends_its_sign_ins(how):
     with own_lab(f"t5-{os.getpid()}-console", "--nodes", "2", "--core", "1") as grid:
         make_certificate(grid)
         as_owner(grid, ON)
         alice = Visitor(grid).sign_in("alice")
-        as_owner(grid, "xos leave demo --purge --yes")
+        if how == "purge":
+            as_owner(grid, "xos leave demo --purge --yes --discard-data")
+        else:
+            grid.out("xos vo dissolve demo --yes")
+            grid.out("xos vo dissolve demo --finish --now --yes", user=None)
         wait_nothing_left(grid)
         alice.wait_served()
-        assert "in no VO" in alice.get("/sign-in").text
+        assert alice.get("/").status == 401

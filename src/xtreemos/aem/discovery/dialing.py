@@ -50,9 +50,9 @@ class Dialer:
         finally:
             call.close()
 
-    async def knock(self, name: str) -> None:
+    async def knock(self, name: str, patience_s: float = 0.0) -> None:
         """Return if a service takes a connection. Raises XosError."""
-        (await self._dial(name, (), 0.0)).close()
+        (await self._dial(name, (), patience_s)).close()
 
     async def _dial(self, name: str, proofs: Proofs, patience_s: float = PATIENCE_S) -> ClientCall:
         end_s = time.monotonic() + patience_s

@@ -9,9 +9,11 @@ from aiohttp import web
 
 from xtreemos.aem.agent.commands import notebook
 from xtreemos.console.apps import APPS
+from xtreemos.console.pages.run import words_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
 from xtreemos.errors import NotFound, UsageError
+from xtreemos.names import check_service
 
 routes = web.RouteTableDef()
 SIZES: Final = ("cpus", "memory", "gpus", "time")
@@ -28,6 +30,15 @@ async def _list(request: web.Request, session: Session) -> View:
     own = next((one for one in found if (one["name"], one["user"]) == (notebook.name_of(user), user)), None)
     others = sorted((one for one in found if one is not own), key=lambda one: (one["user"] != user, one["name"]))
     return View("apps.html", notebook=own, shown=paged(request, others), can_open=bool(request.app[APPS].origins))
+
+
+@routes.post("/apps")
+async def _submit(request: web.Request) -> web.Response:
+    session, form = request.app[SESSION], await form_of(request)
+    name = check_service(form["name"].strip())
+    asked = {"words": words_of(form, ("name", "port")), "caller": session.caller()}
+    answer = await session.agent.call("jobs.submit", asked, timeout_s=None)
+    return done(request, "/apps", f"Service {name} is submitted.", answer["warnings"])
 
 
 @routes.post("/apps/notebook")

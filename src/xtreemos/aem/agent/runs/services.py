@@ -14,7 +14,7 @@ import msgspec
 from xtreemos.aem import options
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.dialing import AskCore, Dialer
+from xtreemos.aem.discovery.dialing import PATIENCE_S, AskCore, Dialer
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.status import JobStatus
@@ -113,8 +113,8 @@ class Services:
         return [row.job for row in rows if not row.has_ended]
 
     async def knock(self, name: str) -> None:
-        """Return if a service takes a connection of this user. Raises XosError."""
-        await self._dialer.knock(name)
+        """Return if a service takes a connection of this user. It may just be starting. Raises XosError."""
+        await self._dialer.knock(name, PATIENCE_S)
 
     async def release(self, name: str) -> None:
         """Release a service's name. Its jobs keep running."""
