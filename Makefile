@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup browser demo check test fresh package trial vm vm-shell bench soak docs fmt clean distclean
+.PHONY: help setup browser demo check test fresh package trial vm vm-shell bench soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -55,6 +55,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
+	@$(PYTHON) bench/console_pages.py
 
 soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds
 	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(CASE)
@@ -62,6 +63,9 @@ soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rou
 docs: setup  ## build the site into site/, warnings are errors
 	@$(PYTHON) tools/reference.py
 	@NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict --quiet
+
+screenshots: browser  ## make the pictures of the console in docs/media anew
+	@$(PYTHON) tools/screenshots.py
 
 fmt: setup  ## sort imports and format, except the files that ruff-unformatted.toml lists
 	@.venv/bin/ruff check --fix-only --quiet src instruments tests tools bench examples && .venv/bin/ruff format

@@ -45,7 +45,7 @@ def _lines(due: dict[str, Any]) -> Iterator[tuple[str, str]]:
     if due["applications"]:
         yield f"Decide {plural(due['applications'], 'request')} for membership.", "/people"
     if due["ending"]:
-        yield f"{plural(due['ending'], 'member')} will reach an end date within 30 days.", "/people"
+        yield f"{plural(due['ending'], 'member')} will reach an end date within 30 days.", "/people/-/dates"
     for line in due["budgets"]:
         yield sentence(line), "/usage"
     if due["low_budgets"]:
