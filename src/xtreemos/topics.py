@@ -653,7 +653,9 @@ def find_door() -> str:
     """Return the socket in use: one that was chosen, that of the job that we are in, or of our session."""
     if _door:
         return _door
-    if os.path.exists(JOB_DOOR):
+    if os.path.isfile(JOB_DOOR):
+        raise PermissionError("a job of an isolated temporary VO has no topics")
+    if os.path.lexists(JOB_DOOR):
         return JOB_DOOR
     try:
         from xtreemos.foundation.paths import agent_dir

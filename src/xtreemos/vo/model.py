@@ -344,11 +344,13 @@ class Service(Record, frozen=True, kw_only=True):
     number: int
     job: str
     alone: bool = False
+    within: str = ""
+    """The full name of the isolated temporary VO to which it belongs. Only that VO's jobs and its members' logins connect."""
 
     @property
     def is_public(self) -> bool:
         """Whether all members may connect, so that a node need not prove for whom it calls."""
-        return self.share in ("vo", "world")
+        return self.share in ("vo", "world") and not self.within
 
     def admits(self, user: PublicUser) -> bool:
         """Tell whether a member may connect."""

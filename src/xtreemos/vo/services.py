@@ -14,6 +14,7 @@ from xtreemos.vo.errors import NotAllowed
 from xtreemos.vo.isolation import check_sharing
 from xtreemos.vo.model import Service
 from xtreemos.vo.sessions import NoParams
+from xtreemos.vo.temporary import TemporaryVos
 
 EACH_MAX: Final = 100  # names of one user
 NUMBERS: Final = range(1, 65535)
@@ -29,6 +30,7 @@ class ClaimParams(msgspec.Struct, forbid_unknown_fields=True):
     job: Annotated[str, msgspec.Meta(max_length=32)]
     after: str = ""
     alone: bool = False
+    within: str = ""
 
 
 class NameParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -52,6 +54,7 @@ def table(desk: Desk) -> dict[str, Method]:
             raise NotAllowed(f"{name} is the name of a node", "choose another one")
         if params.share == "world":
             await check_sharing(desk, "share a service with the world")
+        within = await _isolated_in(desk, caller, params)
 
         def decide(old: Service | None) -> Service:
             if old is not None and old.user != caller.name:
@@ -61,7 +64,7 @@ def table(desk: Desk) -> dict[str, Method]:
             if old is None and (sum(one.user == caller.name for one in others) >= EACH_MAX or len(others) >= SERVICES_MAX):
                 raise NotAllowed(f"a user has {EACH_MAX} names of services at most, a VO {SERVICES_MAX}", "xos services --remove NAME")
             number = old.number if old else _free_number(name, {one.number for one in others})
-            return Service(name=name, user=caller.name, port=params.port, share=params.share, number=number, job=params.job, alone=params.alone)
+            return Service(name=name, user=caller.name, port=params.port, share=params.share, number=number, job=params.job, alone=params.alone, within=within)
 
         return msgspec.structs.asdict(await shelf.change(name, decide))
 
@@ -79,6 +82,16 @@ def table(desk: Desk) -> dict[str, Method]:
         "claim_service": Method(kinds("user"), ClaimParams, claim),
         "release_service": Method(kinds("user"), NameParams, release),
     }
+
+
+async def _isolated_in(desk: Desk, caller: Caller, params: ClaimParams) -> str:
+    """Return `Service.within` for a claim."""
+    vo = await TemporaryVos(desk).of_member(caller, params.within) if params.within else None
+    if vo is None or not vo.isolated:
+        return ""
+    if params.share == "world":
+        raise NotAllowed(f"temporary VO {vo.name} is isolated, so it cannot share a service with the world", "use --share vo")
+    return vo.full_name
 
 
 def _free_number(name: str, taken: set[int]) -> int:

@@ -169,10 +169,14 @@ class TemporaryVos:
 
     async def read(self, caller: Caller, params: NameParams) -> dict[str, Any]:
         """Answer the record of a temporary VO that the caller is a member of. A job may ask, too."""
-        held = await self._find(params.name)
+        return msgspec.structs.asdict(await self.of_member(caller, params.name))
+
+    async def of_member(self, caller: Caller, name: str) -> TemporaryVo:
+        """Return a temporary VO that the caller is a member of. Raises NotFound, NotAllowed."""
+        held = await self._find(name)
         if caller.name not in held.record.members:
             raise NotAllowed(f"{caller.name} is no member of temporary VO {held.record.name}")
-        return msgspec.structs.asdict(held.record)
+        return held.record
 
     async def renew(self, caller: Caller, params: NameParams) -> dict[str, Any]:
         """Renew the lease of the caller's own temporary VO."""

@@ -39,6 +39,11 @@ class TemporaryView:
         record = self.records.get(full_name.partition(".")[0])
         return record if record is not None and record.full_name == full_name else None
 
+    def isolated_in(self, within: str) -> str:
+        """Return a job's `within` if that VO is isolated, else "". One that has ended counts as isolated until its jobs are killed."""
+        record = self.find(within)
+        return within if record is None or record.isolated else ""
+
     def changes(self) -> int:
         """Return a number that grows at each end, and again LAG_S later."""
         while self._recent and self._clock_s() - self._recent[0][0] > LAG_S:

@@ -14,6 +14,7 @@ from xtreemos.fabric.link import Credentials
 from xtreemos.foundation import batchfiles
 from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.sandbox import Bind
 from xtreemos.foundation.tools import modules
 from xtreemos.infra.keeper import SOCKET, Keeper
 from xtreemos.vo.topics import TopicTokens
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from xtreemos.node.vo.runtime import VoRuntime
 
 INNER_FOLDER: Final = "/run/xos/app"
+SOCKET_FOLDER: Final = "t"
+"""Holds the socket, to which `door.sock` is a link. A sandbox without topics has another folder mounted here: a mount on the socket
+itself would vanish when the next daemon replaces it. The name is short because the path of a socket has at most 107 bytes."""
 CLIENT: Final = (
     "__init__.py", "errors.py", "urls.py", "topics.py", "durable.py", "replicated.py", "overlay.py", "foundation/__init__.py", "foundation/query.py",
     "groups/__init__.py", "groups/bus.py", "groups/calls.py", "groups/copies.py", "groups/log.py", "groups/refusals.py", "groups/rounds.py",
@@ -47,6 +51,15 @@ def folder_of(paths: NodePaths, vo: str) -> Path:
     return paths.run / "app" / vo
 
 
+def without_topics(job_folder: Path) -> Bind:
+    """Return the mount that hides the socket from a job. Clients find a plain file in its place, and report the isolation."""
+    cover = job_folder / "no-topics"
+    cover.mkdir(exist_ok=True)
+    cover.chmod(0o755)
+    (cover / SOCKET).touch()
+    return Bind(str(cover), f"{INNER_FOLDER}/{SOCKET_FOLDER}", writable=False)
+
+
 def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keeper:
     """Return who keeps the door of a VO, its folder made."""
     folder = folder_of(paths, runtime.vo)
@@ -55,6 +68,11 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(modules() / "xtreemos" / name, target)
     batchfiles.provide(folder)
+    door = Path(SOCKET_FOLDER, SOCKET)
+    (folder / SOCKET_FOLDER).mkdir(exist_ok=True)
+    if not (folder / SOCKET).is_symlink():
+        (folder / SOCKET).unlink(missing_ok=True)
+        (folder / SOCKET).symlink_to(door)
     tokens = TopicTokens(runtime.core, lambda: runtime.issued)
 
     async def vouch(uid: int, refused: str) -> tuple[str, Credentials]:
@@ -65,4 +83,4 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
             )
         return account.user, await tokens.get(account.user, refused=refused)
 
-    return Keeper(folder / SOCKET, runtime.fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)
+    return Keeper(folder / door, runtime.fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)

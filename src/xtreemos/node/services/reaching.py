@@ -20,7 +20,7 @@ from pathlib import Path
 
 from xtreemos.aem.discovery.dialing import Dialer, Proofs
 from xtreemos.aem.discovery.nodes import NodePool, gather
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import jobnet, tcptable
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
@@ -31,6 +31,7 @@ from xtreemos.node.jobs.hooks import JobHook, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.services.own_ports import OwnPorts, PortClosed
 from xtreemos.node.services.proving import Party, Prover
+from xtreemos.node.services.serving import only_within
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.document import Trust
 from xtreemos.vo.model import Service
@@ -181,6 +182,11 @@ class Reaching(JobHook, Component):
             _reset(sock)
 
     async def _join_service(self, sock: socket.socket, party: Party, record: Service, port: int) -> None:
+        within = self._vos[party.vo].temporary.isolated_in(party.running.within) if party.running else ""
+        if within and within != record.within:
+            raise PermissionRefused(f"temporary VO {within.partition('.')[0]} is isolated, and service {record.name} is outside of it")
+        if within != record.within:
+            raise only_within(record)
         if port != record.port:
             raise UsageError(f"service {record.name} listens on port {record.port}, not on {port}")
         try:
@@ -195,6 +201,8 @@ class Reaching(JobHook, Component):
         if record.is_public:
             return ()
         answer = await self._prover.proof(party, record.name)
+        if record.within:
+            return [answer | {"within": record.within}]
         return [*([answer] if answer else []), {"ticket": self._prover.ticket(party)}]
 
 

@@ -41,6 +41,12 @@ def record_of(runtime: VoRuntime, name: str) -> Service | None:
     return None if held is None else Service.from_bytes(held)
 
 
+def only_within(record: Service) -> PermissionRefused:
+    """Return the error for a caller outside the isolated temporary VO of a service."""
+    name = record.within.partition(".")[0]
+    return PermissionRefused(f"service {record.name} belongs to the isolated temporary VO {name}", f"its members use --within {name}")
+
+
 class Serving(JobHook, Component):
     """Of one node."""
 
@@ -57,9 +63,14 @@ class Serving(JobHook, Component):
         return {"service.connect": guarded(frozenset({"user", "node"}), after(self._jobs.wait_life, self._connect))}
 
     def _copies(self, vo: str) -> list[Running]:
-        """Return the jobs that may get connections. A name counts only for jobs of the user who has it."""
+        """Return the jobs that may get connections. A name counts only for jobs of the user and the isolated VO that have it."""
         here = (one for one in self._jobs.live.values() if one.service and one.vo == vo and one.state == "running" and not self._is_quiet(one.key))
-        return [one for one in here if (record := record_of(self._vos[vo], one.service)) is not None and record.user == one.user]
+        return [one for one in here if self._has_name(one)]
+
+    def _has_name(self, running: Running) -> bool:
+        runtime = self._vos[running.vo]
+        record = record_of(runtime, running.service)
+        return record is not None and (record.user, record.within) == (running.user, runtime.temporary.isolated_in(running.within))
 
     def _is_quiet(self, key: str) -> bool:
         """Tell whether a job is frozen, migrates, or has migrated. Until jobd reports its end, its frozen copy would accept connections and drop them."""
@@ -119,9 +130,15 @@ class Serving(JobHook, Component):
         if user not in runtime.users or not record.admits(runtime.users[user]):
             runtime.admission.refuse(str(call.caller), "service.connect", f"{record.name} is not for {user}", call.caller.address)
             raise PermissionRefused(f"service {record.name} is not for {user}", f"{record.user} decides that, by `xos sub --share`")
+        if record.within:
+            vo = runtime.temporary.find(record.within)
+            if vo is None or user not in vo.members or (call.caller.kind == "node" and call.params.get("within") != record.within):
+                refusal = only_within(record)
+                runtime.admission.refuse(str(call.caller), "service.connect", refusal.message, call.caller.address)
+                raise refusal
 
     async def _connect(self, call: ServerCall) -> Any:
-        """`service.connect {name, proof?, ticket?}` of a user or node: EVENT `connected`, then bytes both ways as stream 0. Unless the service is shared with the VO, a node shows a `proof`; one of an earlier version shows a `ticket`."""
+        """`service.connect {name, proof?, ticket?, within?}` of a user or node: EVENT `connected`, then bytes both ways as stream 0. Unless the service is shared with the VO, a node shows a `proof`; one of an earlier version shows a `ticket`. `within`: the isolated temporary VO of the calling job."""
         runtime, name = self._vos[call.caller.vo], str(call.params.get("name"))
         record = record_of(runtime, name)
         if record is None:

@@ -18,6 +18,7 @@ from xtreemos.node.jobs.hooks import JobHook, KnownToJobd, Start
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.networks import JobNetworks
 from xtreemos.node.jobs.refusals import NotMatching, OwnerRefuses
+from xtreemos.node.jobs.topic_door import without_topics
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import TemporaryVo
@@ -78,6 +79,7 @@ class TemporaryJobs(JobHook, Component):
     async def prepare(self, start: Start) -> None:
         if start.spec.within and self._record(start.spec).isolated:
             start.customize(self._networks.closed)
+            start.mount(without_topics(start.make_folder()))
 
     def _record(self, spec: JobSpec) -> TemporaryVo:
         record = self._node.vos[spec.vo].temporary.find(spec.within)

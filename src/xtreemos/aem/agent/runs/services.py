@@ -60,6 +60,7 @@ class Services:
         if old and old["user"] == spec.user and (old["alone"] or chosen.standby) and (live := await self.live_jobs(old)):
             raise UsageError(f"service {chosen.name} runs, and with --standby there are never two", f"first: xos kill {live[0]}")
         wanted = {"name": chosen.name, "port": chosen.port, "share": chosen.share, "job": spec.job, "alone": chosen.standby}
+        wanted |= {"within": spec.within} if spec.within else {}  # earlier core nodes refuse the parameter
         await self._cda("claim_service", wanted | {"after": old["job"] if old else ""})
         return msgspec.structs.replace(spec, service=chosen.name, where=both(spec.where, "serves"))
 
