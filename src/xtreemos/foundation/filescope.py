@@ -18,6 +18,8 @@ Scope: TypeAlias = dict[str, Mode]
 VOLUME_NAME: Final = r"[a-z0-9_][a-z0-9._-]{0,62}"
 HOME_PREFIX: Final = "home-"
 CHECKPOINTS_PREFIX: Final = "checkpoints-"
+IMAGES: Final = "images"
+"""The volume of a VO's shared images. Only an administrator creates it."""
 VOLUMES_MAX: Final = 32
 FACT: Final = "file_scopes"
 """The attribute of nodes that enforce scopes. A job with a scope asks for it, so older nodes never get that job."""
@@ -86,15 +88,22 @@ def union(scopes: Iterable[Mapping[str, Mode] | None]) -> Scope | None:
     return together
 
 
-def checkpoints_of(user: str, scope: Mapping[str, Mode] | None) -> str:
+def checkpoints_of(user: str, scope: Mapping[str, Mode] | None, within: str = "") -> str:
     """Return the name of the volume that holds the checkpoints of a user's jobs with this scope.
 
     Each scope has a volume of its own. A checkpoint holds a job's memory and old contents of its files, and its notes say
-    what a restart writes back: a node must get neither for jobs with other volumes.
+    what a restart writes back: a node must get neither for jobs with other volumes. Jobs without a scope have one for each temporary VO
+    (`within`, as NAME.ID), so that it can be removed with that VO.
     """
     if scope is None:
-        return f"{CHECKPOINTS_PREFIX}{user}"
+        return f"{CHECKPOINTS_PREFIX}{user}" + (f".{within.partition('.')[2]}" if within else "")
     return f"{CHECKPOINTS_PREFIX}{user}.{hashlib.sha256(text_of(scope).encode()).hexdigest()[:19]}"
+
+
+def checkpoints_end_with(scope: Mapping[str, Mode] | None, within: str) -> str:
+    """Return the id of the temporary VO with which that volume is removed; "" if it also serves jobs that do not need that VO."""
+    name, _dot, vo_id = within.partition(".")
+    return vo_id if mode_in(scope, name) else ""
 
 
 def is_checkpoints_of(user: str, volume: str) -> bool:

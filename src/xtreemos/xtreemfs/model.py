@@ -360,6 +360,11 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     temporary: str = ""
     """The id of the temporary VO with which it is removed."""
 
+    @property
+    def is_of_temporary_vo(self) -> bool:
+        """Whether it is a temporary VO's own volume, and not that of a member's checkpoints."""
+        return bool(self.temporary) and not self.name.startswith(CHECKPOINTS_PREFIX)
+
     def has(self, number: int) -> bool:
         """Whether this is the id of the volume, or of one of its snapshots."""
         return number == self.id or any(number == row.id for row in self.snapshots)

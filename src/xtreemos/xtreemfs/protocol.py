@@ -564,7 +564,7 @@ class MakeVolume(Message, frozen=True, array_like=True):
     """`mrc.mkvol` -> VolumeRecord as a map, for users. `kind` "home" is made for the actor itself, once; its record if it is there.
 
     `group`, for its members and administrators: the top folder belongs to this group of the VO, and what is made in it gets permissions as far as
-    that folder has them, by a default ACL.
+    that folder has them, by a default ACL. `temporary`, for a volume of checkpoints: the id of the temporary VO with which it is removed.
     """
 
     who: Who
@@ -573,6 +573,7 @@ class MakeVolume(Message, frozen=True, array_like=True):
     mode: int
     policy: dict[str, bool | int | str] = {}  # msgspec copies defaults
     group: str = ""
+    temporary: str = ""
 
 
 class RemoveVolume(Message, frozen=True, array_like=True):

@@ -162,7 +162,7 @@ class Checkpoints:
             raise CannotMove("is part of a parallel job, and not saved alone")
         spec = self._jobs.spec_of(running)
         spec = replace(spec, drop_connections=drop or spec.drop_connections)
-        whose = self._saver.whose(running.user, running.vo, running.volumes)
+        whose = self._saver.whose_job(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections):
             place = await self.shelf(whose)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
@@ -173,7 +173,7 @@ class Checkpoints:
 
     async def store(self, place: Shelf, running: Running, name: str, image: Image) -> Label:
         """Store an image, whose moment was just taken. Of it and the one that had this name only one is left."""
-        issued, whose = self._vos[running.vo].issued, self._saver.whose(running.user, running.vo, running.volumes)
+        issued, whose = self._vos[running.vo].issued, self._saver.whose_job(running)
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, node=self._jobs.node,
             command=short_name([image.spec.command]) or running.name,
@@ -211,7 +211,7 @@ class Checkpoints:
             return
         await start.wait_background()  # for the user's ticket
         with self._giving_up(spec):
-            whose = self._saver.whose(spec.user, spec.vo, spec.volumes)
+            whose = self._saver.whose_job(spec)
             found = await self._locate(whose, running, spec)
             if found is None or (label := self._verify(found[1], whose)).software is None or not label.size_bytes:
                 return
@@ -261,7 +261,7 @@ class Checkpoints:
 
     @contextlib.asynccontextmanager
     async def _laid_out(self, running: Running, spec: JobSpec) -> AsyncIterator[Restore | None]:
-        whose = self._saver.whose(spec.user, spec.vo, spec.volumes)
+        whose = self._saver.whose_job(spec)
         found, index = await self._locate(whose, running, spec), spec.part.index if spec.part else 0
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
@@ -327,7 +327,7 @@ class Checkpoints:
         """Return what a checkpoint, or a part of one, says of its job."""
         place, _record = await self._need(whose, name)
         image = await _blocking(place.describe, name)
-        if whose.shelf != filescope.checkpoints_of(whose.user, image.spec.volumes):  # its node has written it, and the user will sign it
+        if whose.shelf != filescope.checkpoints_of(whose.user, image.spec.volumes, image.spec.within):  # its node has written it, and the user will sign it
             raise BadImage(f"checkpoint {name} names other --files than its job had")
         return image
 

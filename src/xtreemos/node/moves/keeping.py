@@ -161,7 +161,7 @@ class Keeping(JobHook):
             self._beside.start(self._remove(running), f"remove the checkpoint of {running.key}")
 
     async def _remove(self, running: Running) -> None:
-        whose = self._saver.whose(running.user, running.vo, running.volumes)
+        whose = self._saver.whose_job(running)
         try:
             await self._checkpoints.remove(whose, running.job, up_to=running.attempt, only_empty=not keep.ended_well(running.exit or {}))
         except XosError as error:

@@ -107,9 +107,13 @@ class Saver:
         old = "its jobd is of an earlier version, until its owner types `xos up --restart` while it has no jobs"
         return self.trouble or ("" if self.jobs.jobd_restores else old)
 
-    def whose(self, user: str, vo: str, volumes: filescope.Scope | None = None) -> Whose:
-        """Return a member with the numbers that they have here, for a job with these volumes."""
-        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.guests.gids(user, vo), filescope.checkpoints_of(user, volumes))
+    def whose(self, user: str, vo: str) -> Whose:
+        """Return a member with the numbers that they have here."""
+        return Whose(user, vo, self.jobs.accounts.uid_for(user, vo), self.jobs.guests.gids(user, vo), filescope.checkpoints_of(user, None))
+
+    def whose_job(self, job: Running | JobSpec) -> Whose:
+        """Return the user of a job, with the volume of that job's checkpoints."""
+        return self.whose(job.user, job.vo).for_job(job.volumes, job.within)
 
     def folder(self, running: Running) -> Path:
         """Return where the files of a job's image are while somebody has its turn."""
@@ -276,7 +280,7 @@ class Saver:
                 raise NotSaved(error.message) from error
             await self.check(running, drop=about.spec.drop_connections)
             pids = self.pids(running)
-            locks = await self._locks.lend(self.whose(running.user, running.vo, running.volumes), pids, folder)
+            locks = await self._locks.lend(self.whose_job(running), pids, folder)
             members = await asyncio.to_thread(self._add_files, running, about.uid, pids)
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
@@ -299,7 +303,7 @@ class Saver:
     async def with_originals(self, held: Held) -> Image:
         """Return the image of a held job with copies of its programs and libraries, which may change before a checkpoint is restored."""
         running, folder = held.running, self.folder(held.running)
-        await asyncio.to_thread(originals.add, folder, self.whose(running.user, running.vo, running.volumes), held.pids)
+        await asyncio.to_thread(originals.add, folder, self.whose_job(running), held.pids)
         return replace(held.image, members=await asyncio.to_thread(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
@@ -328,7 +332,7 @@ class Saver:
     @contextlib.asynccontextmanager
     async def restoring(self, running: Running, image: Image) -> AsyncIterator[Restore]:
         """Make all ready for jobd to restore an image whose files are in `folder`. Raises CannotRestore, also for jobd's refusal in the block."""
-        whose = self.whose(running.user, running.vo, running.volumes)
+        whose = self.whose_job(running)
         others = [pid for one in self.jobs.live.values() if (one.user, one.vo) == (running.user, running.vo) for pid in self.pids(one)]
         await asyncio.to_thread(self._lay_out, running, image, whose, others)
         if image.moment:

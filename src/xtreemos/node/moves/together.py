@@ -37,7 +37,7 @@ class PartSaving:
         self._part = running.part
         self._call = call
         self._name = name
-        self._whose = saver.whose(running.user, running.vo, running.volumes)
+        self._whose = saver.whose_job(running)
         self._given_up: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> Label:

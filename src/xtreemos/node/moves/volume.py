@@ -37,6 +37,13 @@ class Whose:
     uid: int
     groups: tuple[int, ...]
     shelf: str = ""
+    temporary: str = ""
+    """The id of the temporary VO with which `shelf` is removed."""
+
+    def for_job(self, volumes: filescope.Scope | None, within: str) -> Whose:
+        """Return this member with the volume for the checkpoints of such a job."""
+        shelf = filescope.checkpoints_of(self.user, volumes, within)
+        return replace(self, shelf=shelf, temporary=filescope.checkpoints_end_with(volumes, within))
 
 
 async def ask(paths: NodePaths, whose: Whose, method: str, **params: Any) -> Any:
@@ -73,7 +80,7 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
     if found is not None or not make:
         return found
     try:
-        return Path((await ask(paths, whose, "mkvol", name=name, mode=MODE, policy=POLICY))["path"])
+        return Path((await ask(paths, whose, "mkvol", name=name, mode=MODE, policy=POLICY, temporary=whose.temporary))["path"])
     except RemoteError as error:
         if error.code != errno.errorcode[errno.EEXIST]:
             raise

@@ -271,17 +271,17 @@ class VolumeService:
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
-                "temporary": bool(record.temporary),
+                "temporary": record.is_of_temporary_vo,
             }
             for record in found if not record.removed
         ]  # fmt: skip
 
     async def _mkvol(self, call: ServerCall) -> Any:
-        """Make a shared volume {name, mode, policy, group}; answers {name, path, mrc}."""
+        """Make a shared volume {name, mode, policy, group, temporary}; answers {name, path, mrc}."""
         name, uid = str(call.params.get("name")), self._uid(call)
         mode, policy = int(call.params.get("mode") or 0o700), dict(call.params.get("policy") or {})
-        group = str(call.params.get("group") or "")
-        record = await self._make(name, uid, lambda who: protocol.MakeVolume(who, name, "shared", mode, policy, group))
+        group, temporary = str(call.params.get("group") or ""), str(call.params.get("temporary") or "")
+        record = await self._make(name, uid, lambda who: protocol.MakeVolume(who, name, "shared", mode, policy, group, temporary))
         return {"name": record.name, "path": str(self._mountpoint / record.name), "mrc": record.mrc}
 
     async def _rmvol(self, call: ServerCall) -> Any:

@@ -212,7 +212,7 @@ class Server:
         return Actors(
             verify=verify,
             numbers=self._numbers,
-            owner_of=lambda volume: row.owner if (row := self.core.record_of(volume)) else None,
+            owner_of=self._owner_as_root,
             roles_of=lambda user: frozenset(directory.state.members.get(user, ("member",))),
             groups_of=lambda user: directory.state.groups.get(user, ()),
             share=self._share,
@@ -221,6 +221,11 @@ class Server:
             name_of=lambda volume: row.name if (row := self.core.record_of(volume)) else "",
             placements=self._placements,
         )
+
+    def _owner_as_root(self, volume: int) -> str | None:
+        """Return the member who may act as root of a volume. A temporary VO's has none, since its root could open it to others."""
+        record = self.core.record_of(volume)
+        return None if record is None else "" if record.is_of_temporary_vo else record.owner
 
     def _numbers(self, names: tuple[tuple[str, str], ...]) -> list[int]:
         return self.admin.numbers(names)

@@ -1,7 +1,10 @@
 """Makes the volume of each temporary VO that names this metadata server, and removes it when that VO has ended.
 
 An access list opens the volume to the VO's members. A group would not do: it would use up a number on every node for ever, and
-programs that already run, such as the members' shells, could not enter it.
+programs that already run, such as the members' shells, could not enter it. The top folder belongs to root, so that no member's
+`chmod` or `cp -a` changes that list.
+
+Volumes of checkpoints that carry the id of a temporary VO are removed in the same way, by the server that has them.
 """
 
 from __future__ import annotations
@@ -65,11 +68,12 @@ class TemporaryVolumes:
         """Make and remove what is due; tell whether there was or is a temporary VO or a volume of one."""
         core = self._core
         wanted = {one.id: one for one in core.directory.state.temporary.values()}
-        rows = {row.record.temporary: row for row in core.state.volumes() if row.record.temporary and row.state != "gone"}
-        ended = {key: row for key, row in rows.items() if key not in wanted and (is_settled or key in self._seen)}
-        new = [one for one in wanted.values() if one.mrc == core.group and one.id not in self._seen and one.id not in rows]
+        rows = [row for row in core.state.volumes() if row.record.temporary and row.state != "gone"]
+        present = {row.record.temporary for row in rows}
+        ended = {key for key in present - wanted.keys() if is_settled or key in self._seen}
+        new = [one for one in wanted.values() if one.mrc == core.group and one.id not in self._seen and one.id not in present]
         self._seen = {*wanted, *ended}
-        for work in (*map(self._remove, ended.values()), *map(self._make, new)):
+        for work in (*(self._remove(row) for row in rows if row.record.temporary in ended), *map(self._make, new)):
             try:
                 await work
             except XosError as error:  # `Telling.all` repeats what the directory has missed; a VO without a volume takes no jobs
@@ -79,14 +83,12 @@ class TemporaryVolumes:
     async def _make(self, vo: TemporaryVo) -> None:
         core, known = self._core, self._core.directory.state.volumes.get(vo.name)
         if known is not None and (not known.removed or known.temporary == vo.id):
-            return  # the name is taken, or the owner has removed the volume
-        owner, *members = self._admin.numbers(tuple(("u", name) for name in (vo.owner, *vo.members)))
+            return  # the name is taken, or the volume was given up as lost
+        members = self._admin.numbers(tuple(("u", name) for name in vo.members))
         record = msgspec.structs.replace(self._admin.new_record(vo.name, vo.owner, "shared", {}), temporary=vo.id)
-        row = core.execute(do.MakeVolume(record, 0o700, owner, owner, time.time_ns(), False))
+        row = core.execute(do.MakeVolume(record, 0o700, 0, 0, time.time_ns(), False))
         for name in (b"system.posix_acl_access", b"system.posix_acl_default"):
-            core.execute(
-                do.SetXattr(Cred(owner, owner), make_ino(record.id, ROOT_NUMBER), name, list_for(members), 0, time.time_ns())
-            )
+            core.execute(do.SetXattr(Cred(0, 0), make_ino(record.id, ROOT_NUMBER), name, list_for(members), 0, time.time_ns()))
         await core.leasing.ordered(None)
         await self._admin.telling.make(row)
 

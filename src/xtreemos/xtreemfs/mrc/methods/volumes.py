@@ -11,8 +11,9 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import PermissionRefused, Unreachable, UsageError, XosError
+from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import filescope
 from xtreemos.foundation.attested import checked_disks
 from xtreemos.names import check_vo
 from xtreemos.vo.errors import VoClosing
@@ -79,7 +80,14 @@ class Admin:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
         if m.kind == "shared":
             self._ask_rules(call, actor)
-        record = self.new_record(name, actor.user, m.kind, m.policy)
+        if name == filescope.IMAGES and not actor.is_admin:
+            self._audit(str(call.caller), call.method, f"{actor.user} is no administrator")
+            raise PermissionRefused(
+                f"volume {name} holds the VO's images, so only an administrator creates it", "choose another name"
+            )
+        if m.temporary:
+            self._check_temporary(actor.user, name, m.temporary)
+        record = msgspec.structs.replace(self.new_record(name, actor.user, m.kind, m.policy), temporary=m.temporary)
         held = self._core.state.volume_id(name)
         if held is not None:
             row = self._core.state.find_volume(held)
@@ -90,6 +98,12 @@ class Admin:
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
+
+    def _check_temporary(self, user: str, name: str, vo_id: str) -> None:
+        if not filescope.is_checkpoints_of(user, name):
+            raise UsageError("only a volume of your checkpoints is removed with a temporary VO")
+        if not any(one.id == vo_id and user in one.members for one in self._core.directory.state.temporary.values()):
+            raise TryLater(f"the temporary VO of volume {name} has ended, or is not known here yet", "see `xos vo temporary`")
 
     def new_record(self, name: str, owner: str, kind: str, policy: dict[str, bool | int | str]) -> VolumeRecord:
         """Return the record of a volume that is about to be made here."""
@@ -174,6 +188,8 @@ class Admin:
             await self._give_up(call, m, lost)
             return
         row = self.owned(call, m.who, m.name)
+        if (vo := self._core.directory.state.temporary.get(m.name)) is not None and vo.id == row.record.temporary:
+            raise UsageError(f"volume {m.name} belongs to a temporary VO", f"end both: xos vo temporary --end {m.name}")
         async with told_or(
             not_removed(m.name)
         ):  # by telling DIR what it knows: nothing goes here that others would be shown for long
