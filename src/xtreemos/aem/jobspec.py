@@ -17,7 +17,7 @@ from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.words import bytes_of
-from xtreemos.images.model import ImageRef
+from xtreemos.images.model import VO_VOLUME, ImageRef, volume_of
 from xtreemos.names import (
     ARRAY_TASKS_MAX,
     DEPTH_MAX,
@@ -402,6 +402,11 @@ def both(where: str | None, more: str) -> str:
 def is_everywhere(path: str, user: str, vo: str) -> bool:
     """Tell whether a path is in the user's home or in a volume of the VO, and so the same on every node."""
     return f"{path}/".startswith((f"/home/{unix_name(user, vo)}/", f"{GRID_FILES}/{vo}/"))
+
+
+def isolated_scope(volume: str, user: str) -> filescope.Scope:
+    """Return the most that a job of an isolated temporary VO gets: that VO's volume, and images, which it cannot write."""
+    return {volume: "rw", VO_VOLUME: "ro", volume_of(user): "ro"}
 
 
 def volume_at(path: str, user: str, vo: str) -> str:

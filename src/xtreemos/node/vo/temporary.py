@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, isolated_scope
 from xtreemos.foundation import attested, filescope, query
 from xtreemos.names import TEMPORARY_FACT
 from xtreemos.node.component import Component
@@ -31,8 +31,8 @@ def why_refused(spec: JobSpec, record: TemporaryVo) -> str:
     """Say why a temporary VO does not take a job on any node; "" if it does. Pure."""
     if spec.user not in record.members:
         return f"{spec.user} is no member of temporary VO {record.name}"
-    if record.isolated and not filescope.is_within(spec.volumes, {record.name: "rw"}):
-        return f"temporary VO {record.name} is isolated, so its jobs get only its own volume"
+    if record.isolated and not filescope.is_within(spec.volumes, isolated_scope(record.name, spec.user)):
+        return f"temporary VO {record.name} is isolated, so its jobs get only its own volume, and images to read"
     return ""
 
 
