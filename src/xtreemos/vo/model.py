@@ -239,6 +239,8 @@ class TemporaryVo(Record, frozen=True, kw_only=True):
     job: str = ""
     mrc: str = ""
     created_at: int = 0
+    creator: tuple[str, ...] = ()
+    """`Limits.line` of the job that has created it; empty for a login. No other job renews or ends it."""
 
     @property
     def full_name(self) -> str:

@@ -27,6 +27,7 @@ from xtreemos.foundation import query
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed, Revoked
+from xtreemos.vo.limits import Limits, bounds_of, limits_of
 from xtreemos.vo.model import Record, TemporaryVo, User
 from xtreemos.vo.registry import Held
 from xtreemos.vo.sessions import NoParams
@@ -81,23 +82,25 @@ class TemporaryVos:
         self._leases = desk.registry.private("temporarylease", Lease)
 
     async def create(self, caller: Caller, params: CreateParams) -> dict[str, Any]:
-        """Create a temporary VO whose members are members of this VO; answer its record as soon as its volume exists."""
+        """Create a temporary VO whose members are members of this VO; answer its record as soon as its volume exists. A job's has only nodes that the job may use."""
         desk, name = self._desk, names.check_temporary(params.name)
-        if (owner := await desk.logged_in(caller)) is None:
-            raise Revoked("the session is over")
+        owner, limits = await self._creator(caller), _bounds_for(caller, params)
         query.parse(params.where)
+        where = query.narrowed(params.where.strip(), limits.where or "") or ""
+        query.parse(where)  # the two together may be too long
         await self._check_rules(owner, params.rules)
         record = TemporaryVo(
             name=name,
             id=desk.rng(8).hex(),
             owner=owner.name,
             members=await self._members(owner.name, params.members),
-            where=params.where.strip(),
+            where=where,
             rules=params.rules,
             isolated=params.isolated,
             job=params.job and names.check_job(params.job),
             mrc=desk.node,
             created_at=desk.now(),
+            creator=limits.line,
         )
         await self._check_room(owner.name, more=1)
         taken = AlreadyThere(f"a temporary VO or a volume {name} exists already", "choose another name")
@@ -115,6 +118,14 @@ class TemporaryVos:
             await self._shelf.delete(name, Held(record, revision))
             raise
         return msgspec.structs.asdict(record)
+
+    async def _creator(self, caller: Caller) -> User:
+        """Return the calling member. A job has no session in the registry, and is never an administrator."""
+        if not caller.job and (user := await self._desk.logged_in(caller)) is not None:
+            return user
+        if caller.job and (held := await self._desk.registry.users.get(caller.name)) is not None and held.record.state == "active":
+            return msgspec.structs.replace(held.record, roles=tuple(role for role in held.record.roles if role != "admin"))
+        raise Revoked("the session is over")
 
     async def _wait_volume(self, record: TemporaryVo, *, exists: bool) -> bool:
         """Wait until the metadata server has followed the record; tell whether it has."""
@@ -183,6 +194,7 @@ class TemporaryVos:
         record = (await self._find(params.name)).record
         if record.owner != caller.name:
             raise NotAllowed(f"temporary VO {record.name} belongs to {record.owner}")
+        _check_creator(caller, record)
         await self._leases.change(record.id, lambda old: Lease(renewals=old.renewals + 1 if old else 1), LEASE_KEPT_S)
         return {}
 
@@ -191,6 +203,7 @@ class TemporaryVos:
         held = await self._find(params.name)
         if held.record.owner != caller.name and not await self._desk.administers(caller):
             raise NotAllowed(f"temporary VO {held.record.name} belongs to {held.record.owner}")
+        _check_creator(caller, held.record)
         with contextlib.suppress(RevisionMismatch):  # a record never changes, so it has ended meanwhile
             await self._shelf.delete(held.record.name, held)
         await self._wait_volume(held.record, exists=False)  # so that the name is free; a server that is away removes it later
@@ -204,8 +217,25 @@ class TemporaryVos:
         return held
 
 
+def _bounds_for(caller: Caller, params: CreateParams) -> Limits:
+    """Return the limits of the creator. Raises NotAllowed if it is a job, and the VO would be wider than that job or outlive it."""
+    if not caller.job:
+        return Limits()
+    limits, hint = limits_of(caller), "create it where you are logged in: xos vo create NAME --for JOB"
+    if limits is None or limits.within or limits.volumes is not None:
+        raise NotAllowed("a job with --files or --within cannot create a temporary VO", hint)
+    if params.job not in ("", caller.job):
+        raise NotAllowed(f"a temporary VO of job {caller.job} ends with that job", hint)
+    return limits
+
+
+def _check_creator(caller: Caller, record: TemporaryVo) -> None:
+    if caller.job and record.creator != bounds_of(caller).line:
+        raise NotAllowed(f"job {caller.job} has not created temporary VO {record.name}", "do that where you are logged in")
+
+
 def _created(params: CreateParams, answer: dict[str, Any]) -> dict[str, str]:
-    told = f"members={','.join(answer['members'])} on={params.where!r} isolated={params.isolated} job={params.job}"
+    told = f"members={','.join(answer['members'])} on={answer['where']!r} isolated={params.isolated} job={params.job}"
     return {"subject": params.name, "set": told}
 
 

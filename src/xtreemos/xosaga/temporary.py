@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import json
 import os
 import secrets
 import subprocess
@@ -13,14 +14,17 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from xtreemos.errors import NotFound, NotLoggedIn, Unreachable, XosError
+from xtreemos.errors import JSON_ERRORS, NotFound, NotLoggedIn, Unreachable, XosError
 from xtreemos.foundation import demands, portable
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.foundation.tools import xos_path
+from xtreemos.jobs import reports
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.script import Wanted
 
 CALL_S = 60.0
+JOB_SOCKET = "/run/xos/app/ghost.sock"
+JOB_XOS = "/run/xos/app/bin/xos"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -61,10 +65,12 @@ def temporary_vo(
 ) -> Iterator[TemporaryVo]:
     """Create a VO with a volume of its own. Its jobs end and its volume is removed when the block or this process ends.
 
+    In a job, it ends with the block or that job, and has only nodes that the job may use.
+
     Args:
         members: members of the parent VO. You are always one.
         on: an expression that its nodes match.
-        isolated: its jobs see only its volume, and have no network to the outside.
+        isolated: its jobs reach only its volume and its services: no topics, and no network to the outside.
         rules: Cedar policies that its jobs must pass, in addition to the parent's.
         name: of the VO and its volume; by default a random one.
         vo: the parent, if you are logged in to several VOs.
@@ -82,22 +88,61 @@ def temporary_vo(
         "rules": rules,
         "isolated": isolated,
     }
-    pid = os.getpid()
-    pidfd = portable.pidfd_open(pid)
+    pid, is_job = os.getpid(), os.path.exists(JOB_SOCKET) and not os.environ.get("XOS_AGENT_DIR")
+    with (_of_job if is_job else _of_login)(vo, params) as made:
+        try:
+            yield TemporaryVo(
+                made["name"], made["full_name"], made["vo"], tuple(made["members"]), made["isolated"], Path(made["path"])
+            )
+        finally:
+            if os.getpid() == pid:  # a forked child may leave the block, too
+                _end(made["vo"], made["full_name"], is_job=is_job)
+
+
+@contextlib.contextmanager
+def _of_login(vo: str | None, params: dict[str, Any]) -> Iterator[Any]:
+    pidfd = portable.pidfd_open(os.getpid())
     try:
         made = _ask(vo, "temporary", params, (pidfd,))
     finally:
         os.close(pidfd)
-    try:
-        yield TemporaryVo(made["name"], made["full_name"], made["vo"], tuple(made["members"]), made["isolated"], Path(made["path"]))
-    finally:
-        if os.getpid() == pid:  # a forked child may leave the block, too
-            _end(made["vo"], made["full_name"])
+    yield made
 
 
-def _end(vo: str, full_name: str) -> None:
+@contextlib.contextmanager
+def _of_job(vo: str | None, params: dict[str, Any]) -> Iterator[Any]:
+    words = [f"--member={member}" for member in params["members"]] + ["--isolated"] * bool(params["isolated"])
+    pid = os.getpid()
+    with _job_vo(vo, [*words, f"--on={params['where']}", f"--rules-text={params['rules']}", "--", params["name"]]) as command:
+        try:
+            assert command.stdout is not None
+            if not (line := command.stdout.readline()):
+                _check(command)
+            yield json.loads(line)
+        finally:
+            if os.getpid() == pid:
+                command.kill()
+
+
+def _job_vo(vo: str | None, words: list[str]) -> subprocess.Popen[bytes]:
+    """Start `xos job-vo`. It has its own session, so that a Ctrl-C leaves the program time to copy its results out."""
+    argv, pipe = [JOB_XOS, *(["--vo", vo] if vo else []), "job-vo", *words], subprocess.PIPE
+    env = {**os.environ, JSON_ERRORS: "1"}
+    return subprocess.Popen(argv, env=env, stdin=subprocess.DEVNULL, stdout=pipe, stderr=pipe, start_new_session=True)
+
+
+def _check(command: subprocess.Popen[bytes]) -> None:
+    errors = command.communicate()[1]
+    if command.returncode:
+        raise reports.last_error(command.returncode, errors)
+
+
+def _end(vo: str, full_name: str, *, is_job: bool) -> None:
     try:
-        _ask(vo, "temporary.end", {"name": full_name})
+        if is_job:
+            _check(_job_vo(vo, ["--end", full_name]))
+        else:
+            _ask(vo, "temporary.end", {"name": full_name})
     except XosError as error:
         if error.code != NotFound.code:
             raise

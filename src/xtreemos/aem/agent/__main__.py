@@ -156,7 +156,7 @@ class Agent:
         }
         handlers |= {"shell": lambda call: self.shells.open(call.params.get("env")), "ssh": self._ssh_door}
         holder = Holder(self.api, self.pool, lambda method, params: self.session.cda.call(method, params), self._beside)  # noqa: PLW0108  # the client changes with each renewal
-        handlers |= {"temporary": holder.create, "temporary.end": holder.end}
+        handlers |= {"temporary": holder.create, "temporary.end": lambda call: holder.end(call.params)}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")

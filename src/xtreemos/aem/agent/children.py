@@ -12,7 +12,7 @@ import logging
 import signal
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +32,7 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
+from xtreemos.aem.agent.temporary import AskCda, Holder
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool, gather
 from xtreemos.aem.discovery.registry import RegistryView
@@ -199,9 +200,12 @@ class _Finder(JobFinder):
 class _Api(JobsApi):
     own_job: JobSpec
 
-    def __init__(self, kin: Kin, core: AgentCore, detached: Detached, whoami: Callable[[], dict[str, Any]]) -> None:
+    def __init__(
+        self, kin: Kin, core: AgentCore, detached: Detached, whoami: Callable[[], dict[str, Any]], *, ask_cda: AskCda, beside: Tasks
+    ) -> None:
         super().__init__(core, detached, _Finder(kin, core, detached), whoami=whoami)
         self.own_job = kin.parent.spec
+        self.holder = Holder(self, core.pool, ask_cda, beside)
 
     async def submit(self, options: RunOptions, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
         if submitting.names_document(options):
@@ -230,9 +234,9 @@ class JobAgent:
         tickets = Tickets(session, self.pool)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)
-        self._api = _Api(kin, self._core, detached, self._whoami)
-        session.tell(self._renewed)
         self._beside = Tasks()
+        self._api = _Api(kin, self._core, detached, self._whoami, ask_cda=self._ask_cda, beside=self._beside)
+        session.tell(self._renewed)
         self._beside.start(session.renew_for_ever(), f"renew {parent.key}")
         self._beside.start(tickets.renew_for_ever(self._core.needs), f"tickets {parent.key}")
         self._beside.start(whereabouts.follow(session, fabric, grid), "where core nodes are")
@@ -253,6 +257,9 @@ class JobAgent:
     def is_void(self) -> bool:
         """Whether its credentials have ended without new ones."""
         return self._session.is_over
+
+    async def _ask_cda(self, method: str, params: Mapping[str, Any]) -> Any:
+        return await self._session.cda.call(method, params)
 
     async def _renewed(self) -> None:
         self._fabric.renew()

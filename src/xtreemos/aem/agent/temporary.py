@@ -1,4 +1,4 @@
-"""Creates temporary VOs for the programs of a log-in, and keeps each one alive for as long as its program is."""
+"""Creates temporary VOs for the programs of a log-in or job, and keeps each one alive for as long as its program is."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import contextlib
 import logging
 import os
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.cancelling import Tasks, cancel_all
@@ -24,7 +25,7 @@ AskCda = Callable[[str, Mapping[str, Any]], Awaitable[Any]]
 
 
 class Holder:
-    """Of one log-in. When it ends, the leases run out."""
+    """Of one log-in or job. When it ends, the leases run out."""
 
     def __init__(self, api: JobsApi, pool: NodePool, ask_cda: AskCda, beside: Tasks) -> None:
         self._api = api
@@ -46,28 +47,44 @@ class Holder:
             pidfd = os.dup(call.fds[0]) if call.fds else -1
             if call.fds:
                 owned.callback(os.close, pidfd)
-            await self._pool.check_query(str(params.get("where") or ""))
             job, is_detached = await self._live_job(str(params["job"])) if params.get("job") else ("", False)
-            record = await self._ask_cda("create_temporary_vo", params | {"job": job if is_detached else ""})
-            full_name = f"{record['name']}.{record['id']}"
+            made = await self._create(params, job, is_detached=is_detached)
             if not is_detached:  # else the core nodes follow the job
-                program = self._wait_job(job) if job else _wait_exit(pidfd)
                 kept = owned.pop_all()
-                task = self._held[full_name] = self._beside.start(self._hold(full_name, program), f"temporary VO {full_name}")
-                kept.callback(self._held.pop, full_name)
+                task = self._start_holding(made["full_name"], self._wait_job(job) if job else _wait_exit(pidfd))
                 task.add_done_callback(lambda _task: kept.close())
-        return record | {
-            "job": job,
-            "vo": self._api.vo,
-            "full_name": full_name,
-            "path": str(GRID_FILES / self._api.vo / record["name"]),
-        }
+        return made
 
-    async def end(self, call: ServerCall) -> Any:
+    async def keep_for(self, job: JobSpec, params: dict[str, Any], report: Callable[[Any], Awaitable[None]]) -> None:
+        """Create a temporary VO for the job whose agent this is, and `report` it as `create` answers.
+
+        For a foreground job, return only when the VO has ended. Cancellation then ends it.
+        """
+        made, left = await self._create(params, job.job, is_detached=job.detached), asyncio.Event()
+        holding = None if job.detached else self._start_holding(made["full_name"], left.wait())
+        try:
+            await report(made)
+            if holding is not None:
+                await asyncio.wait([holding])
+        finally:
+            left.set()
+
+    async def _create(self, params: dict[str, Any], job: str, *, is_detached: bool) -> dict[str, Any]:
+        await self._pool.check_query(str(params.get("where") or ""))
+        record = await self._ask_cda("create_temporary_vo", params | {"job": job if is_detached else ""})
+        name, vo = record["name"], self._api.vo
+        return {**record, "job": job, "vo": vo, "full_name": f"{name}.{record['id']}", "path": str(GRID_FILES / vo / name)}
+
+    def _start_holding(self, full_name: str, program: Awaitable[object]) -> asyncio.Task[None]:
+        task = self._held[full_name] = self._beside.start(self._hold(full_name, program), f"temporary VO {full_name}")
+        task.add_done_callback(lambda _task: self._held.pop(full_name))
+        return task
+
+    async def end(self, params: Mapping[str, Any]) -> Any:
         """End the temporary VO `{name}`. If no core node answers, the lease of one that is held here runs out."""
-        if (task := self._held.get(str(call.params.get("name")))) is not None:
+        if (task := self._held.get(str(params.get("name")))) is not None:
             task.cancel()
-        return await self._ask_cda("end_temporary_vo", call.params)
+        return await self._ask_cda("end_temporary_vo", params)
 
     async def _live_job(self, name: str) -> tuple[str, bool]:
         first, *others = await self._api.get([name])
@@ -92,7 +109,7 @@ class Holder:
             else:
                 return
 
-    async def _hold(self, full_name: str, program: Awaitable[None]) -> None:
+    async def _hold(self, full_name: str, program: Awaitable[object]) -> None:
         """Renew the lease until the program has ended, then end the VO. If that fails, the lease runs out."""
         ended = asyncio.ensure_future(program)
         try:
@@ -106,6 +123,14 @@ class Holder:
                     log.info("temporary VO %s: %s", full_name, error)
         finally:
             await cancel_all([ended])
+
+
+@runtime_checkable
+class HoldingApi(Protocol):
+    """The API of a job, which reaches its agent only by commands. A log-in calls its `Holder` directly."""
+
+    own_job: JobSpec
+    holder: Holder
 
 
 async def _wait_exit(pidfd: int) -> None:

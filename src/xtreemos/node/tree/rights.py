@@ -31,6 +31,8 @@ from xtreemos.vo.model import Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
 OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask"})
+OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporary_vo", "cda.end_temporary_vo"})
+"""The CDA itself keeps a job to the temporary VOs that it has created."""
 ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
@@ -147,7 +149,7 @@ class Rights:
         """Return `handler` behind a check of what jobs may ask for. The agent of an honest node never fails it."""
 
         async def checked(call: ServerCall) -> Any:
-            if call.caller.job and call.method not in OPEN:
+            if call.caller.job and call.method not in OPEN | OWN_TEMPORARY:
                 await self._jobs.wait_life()
                 if why := self._why_not(call):
                     self._vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)
