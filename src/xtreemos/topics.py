@@ -629,6 +629,8 @@ def is_open() -> bool:
 def connect(*, was_in: bool = False, headers: bool = False) -> Link:
     """Connect to the door, again for AWAY_S if that fails. Who was in before hears no refusal but a final one earlier."""
     path, end, pause_s = find_door(), time.monotonic() + AWAY_S, AGAIN_S
+    if path == JOB_DOOR and os.path.isfile(path):  # the node has covered the socket
+        raise PermissionError("a job of an isolated temporary VO has no topics")
     while True:
         try:
             return Link(path, headers=headers)
@@ -653,8 +655,6 @@ def find_door() -> str:
     """Return the socket in use: one that was chosen, that of the job that we are in, or of our session."""
     if _door:
         return _door
-    if os.path.isfile(JOB_DOOR):
-        raise PermissionError("a job of an isolated temporary VO has no topics")
     if os.path.lexists(JOB_DOOR):
         return JOB_DOOR
     try:

@@ -25,6 +25,21 @@ with xosaga.temporary_vo(**json.loads(sys.argv[1])) as vo:
     print(os.getpid(), vo.full_name, flush=True)
     sys.stdin.read()
 """
+IN_JOB = """
+import os, sys
+sys.path.append("/run/xos/app")
+from xtreemos import xosaga
+from xtreemos.errors import XosError
+with xosaga.temporary_vo(isolated=True, name="t5-job") as vo:
+    vo.run(["sh", "-c", "echo $XOS_NODE > node"], check=True)
+    print((vo.path / "node").read_text().strip())
+with xosaga.temporary_vo(name="t5-job"):
+    try:
+        xosaga.temporary_vo(["nobody-here"]).__enter__()
+    except XosError as error:
+        print(error.code, flush=True)
+    os._exit(0)
+"""
 LISTEN = "import socket; s = socket.create_server(('', 0)); print(s.getsockname()[1], flush=True); input()"
 PROBE = """
 import socket, sys
@@ -104,10 +119,59 @@ def test_a_vo_for_a_job_is_closed_to_others_obeys_its_rules_and_ends_with_that_j
         )
         assert b"within t5-own, the VO refuses run" in grid.sh("cd; xos run --within t5-own -- id", user="bob").stderr
         assert b"alice is no member" in grid.sh("xos run --within t5-own -- true").stderr
+        assert b"not permitted" in grid.sh("chmod 777 /xos/demo/t5-own/a /xos/demo/t5-own", user="bob").stderr
         assert b"Permission denied" in grid.sh("cat /xos/demo/t5-own/a").stderr
+        assert b"belongs to a temporary VO" in grid.sh("xos fs rmvol t5-own --force --yes", user="bob").stderr
     finally:
         grid.out(f"xos kill -9 {job}", user="bob")
     until(lambda: is_gone(grid, "t5-own"), "it ends with its job")
+
+
+def test_an_isolated_temporary_vo_shares_no_topics_or_services_with_its_parent(grid):
+    def python(options, code):
+        return grid.sh(f"cd /tmp; xos run {options} -- python3 -c '{code}'")
+
+    def fetch(options, name):
+        return python(options, f'import urllib.request as u; u.urlopen("http://{name}:8000")')
+
+    within, serve = "--within t5-net", "--port 8000 --share vo -- python3 -m http.server 8000"
+    with program(grid, "bob", members=["alice"], isolated=True, name="t5-net"):
+        jobs = grid.out(f"cd; xos sub --name t5-outer {serve}; xos sub {within} --name t5-inner {serve}", user="bob").split()
+        try:
+            knock = 'import socket; socket.socket(socket.AF_UNIX).connect("/run/xos/app/door.sock")'
+            assert (python("", knock).returncode, python(within, knock).returncode) == (0, 1)
+            assert b"has no topics" in grid.sh(f"xos run {within} -- python3 /run/xos/app/xtreemos/topics.py pub t5.a 1").stderr
+            until(lambda: fetch("", "t5-outer").returncode == fetch(within, "t5-inner").returncode == 0, "each reaches its own")
+            assert (fetch(within, "t5-outer").returncode, fetch("", "t5-inner").returncode) == (1, 1)
+        finally:
+            grid.out(f"xos kill -9 {' '.join(jobs)}; xos services --remove t5-outer; xos services --remove t5-inner", user="bob")
+
+
+@pytest.mark.parametrize("isolated", [True, pytest.param(False, marks=pytest.mark.soak)])
+def test_checkpoints_end_with_their_temporary_vo(grid, isolated):
+    def volumes():
+        return {row["name"] for row in json.loads(grid.out("xos fs volumes --json"))}
+
+    with program(grid, members=["bob"], isolated=isolated, name="t5-saved"):
+        job = grid.out("cd; xos sub --within t5-saved -- sh -c 'echo up; exec sleep 600'", user="bob").strip()
+        until(lambda: "up" in grid.sh(f"xos logs {job}", user="bob").stdout.decode(), "the job runs")
+        before, saved = volumes(), grid.out(f"xos checkpoint {job}", user="bob").strip()
+        (made,) = volumes() - before
+        assert saved in grid.out("xos checkpoint", user="bob")
+        again = grid.out(f"xos kill -9 {job}; xos wait {job} >&2; xos restart {saved}", user="bob").strip()
+        until(lambda: any((row["job"], row["state"]) == (again, "running") for row in grid.ps()), "it is restored")
+    until(lambda: made not in volumes() and has_ended(grid, again), "the volume of checkpoints is removed")
+    assert saved not in grid.out("xos checkpoint", user="bob")
+
+
+@pytest.mark.parametrize("how", ["xos run {}", "job=$(xos sub {}); xos wait $job >&2; xos logs $job"], ids=["run", "sub"])
+def test_a_job_creates_a_temporary_vo_that_ends_with_it(grid, how):
+    assert grid.out("cd; " + how.format(f"--on node==n2 -- python3 -c '{IN_JOB}'"), user="bob") == "n2\nno-such-member\n"
+    until(lambda: is_gone(grid, "t5-job"), "it ends with the job", 60)
+
+
+def test_only_an_administrator_creates_the_volume_of_images(grid):
+    assert b"only an administrator" in grid.sh("xos fs mkvol images", user="bob").stderr
 
 
 @pytest.mark.soak

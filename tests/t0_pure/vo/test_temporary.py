@@ -13,13 +13,18 @@ from kits.vo import ROOT, World
 from xtreemos.aem.agent.runs.within import narrowed
 from xtreemos.aem.jobspec import BadSpec, JobSpec
 from xtreemos.aem.scheduling import family
-from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, UsageError
+from xtreemos.fabric.caller import JOB_ROLE, Caller
+from xtreemos.foundation import filescope
+from xtreemos.images.model import ImageRef
+from xtreemos.node.services.serving import Serving
+from xtreemos.vo.limits import Limits
 from xtreemos.names import job_id
 from xtreemos.node.jobs.refusals import NotMatching, OwnerRefuses
 from xtreemos.node.vo.temporary import TemporaryJobs
 from xtreemos.vo import isolation, policy, policy_text, temporary
 from xtreemos.vo.errors import AlreadyThere, BadPolicy, NoSuchMember, NotAllowed
-from xtreemos.vo.model import TemporaryVo, TopicShare
+from xtreemos.vo.model import Service, TemporaryVo, TopicShare
 from xtreemos.vo.temporary_view import LAG_S, TemporaryView
 
 run = asyncio.run
@@ -189,10 +194,12 @@ def test_a_node_refuses_what_a_temporary_vo_does_not_allow_whatever_the_agent_se
     hook = TemporaryJobs(SimpleNamespace(vos={"demo": runtime}), SimpleNamespace(node="n2", facts=lambda _vo: facts), None, None)
     good = wish(within=LAB.full_name, volumes={"lab": "rw"})
     hook.admit(good)
-    for change in ({"user": "carol"}, {"volumes": None}, {"volumes": {"lab": "rw", "home-bob": "ro"}}):
+    hook.admit(replace(good, volumes={"lab": "rw", "images": "ro", "images-bob": "ro"}))
+    wider = (None, {"lab": "rw", "home-bob": "ro"}, {"images-bob": "rw"}, {"images": "rw"}, {"images-alice": "ro"})
+    for change in ({"user": "carol"}, *({"volumes": scope} for scope in wider)):
         with pytest.raises(OwnerRefuses):
             hook.admit(replace(good, **change))
-    assert len(audited) == 3
+    assert len(audited) == 6
     with pytest.raises(NotMatching, match="has ended"):
         hook.limit(replace(good, within=f"lab.{'2' * 16}"))
     runtime.public["volume.lab"] = volume("lab")
@@ -201,6 +208,71 @@ def test_a_node_refuses_what_a_temporary_vo_does_not_allow_whatever_the_agent_se
     facts["cpus"] = 2
     with pytest.raises(NotMatching, match="only nodes"):
         hook.admit(good)
+
+
+def test_an_isolated_job_reads_the_volumes_of_its_image():
+    own = wish(image=ImageRef("images-bob", "0" * 64, "x86_64", "mine:n1"))
+    assert narrowed(own, LAB, keeps_folder=False).volumes == {"lab": "rw", "images-bob": "ro"}
+    assert narrowed(own, LAB, keeps_folder=False, shares_pieces=True).volumes == {"lab": "rw", "images-bob": "ro", "images": "ro"}
+    with pytest.raises(UsageError, match="cannot write to volume images-bob"):
+        narrowed(replace(own, volumes={"images-bob": "rw"}), LAB, keeps_folder=False)
+
+
+def test_no_volume_of_checkpoints_that_serves_other_jobs_ends_with_a_temporary_vo():
+    assert filescope.checkpoints_of("bob", None, LAB.full_name) != filescope.checkpoints_of("bob", None)
+    scopes = (None, {"lab": "ro"}, {"data": "rw"}, {})
+    assert [filescope.checkpoints_end_with(scope, LAB.full_name) for scope in scopes] == [LAB.id, LAB.id, "", ""]
+    assert not filescope.checkpoints_end_with(None, "")
+
+
+def as_job(*above, **limits):
+    roles = {"member", JOB_ROLE + JOB, Limits(line=(*above, JOB), **limits).as_role()}
+    return Caller("user", name="alice", vo="demo", sid="1" * 32, roles=frozenset(roles))
+
+
+def test_the_temporary_vo_of_a_job_is_never_wider_than_that_job(world):
+    other = job_id(b"87654321")
+    create(world, logged_in(world, "alice"), "logins", job=JOB)
+    assert create(world, as_job(where="site==s1"), where="cpus>1 or gpus>0")["where"] == "(site==s1) and (cpus>1 or gpus>0)"
+    for caller, job in ((as_job(volumes={}), ""), (as_job(within=LAB.full_name), ""), (as_job(), other)):
+        with pytest.raises(NotAllowed):
+            create(world, caller, "more", job=job)
+    for method in ("renew_temporary_vo", "end_temporary_vo"):
+        for caller, name in ((as_job(), "logins"), (as_job(other), "lab")):
+            with pytest.raises(NotAllowed, match="has not created"):
+                call(world, method, caller, name=name)
+        call(world, method, as_job(), name="lab")
+    assert names(world) == ["logins"]
+
+
+def test_a_service_of_an_isolated_temporary_vo_takes_only_its_members_and_their_jobs_within_it(world, monkeypatch):
+    alice, bob = logged_in(world, "alice"), logged_in(world, "bob")
+    vo, claim = TemporaryVo(**create(world, alice, isolated=True)), {"name": "wiki", "port": 80, "job": JOB}
+    create(world, alice, "open")
+    assert call(world, "claim_service", alice, **claim, share="vo", within="open")["within"] == ""
+    for caller, share, why in ((alice, "world", "is isolated"), (bob, "vo", "no member")):
+        with pytest.raises(NotAllowed, match=why):
+            call(world, "claim_service", caller, **claim, share=share, within="lab")
+    record, view = Service(**call(world, "claim_service", alice, **claim, share="vo", within="lab")), TemporaryView(float)
+    view.hear("temporary.lab", vo.to_bytes())
+    users = {user.name: user for user in run(world.registry.public_users.all())}
+    admission, public = SimpleNamespace(refuse=lambda *_line: None), {"service.wiki": record.to_bytes()}
+    runtime = SimpleNamespace(temporary=view, users=users, admission=admission, public=public)
+    serving, node = Serving(None, {"demo": runtime}), Caller("node", name="n2", vo="demo")
+    monkeypatch.setattr(serving, "_proven_user", lambda call, *_rest: asyncio.sleep(0, call.params["proof"]))
+
+    def admit(caller, **params):
+        run(serving._admit(SimpleNamespace(caller=caller, params=params), runtime, record))
+
+    admit(alice)
+    admit(node, proof="alice", within=vo.full_name)
+    for caller, params in ((bob, {}), (node, {"proof": "alice"}), (node, {"proof": "bob", "within": vo.full_name})):
+        with pytest.raises(PermissionRefused, match="isolated temporary VO lab"):
+            admit(caller, **params)
+    copy = SimpleNamespace(vo="demo", service="wiki", user="alice", within=vo.full_name)
+    assert serving._has_name(copy)
+    public["service.wiki"] = replace(record, within="").to_bytes()
+    assert not serving._has_name(copy)
 
 
 def test_a_child_cannot_leave_the_temporary_vo_of_its_parent():

@@ -1,6 +1,6 @@
 """The door to each VO's topics on this node: one folder a VO, which its jobs see as `/run/xos/app`.
 
-In it are the door's socket and, for jobs that have nothing else of us, the Python clients of jobs, futures, topics, overlays and groups.
+In it are the door's socket and, for jobs that have nothing else of us, the Python clients of jobs, futures, topics, overlays, groups and temporary VOs.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ CLIENT: Final = (
     "infra/overlay/__init__.py", "infra/overlay/machine.py", "infra/overlay/shapes.py", "infra/overlay/wire.py",
     "names.py", "foundation/demands.py", "foundation/gpus.py", "foundation/attributes.py", "foundation/paths.py", "foundation/signals.py", "foundation/tools.py",
     "foundation/jobd/__init__.py", "foundation/jobd/reasons.py", "aem/__init__.py",
+    "xosaga/__init__.py", "xosaga/model.py", "xosaga/temporary.py", "foundation/portable.py",
     *(
         str(path.relative_to(modules() / "xtreemos"))
         for pattern in ("futures/*.py", "jobs/*.py", "aem/scheduling/*.py", "aem/scheduling/attributes/*.py")
