@@ -74,6 +74,9 @@ def test_the_vo_shares_an_image_and_has_a_default(lab):
         until(lambda: lab.out(f"r {IS_IMAGE}", user="bob") == "image\n", "the default applies")
         assert lab.out(f"r --image node {IS_IMAGE}; r --files home:rw {IS_IMAGE}", user="bob") == "plain\nimage\n"
         assert lab.out(f"r --image mine {VERSION}; {PACK_BYTES}", user="bob") == f"{lab.out(VERSION)}0\n"
+        isolated = f"""set -e; job=$(xos sub --image node sleep 600); trap 'xos kill -9 $job' EXIT
+            xos vo create closed --isolated --for $job >&2; r --within closed {IS_IMAGE}; r --within closed --image mine {VERSION}"""
+        assert lab.out(isolated, user="bob") == f"image\n{lab.out(VERSION)}"
         rules.write_text('forbid (principal, action == Action::"run", resource) unless { context.image_of_vo };')
         assert [lab.sh(f"r --image {image} env", user="bob").returncode for image in ("usual", "node")] == [0, 77]
         rules.unlink()

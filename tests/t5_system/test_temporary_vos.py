@@ -150,7 +150,7 @@ def test_an_isolated_temporary_vo_shares_no_topics_or_services_with_its_parent(g
 @pytest.mark.parametrize("isolated", [True, pytest.param(False, marks=pytest.mark.soak)])
 def test_checkpoints_end_with_their_temporary_vo(grid, isolated):
     def volumes():
-        return {row["name"] for row in json.loads(grid.out("xos fs volumes --json"))}
+        return {row["name"] for row in json.loads(grid.out("xos fs volumes --json")) if row["name"].startswith("checkpoints-")}
 
     with program(grid, members=["bob"], isolated=isolated, name="t5-saved"):
         job = grid.out("cd; xos sub --within t5-saved -- sh -c 'echo up; exec sleep 600'", user="bob").strip()
@@ -168,6 +168,16 @@ def test_checkpoints_end_with_their_temporary_vo(grid, isolated):
 def test_a_job_creates_a_temporary_vo_that_ends_with_it(grid, how):
     assert grid.out("cd; " + how.format(f"--on node==n2 -- python3 -c '{IN_JOB}'"), user="bob") == "n2\nno-such-member\n"
     until(lambda: is_gone(grid, "t5-job"), "it ends with the job", 60)
+
+
+@pytest.mark.soak
+def test_a_foreground_job_renews_the_lease_of_its_temporary_vo_and_stays_on_its_node(grid):
+    script = "cd; xos run --on 'cpus>0' -- sh -c 'xos job-vo t5-held & read x; sleep 45; ls -d /xos/demo/t5-held'"
+    with started(grid, "n1", "bob", "bash", "-c", script) as job:
+        made = json.loads(job.stdout.readline())
+        assert b"ghost.sock" in grid.sh(f"xos migrate {made['job']}", user="bob").stderr
+        assert job.communicate("\n")[0] == "/xos/demo/t5-held\n"
+    until(lambda: is_gone(grid, "t5-held"), "it ends before its lease would", 15)
 
 
 def test_only_an_administrator_creates_the_volume_of_images(grid):

@@ -17,13 +17,13 @@ from xtreemos.errors import NotFound, PermissionRefused, TryLater, UsageError
 from xtreemos.fabric.caller import JOB_ROLE, Caller
 from xtreemos.foundation import filescope
 from xtreemos.images.model import ImageRef
-from xtreemos.node.services.serving import Serving
-from xtreemos.vo.limits import Limits
 from xtreemos.names import job_id
 from xtreemos.node.jobs.refusals import NotMatching, OwnerRefuses
+from xtreemos.node.services.serving import Serving
 from xtreemos.node.vo.temporary import TemporaryJobs
 from xtreemos.vo import isolation, policy, policy_text, temporary
 from xtreemos.vo.errors import AlreadyThere, BadPolicy, NoSuchMember, NotAllowed
+from xtreemos.vo.limits import Limits
 from xtreemos.vo.model import Service, TemporaryVo, TopicShare
 from xtreemos.vo.temporary_view import LAG_S, TemporaryView
 

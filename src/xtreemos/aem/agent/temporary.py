@@ -129,7 +129,6 @@ class Holder:
 class HoldingApi(Protocol):
     """The API of a job, which reaches its agent only by commands. A log-in calls its `Holder` directly."""
 
-    own_job: JobSpec
     holder: Holder
 
 

@@ -36,7 +36,7 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """Create the VO, or end it."""
     from xtreemos.aem.agent.temporary import HoldingApi  # the agent has loaded it, and `--help` does without
 
-    if not isinstance(api, HoldingApi):
+    if not isinstance(api, HoldingApi) or api.own_job is None:
         raise UsageError("this command is for jobs", "where you are logged in, write: xos vo create NAME --for JOB")
     wanted = {"members": args.member, "where": query.all_of(args.on), "isolated": args.isolated, "rules": args.rules_text}
     if not args.end:

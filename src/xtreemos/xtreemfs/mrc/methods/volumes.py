@@ -74,17 +74,17 @@ class Admin:
         if m.kind == "home" and known is not None and not known.removed:
             return known
         self._check_name(m, name)
+        if name == filescope.IMAGES and not actor.is_admin:
+            self._audit(str(call.caller), call.method, f"{actor.user} is no administrator")
+            raise PermissionRefused(
+                f"volume {name} holds the VO's images, so only an administrator creates it", "choose another name"
+            )
         if m.kind != "home" and self._core.directory.state.closed_at:  # a log-in needs a home
             raise VoClosing.of(self._core.vo, "volumes")
         if known is not None and not known.removed:
             raise FsError(errno.EEXIST, f"a volume {name} exists already")
         if m.kind == "shared":
             self._ask_rules(call, actor)
-        if name == filescope.IMAGES and not actor.is_admin:
-            self._audit(str(call.caller), call.method, f"{actor.user} is no administrator")
-            raise PermissionRefused(
-                f"volume {name} holds the VO's images, so only an administrator creates it", "choose another name"
-            )
         if m.temporary:
             self._check_temporary(actor.user, name, m.temporary)
         record = msgspec.structs.replace(self.new_record(name, actor.user, m.kind, m.policy), temporary=m.temporary)
