@@ -172,10 +172,10 @@ def test_a_job_creates_a_temporary_vo_that_ends_with_it(grid, how):
 
 @pytest.mark.soak
 def test_a_foreground_job_renews_the_lease_of_its_temporary_vo_and_stays_on_its_node(grid):
-    script = "cd; xos run --on 'cpus>0' -- sh -c 'xos job-vo t5-held & read x; sleep 45; ls -d /xos/demo/t5-held'"
+    script = "cd; xos run --node n2 -- sh -c '(xos job-vo t5-held 2>&1 &) | head -1; read x && sleep 45; ls -d /xos/demo/t5-held'"
     with started(grid, "n1", "bob", "bash", "-c", script) as job:
         made = json.loads(job.stdout.readline())
-        assert b"ghost.sock" in grid.sh(f"xos migrate {made['job']}", user="bob").stderr
+        assert b"waits for a command of xos" in grid.sh(f"xos checkpoint {made['job']}", user="bob").stderr
         assert job.communicate("\n")[0] == "/xos/demo/t5-held\n"
     until(lambda: is_gone(grid, "t5-held"), "it ends before its lease would", 15)
 

@@ -32,7 +32,7 @@ class Scene:
         self.share = Share(THEIRS, world.trust.root_sha256, False, 0)
         self.volume = VolumeRecord(name="lib", id=7, mrc="n1", owner="alice", shares=(self.share,))
         self.members, self.accepted, self.revoked = {"carol": ("admin", "member")}, {OURS: ("lib",)}, {}
-        self.told = []
+        self.told, self.isolated = [], ""
 
     async def _log_in(self, world):
         await world.member("carol", roles=("admin", "member"))
@@ -44,7 +44,11 @@ class Scene:
     def neighbours(self):
         """What an MRC of demo knows, as things stand."""
         ours = SimpleNamespace(
-            vo=OURS, state=State(volumes={"lib": self.volume, "other": VolumeRecord(name="other", id=8, mrc="n1", owner="alice")})
+            vo=OURS,
+            state=State(
+                volumes={"lib": self.volume, "other": VolumeRecord(name="other", id=8, mrc="n1", owner="alice")},
+                isolated=self.isolated == OURS,
+            ),
         )
 
         async def run():
@@ -52,7 +56,7 @@ class Scene:
 
         def opener(vo):
             world = self.worlds.get(vo)
-            state = State(members=self.members, accepted=self.accepted, revoked=self.revoked)
+            state = State(members=self.members, accepted=self.accepted, revoked=self.revoked, isolated=self.isolated == vo)
             directory = SimpleNamespace(state=state, on_change=lambda _call: None, run=run)
             return Neighbour(directory, SimpleNamespace(trust=lambda: world.trust)) if world else None
 
@@ -96,8 +100,10 @@ def test_a_guest_has_a_name_of_their_own_and_no_roles_here(scene):
         {"accepted": {}},
         {"accepted": {OURS: ("other",)}},
         {"accepted": {"chem": ("lib",)}},
+        {"isolated": OURS},
+        {"isolated": THEIRS},
     ],
-    ids=["not granted", "not accepted", "another volume", "of another VO"],
+    ids=["not granted", "not accepted", "another volume", "of another VO", "owner isolated", "guest isolated"],
 )
 def test_without_both_halves_nobody_comes_in(scene, change):
     for name, value in change.items():
