@@ -45,6 +45,7 @@ def test_the_door_of_an_isolated_vo_drops_its_connections_and_takes_no_new_one(t
 
     async def ask():
         door, (ours, theirs) = Door(exposed_in(tmp_path), {"demo": vo}, lambda _vo: SimpleNamespace(join=hold)), socket.socketpair()
+        theirs.settimeout(30)  # else a connection that is not dropped holds the reading thread, and pytest, for ever
         door._taken(ours, ("192.0.2.1", 1))
         reading = asyncio.ensure_future(asyncio.to_thread(read_all, theirs, tmp_path / "chain"))
         await joined.wait()
