@@ -6,12 +6,13 @@ from typing import Annotated, Final
 
 import msgspec
 
+from xtreemos.xtreemfs.model import OSD_BEAT_S, OSD_QUIET_S
 from xtreemos.xtreemfs.protocol import Message, Who
 from xtreemos.xtreemfs.protocol_repair import NAMED_MAX
 
 REASONS_MAX: Final = 5
-LATE_S: Final = 25
-"""An object server that has missed two heartbeats counts as unreachable for health, long before anything else gives it up."""
+LATE_S: Final = OSD_QUIET_S + OSD_BEAT_S + 5
+"""An object server whose record is overdue counts as unreachable for health, before anything else gives it up."""
 
 
 class AskHealth(Message, frozen=True, array_like=True):

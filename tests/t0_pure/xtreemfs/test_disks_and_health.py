@@ -14,7 +14,7 @@ from xtreemos.node import metrics
 from xtreemos.vo.model import StorageSettings
 from xtreemos.xtreemfs import disks, health
 from xtreemos.xtreemfs.directory import State
-from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import OSD_BEAT_S, OSD_QUIET_S, OSD_SILENT_S, MrcRecord, OsdRecord, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.protocol_health import FileCounts, Health
 
 NOW = 2_000_000_000
@@ -92,6 +92,11 @@ def test_the_age_of_backups_is_that_of_the_least_recent_volume_and_counts_from_t
     }
     found = health.report(State(volumes=volumes), {}, NOW)
     assert (found.oldest_backup_s, found.volumes_without_backup) == (age_s, without)
+
+
+@pytest.mark.parametrize(("age_s", "is_silent"), [(OSD_QUIET_S + OSD_BEAT_S, False), (OSD_SILENT_S - 1, True)])
+def test_an_idle_object_server_is_not_silent_between_two_records(age_s, is_silent):
+    assert (report({"a": Health()}, beat_at=NOW - age_s).disks[0].state == "silent") == is_silent
 
 
 def test_a_silent_metadata_server_is_a_problem():

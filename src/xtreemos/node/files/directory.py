@@ -25,14 +25,12 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import standing
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, VolumeRecord
+from xtreemos.xtreemfs.model import OSD_QUIET_S, MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
 KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
-QUIET_S = 30
-"""An OSD's record that says nothing new is written this seldom: each write goes into the VO's replicated log."""
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
 WAITING_MAX = 4096  # changes not yet taken by a watcher; one that lags so far behind is ended, and starts afresh
 
@@ -135,11 +133,11 @@ class DirService:
         if not key.startswith("osd."):
             return True
         record = msgspec.json.decode(value, type=OsdRecord)
-        at, told = self._told.get((vo, key), (-QUIET_S - 1.0, record))
+        at, told = self._told.get((vo, key), (-OSD_QUIET_S - 1.0, record))
         moving = {"free_bytes": 0, "used_bytes": 0, "snapshot_bytes": 0, "beat_at": 0}
         same = msgspec.structs.replace(record, **moving) == msgspec.structs.replace(told, **moving)
         little = abs(record.free_bytes - told.free_bytes) <= FREE_STEP * max(1, record.total_bytes)
-        if same and record.has_room == told.has_room and little and time.monotonic() - at < QUIET_S:
+        if same and record.has_room == told.has_room and little and time.monotonic() - at < OSD_QUIET_S:
             return False
         self._told[vo, key] = (time.monotonic(), record)
         return True
