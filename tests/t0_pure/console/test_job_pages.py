@@ -88,6 +88,12 @@ def test_the_run_form_names_no_file_or_address_for_the_agent(fields):
         words_of(Form({"command": "true"} | fields))
 
 
+@pytest.mark.parametrize("fields", [{"command": "#!/bin/bash\r\n#SBATCH --array=1-3\r\n./sim"}, {"time": "60"}])
+def test_habits_from_slurm_are_not_misread(fields):
+    with pytest.raises(UsageError, match=r"#SBATCH|unit"):
+        words_of(Form({"command": "true"} | fields))
+
+
 def test_a_form_like_an_earlier_job_keeps_its_limits_and_restrictions():
     def spec_of(form):
         return describe(options.parse("sub", words_of(form)), Hello((), cwd=b"/home/alice.demo"), "demo", "alice", detached=True)
@@ -96,7 +102,7 @@ def test_a_form_like_an_earlier_job_keeps_its_limits_and_restrictions():
         Form(command="a | b", cwd="~/new", cpus="0.5", memory="2G", time="2h", count="3", files="home:ro", recovery="keep")
     )
     second = spec_of(form_like(first))
-    for name in ("argv", "cwd", "cpus", "memory_bytes", "wall_s", "count", "volumes", "keep_s"):
+    for name in ("argv", "cwd", "cpus", "memory_bytes", "wall_s", "count", "volumes", "keep_s", "where"):
         assert getattr(second, name) == getattr(first, name)
     assert not first.own_folder
 

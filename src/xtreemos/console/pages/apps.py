@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import signal
-from typing import Any, Final
+from typing import Any
 
 from aiohttp import web
 
 from xtreemos.aem.agent.commands import notebook
 from xtreemos.console.apps import APPS
-from xtreemos.console.pages.run import words_of
+from xtreemos.console.pages.run import SIZES, options_of, words_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
-from xtreemos.errors import NotFound, UsageError
+from xtreemos.errors import NotFound
 from xtreemos.names import check_service
 
 routes = web.RouteTableDef()
-SIZES: Final = ("cpus", "memory", "gpus", "time")
 
 
 async def _services(session: Session) -> list[dict[str, Any]]:
@@ -36,7 +35,7 @@ async def _list(request: web.Request, session: Session) -> View:
 async def _submit(request: web.Request) -> web.Response:
     session, form = request.app[SESSION], await form_of(request)
     name = check_service(form["name"].strip())
-    asked = {"words": words_of(form, ("name", "port")), "caller": session.caller()}
+    asked = {"words": words_of(form, ("name", "port", *SIZES)), "caller": session.caller()}
     answer = await session.agent.call("jobs.submit", asked, timeout_s=None)
     return done(request, "/apps", f"Service {name} is submitted.", answer["warnings"])
 
@@ -44,9 +43,7 @@ async def _submit(request: web.Request) -> web.Response:
 @routes.post("/apps/notebook")
 async def _notebook(request: web.Request) -> web.Response:
     session, form, apps = request.app[SESSION], await form_of(request), request.app[APPS]
-    words = [f"--{name}={form[name].strip()}" for name in SIZES if form[name].strip()]
-    if any("\0" in word for word in words):
-        raise UsageError("the form has a value that the console does not offer")
+    words = options_of(form, SIZES)
     answer = await session.agent.call("jobs.notebook", {"words": words, "caller": session.caller()}, timeout_s=None)
     if answer["is_open"] and apps.origins:
         return done(request, await apps.link(notebook.name_of(session.who.user)), warnings=answer["warnings"])

@@ -24,7 +24,7 @@ FAILURES_SHOWN: Final = 3
 @page
 async def _home(_request: web.Request, session: Session) -> View:
     jobs, reminders = await asyncio.gather(listings.jobs_of(session), _reminders(session))
-    failed = list(itertools.islice((row for row in jobs.rows if row.word == "failed"), FAILURES_SHOWN))
+    failed = list(itertools.islice((row for row in jobs.rows if row.word in ("failed", "unreachable")), FAILURES_SHOWN))
     return View("home.html", jobs=jobs, recent=jobs.rows[:RECENT_ROWS], failed=failed, reminders=reminders)
 
 

@@ -9,7 +9,9 @@ from typing import Annotated, Final
 import msgspec
 from aiohttp import WSMsgType, web
 
+from xtreemos.aem import options
 from xtreemos.console import guards, views
+from xtreemos.console.pages.run import SIZES, options_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.terminals import Terminal, Terminals, Viewer
 from xtreemos.errors import NotFound, XosError
@@ -53,7 +55,14 @@ async def _show(request: web.Request) -> web.StreamResponse:
 async def _open(request: web.Request) -> web.Response:
     if (xos := native("xos") or xos_path()) is None:
         raise NotFound("the command xos is not on the console's PATH")
-    argv = [str(xos), "--vo", request.app[SESSION].who.vo, "run", "--cwd", "home", "--", "bash", "-l"]
+    words = [
+        *options_of(await views.form_of(request), SIZES),
+        "--cwd=home",
+        "--",
+        "bash",
+    ]  # a login shell would drop `xos` from PATH
+    options.parse("run", words)  # so that the form shows a mistake
+    argv = [str(xos), "--vo", request.app[SESSION].who.vo, "run", *words]
     return views.done(request, f"/terminal/{await request.app[TERMINALS].start(argv)}")
 
 

@@ -14,7 +14,7 @@ log = logging.getLogger(__name__)
 
 HEAD_BYTES: Final = 8192
 _SUBMITTERS: Final = {b"SBATCH": "sbatch", b"PBS": "qsub", b"$": "sge qsub"}
-_DIRECTIVE: Final = re.compile(rb"^#(SBATCH|PBS|\$)[ \t]+-", re.MULTILINE)
+DIRECTIVE: Final = re.compile(rb"^#(SBATCH|PBS|\$)[ \t]+-", re.MULTILINE)
 
 
 def warnings_of(name: str, head: bytes, *, is_program: bool) -> list[str]:
@@ -22,7 +22,7 @@ def warnings_of(name: str, head: bytes, *, is_program: bool) -> list[str]:
     found = []
     if is_program and head.startswith(b"#!") and head.partition(b"\n")[0].endswith(b"\r"):
         found.append(f"{name} has Windows line ends, so its interpreter will not be found; convert it with dos2unix")
-    if directive := _DIRECTIVE.search(head):
+    if directive := DIRECTIVE.search(head):
         found.append(
             f"the #{directive[1].decode()} lines of {name} are ignored; `xos batch {_SUBMITTERS[directive[1]]} {name}` obeys them"
         )
