@@ -20,6 +20,7 @@ import fcntl
 import hashlib
 import os
 import pwd
+import re
 import secrets
 import stat
 import time
@@ -45,6 +46,7 @@ RETIRED_S: Final = 30 * 86400.0
 LEFTOVER_S: Final = 86400.0
 REUSED_MAX: Final = 8
 _RETIRED: Final = "retired"
+_FRESH: Final = re.compile(r"\.[0-9a-f]{16}")
 _NO_LINK: Final = os.O_NOFOLLOW | os.O_NONBLOCK
 
 
@@ -184,7 +186,7 @@ class Store:
             now, named = time.time(), {one.digest for one in self.names()} | pins.pinned(self.folder)
             used, freed = set[str](), set[str]()
             retired = self._list(_RETIRED)
-            for digest, written_at in self._list(CATALOGS).items():
+            for digest, written_at in self._written(CATALOGS).items():
                 since = max(written_at, retired.get(digest, 0.0))
                 if not DIGEST.fullmatch(digest):
                     self._unlink(CATALOGS, digest)  # an import was killed
@@ -195,9 +197,13 @@ class Store:
                         freed.update(self._packs_of(digest))
                     self._unlink(CATALOGS, digest)
                     self._unlink(_RETIRED, digest)
-            for pack, written_at in self._list(PACKS).items():
+            for pack, written_at in self._written(PACKS).items():
                 if pack not in used and (pack in freed or not keeps_leftovers or now - written_at > LEFTOVER_S):
                     self._unlink(PACKS, pack)
+
+    def _written(self, kind: str) -> dict[str, float]:
+        """As `_list`, but only the names that a store gives. The volume may be older than the store, and hold members' files."""
+        return {name: at for name, at in self._list(kind).items() if DIGEST.fullmatch(name) or _FRESH.fullmatch(name)}
 
     def _packs_of(self, digest: str) -> Iterator[str]:
         return (pack.hex() for pack in self._catalog(digest).packs())

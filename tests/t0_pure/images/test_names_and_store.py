@@ -135,6 +135,17 @@ def test_an_import_that_fills_the_disks_leaves_nothing_and_removal_needs_no_new_
     assert [path.is_symlink() for path in tmp_path.glob("retired/*")] == [True]
 
 
+def test_a_volume_that_was_in_use_before_it_held_images_keeps_its_files(tmp_path):
+    store = Store(tmp_path, is_shared=True)
+    digest = put(store, "one", b"x")
+    foreign = {tmp_path / kind / name for kind in ("catalogs", "packs") for name in ("stars.csv", ".gitignore")}
+    for path in (*foreign, tmp_path / "catalogs/.0123456789abcdef", tmp_path / "packs/.0123456789abcdef"):
+        path.touch()
+    store.remove("one")
+    store.collect([digest], keeps_leftovers=False)
+    assert {*tmp_path.glob("catalogs/*"), *tmp_path.glob("packs/*")} == foreign
+
+
 def test_nothing_is_collected_during_an_import_or_while_another_name_needs_it(tmp_path):
     store = Store(tmp_path)
     digest = put(store, "one", b"x")
