@@ -11,7 +11,7 @@ import pytest
 SCRIPT = r"""
 import json, os, resource, subprocess, sys
 from pathlib import Path
-from xtreemos.foundation.jobnet import JobNetPool
+from xtreemos.foundation.jobnet import SERVICE_PORT, JobNetPool, close_way_out
 from xtreemos.foundation.jobrules import JobRules, Wishes, remove_rules
 from xtreemos.foundation.jobranges import DEFAULTS
 NODE_PORTS = (7601, 7602, 7603, 7610, 7611, 7612, 7613, 7622, 7623)  # of a node with two VOs
@@ -75,6 +75,13 @@ try:
         if rules.is_stale(): rules.load()
         answers["routes"].append(reach(f"{folder}/lan", "192.0.2.1", 80, wait_s))
     answers["world_again"] = reach(a.path, "192.0.2.1", 80, "10" if outgoing else "0.5")
+    if outgoing:  # the owner publishes a container's port on all addresses of the machine, as Docker does
+        sh("nft 'add table ip docker; add chain ip docker p { type nat hook prerouting priority -100; }; add rule ip docker p fib daddr type local tcp dport 3128 dnat to 192.0.2.1:80'")
+        assert reach(b.path, "10.244.0.1", 3128, "10")
+        close_way_out(str(b.path), DEFAULTS)
+        assert not reach(b.path, "10.244.0.1", 3128, "10"), "a closed network reaches a published port"
+        servers.append(serve(None, SERVICE_PORT))
+        assert reach(b.path, a.address, 5000, "10"), "a closed network does not reach the relay"
     # the owner's firewall is reloaded, and nobody restores the rules; the world can route to jobs
     sh(f"nft flush ruleset; nsenter --net={folder}/world ip route add 10.244.0.0/16 via 192.0.2.2")
     targets = [("10.244.0.1", 9000), ("192.0.2.2", 9000), (b.address, 5000), ("192.0.2.1", 7601)]

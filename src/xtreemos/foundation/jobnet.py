@@ -95,7 +95,8 @@ def close_way_out(path: str, ranges: Ranges) -> None:
     """Let only the TCP connections that xosd relays leave a job's network. Repeatable; raises NetworkFailed.
 
     The filter lies in that network itself, where the job has no right to change it. So it outlasts xosd and a reload of the owner's
-    firewall, and it also stops connections that exist already.
+    firewall, and it also stops connections that exist already. The gateway is an address of the machine, at which the owner's NAT
+    rules may lead anywhere.
     """
     rules = f"""table inet {CLOSED_TABLE} {{}}
 delete table inet {CLOSED_TABLE}
@@ -103,7 +104,7 @@ table inet {CLOSED_TABLE} {{
   chain output {{
     type filter hook output priority 0; policy accept;
     oifname != "eth0" accept
-    ip daddr {{ {ranges.jobs}, {ranges.services} }} meta l4proto tcp accept
+    ip daddr {{ {ranges.jobs}, {ranges.services} }} ip daddr != {ranges.gateway} meta l4proto tcp accept
     meta l4proto tcp reject with tcp reset
     reject with icmpx admin-prohibited
   }}
