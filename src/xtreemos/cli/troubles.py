@@ -60,6 +60,8 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
         rows.append(Check("firewall", "fail", detail, "", "remove the cause; the node keeps trying"))
     for name, why in sorted(found.get("failed", {}).items()):
         rows.append(Check(name, "fail", f"{name} cannot start: {why}"))
+    if found.get("console"):
+        rows.append(Check("console", "fail", found["console"]))
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
     rows += [_closing(row["vo"], row["closing_until"]) for row in found["vos"] if row.get("closing_until")]

@@ -52,8 +52,13 @@ def _cookie_name(origin: str, name: str) -> str:
 
 
 def cookie_of(request: web.Request, origin: str, name: str) -> str:
-    """Return a cookie that `with_cookie` has set, or an empty text."""
-    return request.cookies.get(_cookie_name(origin, name), "")
+    """Return a cookie that `with_cookie` has set, or an empty text.
+
+    An app's script can set other cookies for this host. `request.cookies` splits at spaces and honours quotes, which browsers do
+    not, so the value of such a cookie could pose as ours or hide it.
+    """
+    pairs = (one.partition("=") for one in request.headers.get("Cookie", "").split(";"))
+    return next((value for key, _, value in pairs if key.lstrip(" ") == _cookie_name(origin, name)), "")
 
 
 def with_cookie(response: web.Response, origin: str, name: str, value: str) -> web.Response:

@@ -51,11 +51,9 @@ class Gate:
             if request.app[APPS].is_addressed(request):
                 return await request.app[APPS].serve(request)
             guards.check_origin(request, self._origin)
-            is_known = guards.is_secret(request.cookies.get(COOKIE, ""), self._cookie)
+            is_known = guards.is_secret(guards.cookie_of(request, self._origin, COOKIE), self._cookie)
             if request.path == "/enter" and (is_known or self._redeem(request.query.get("key", ""))):
-                response = views.redirect(request, "/")
-                response.set_cookie(COOKIE, self._cookie, httponly=True, samesite="Lax")
-                return response
+                return guards.with_cookie(views.redirect(request, "/"), self._origin, COOKIE, self._cookie)
             if not is_known:
                 raise NotLoggedIn("this browser is not signed in", "open the last link that `xos console` has printed")
         except XosError as error:

@@ -103,6 +103,7 @@ class Proxy:
             return response
 
     async def _socket(self, request: web.Request, url: URL, headers: Headers) -> web.StreamResponse:
+        headers.popall("Content-Length", None)  # no body is sent, so the server would take the next request for it
         offered = request.headers.get("Sec-WebSocket-Protocol", "").replace(",", " ").split()
         async with self._client.ws_connect(url, headers=headers, protocols=offered, max_msg_size=MESSAGE_BYTES_MAX) as far:
             chosen = [far.protocol] if far.protocol else []

@@ -48,19 +48,24 @@ class Message(NamedTuple):
 
 @dataclass(slots=True)
 class Session:
-    """`is_shared`: the console runs on a node whose owner has not given the member an account outside the sandbox."""
+    """`shared_origin` is the address of a shared console, and empty for `xos console`."""
 
     agent: Agent
     who: Who
-    is_shared: bool = False
+    shared_origin: str = ""
     snapshots: Snapshots = field(default_factory=Snapshots)
     messages: deque[Message] = field(default_factory=lambda: deque(maxlen=MESSAGES_MAX))
     sockets: set[web.WebSocketResponse] = field(default_factory=set)
 
     @classmethod
-    async def of(cls, agent: Agent, *, is_shared: bool = False) -> Session:
+    async def of(cls, agent: Agent, *, shared_origin: str = "") -> Session:
         """Return the session of a running agent."""
-        return cls(agent, msgspec.convert(await agent.call("whoami"), Who), is_shared)
+        return cls(agent, msgspec.convert(await agent.call("whoami"), Who), shared_origin)
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the console runs on a node whose owner has not given the member an account outside the sandbox."""
+        return bool(self.shared_origin)
 
     async def check(self) -> None:
         """Raise NotLoggedIn unless the same user is still logged in."""

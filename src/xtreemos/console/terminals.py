@@ -25,8 +25,21 @@ WINDOW_BYTES: Final = 256 << 10
 INPUT_BYTES_MAX: Final = 4 << 20
 KEPT_S: Final = 15 * 60.0
 HANG_UP_S: Final = 3.0
-Viewer = asyncio.Queue[bytes | str]
-"""Output for one browser tab, ended by a text that says why."""
+
+
+class Viewer(asyncio.Queue[bytes | str]):
+    """Output for one browser tab, ended by a text that says why."""
+
+    unsent_bytes = 0
+
+    def put_nowait(self, item: bytes | str) -> None:
+        self.unsent_bytes += len(item)
+        super().put_nowait(item)
+
+    async def get(self) -> bytes | str:
+        item = await super().get()
+        self.unsent_bytes -= len(item)
+        return item
 
 
 class Terminal:
@@ -65,8 +78,8 @@ class Terminal:
                 self._timer = self._loop.call_later(KEPT_S, self._expired)
 
     def acknowledge(self, count: int) -> None:
-        """Note that the browser has drawn so many more bytes."""
-        self._set_unacknowledged(max(0, self._unacknowledged_bytes - count))
+        """Note that the browser has drawn so many more bytes. It cannot have drawn those that were not sent."""
+        self._set_unacknowledged(max(self._viewer.unsent_bytes if self._viewer else 0, self._unacknowledged_bytes - count))
 
     def type(self, data: bytes) -> None:
         """Send input to the shell."""

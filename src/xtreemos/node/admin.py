@@ -28,6 +28,7 @@ from xtreemos.node.availability import Availability
 from xtreemos.node.backup.schedule import Plan, Schedule
 from xtreemos.node.component import Component
 from xtreemos.node.config import load_node, mistakes, usable_settings
+from xtreemos.node.console.service import Consoles
 from xtreemos.node.context import Node
 from xtreemos.node.core import growing, replacing
 from xtreemos.node.core.quorum import Quorum
@@ -87,6 +88,7 @@ class Features(Protocol):
     relay: Relay
     ingress: Ingress
     ssh: SshDoors
+    consoles: Consoles
 
 
 class Admin(Component):
@@ -166,7 +168,7 @@ class Admin(Component):
             "node": node.config.name, "address": node.config.address, "core": node.config.core and not node.config.relays,
             "grid": node.config.grid, "pid": os.getpid(),
             "ailments": sorted(ailments - {""}), "jobs": features.jobs.running_count, "free": features.jobs.free, "jobd": features.jobs.life != "", "vos": rows,
-            "unexposed": features.ingress.troubles,
+            "unexposed": features.ingress.troubles, "console": features.consoles.trouble,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],
             "opening": sorted(set(node.config.vos) - node.vos.keys() - node.unserved.keys()), "grows": self._is_growing,
             "tmp": features.scratch.trouble, "paused": wishes.is_paused(node.paths), "lending": features.lending.status(),

@@ -93,7 +93,7 @@ def test_invitations_lead_only_to_the_console_of_a_core_node(third, found):
 
 
 def test_a_shared_console_links_to_itself_and_the_qr_code_holds_the_link():
-    origin = asyncio.run(invitations.origin_of(SimpleNamespace(host="grid.example:8443"), SimpleNamespace(is_shared=True)))
+    origin = asyncio.run(invitations.origin_of(SimpleNamespace(shared_origin="https://grid.example:8443")))
     made = invitations.handout_of(origin, "accept", "xos1.a/b=")
     assert made.link == "https://grid.example:8443/accept#xos1.a%2Fb%3D"
     drawn = {
@@ -113,3 +113,7 @@ def test_pages_of_the_audit_show_each_entry_once_however_many_share_a_second():
         answer, before = asyncio.run(audit.whole_seconds(search))
         shown[:0] = answer["rows"]
     assert shown == log
+
+
+def test_the_links_of_a_console_without_tls_keep_its_scheme():
+    assert asyncio.run(invitations.origin_of(SimpleNamespace(shared_origin="http://lab.localhost"))) == "http://lab.localhost"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import subprocess
 import sys
@@ -10,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from xtreemos.cli.troubles import line, troubles
 from xtreemos.errors import PermissionRefused, TryLater, UsageError
 from xtreemos.foundation.weborigin import Origin
 from xtreemos.node.console import service, switch
@@ -70,6 +72,21 @@ def test_a_sign_in_ends_after_twelve_hours():
     issued = SimpleNamespace(credentials=SimpleNamespace(sid="0" * 32, name="alice", issued_at=0))
     sign_in, runtime = service.SignIn(None, issued, outcome=None, began_s=0), SimpleNamespace(is_out=False, revoked=RevocationSet())
     assert [sign_in.is_over(runtime, hours * 3600) for hours in (11.9, 12)] == [False, True]
+
+
+def test_status_reports_a_console_that_is_switched_on_and_has_no_front(monkeypatch):
+    settings = SimpleNamespace(console=None)
+    monkeypatch.setattr(service, "usable_settings", lambda _paths: settings)
+    consoles = service.Consoles(SimpleNamespace(paths=SimpleNamespace(log="/log")), None, None, None)
+
+    async def is_well():
+        assert consoles.trouble == ""
+
+    asyncio.run(is_well())
+    settings.console = switch.chosen("http://localhost", None, None)
+    asyncio.run(consoles._serve(SimpleNamespace(receive=is_well)))
+    [row] = troubles({"vos": [], "console": consoles.trouble})
+    assert line(row) == "the console at http://localhost has not started; see /log/console.log"
 
 
 def test_neither_xosd_nor_an_agent_loads_the_web_server():

@@ -25,7 +25,7 @@ APP = Origin.parse(ORIGIN).of_apps(TAG).replace("*", "web")
 
 
 def in_a_loop(test):
-    return functools.wraps(test)(lambda **fixtures: asyncio.run(test(**fixtures)))
+    return functools.wraps(test)(lambda **fixtures: asyncio.run(asyncio.wait_for(test(**fixtures), 60)))
 
 
 async def job(request):
@@ -61,7 +61,7 @@ async def serving(handler, listener):
 @contextlib.asynccontextmanager
 async def console(folder):
     """Yield a browser that is signed in and has opened an app."""
-    ended = asyncio.Event()
+    ended, seen = asyncio.Event(), []
 
     async def sign_in(call):
         call.send_event({"tag": TAG, "socket": str(folder / "w")})
@@ -71,6 +71,7 @@ async def console(folder):
             ended.set()
 
     async def worker(request):
+        seen.append(request.protocol)
         try:
             return await (job if request.host == "console.localhost" else app.serve)(request)
         except XosError as error:
@@ -95,7 +96,9 @@ async def console(folder):
         headers = {one: {"Host": one.removeprefix("http://"), "Origin": one} for one in (ORIGIN, APP)}
         for origin, path, method in ((ORIGIN, "/sign-in", "POST"), (APP, app.new_link().removeprefix(APP), "GET")):
             headers[origin]["Cookie"] = (await send(origin, path, method)).headers["Set-Cookie"].partition(";")[0]
-        yield SimpleNamespace(send=send, client=client, headers=headers, app=app, ended=ended, address=near.getsockname())
+        yield SimpleNamespace(
+            send=send, client=client, headers=headers, app=app, ended=ended, seen=seen, address=near.getsockname()
+        )
 
 
 @in_a_loop
@@ -106,6 +109,36 @@ async def test_an_app_neither_sees_nor_sets_the_consoles_cookies(tmp_path):
         assert (seen["Cookie"], seen["Origin"], seen["path"]) == ("own=0", "http://localhost:8888", "/a%2Fb?c=%26")
         assert seen["Authorization"] == "token secret"
         assert answer.headers.getall("Set-Cookie") == ["own=1"]
+
+
+@in_a_loop
+async def test_no_other_cookie_replaces_or_hides_that_of_a_sign_in(tmp_path):
+    async with console(tmp_path) as at:
+        for origin in (ORIGIN, APP):
+            own = at.headers[origin]["Cookie"]
+            for forged in (f"a=b {own}", f"a {own}", f"\u2000{own}"):
+                assert (await at.send(origin, Cookie=forged)).status == 401
+            for beside in (f'a="; {own}; b="', f"{own}; a=b {own}x"):
+                assert (await at.send(origin, Cookie=beside)).status == 200
+
+
+@in_a_loop
+async def test_a_strangers_request_for_an_app_does_not_run_into_the_next_request(tmp_path):
+    async with console(tmp_path) as at:
+        at.seen.clear()
+        reader, writer = await asyncio.open_connection(*at.address)
+        with contextlib.closing(writer):
+            writer.write(f"GET / HTTP/1.1\r\nHost: {at.headers[APP]['Host']}\r\nUpgrade: x\r\nContent-Length: 2\r\n\r\nab".encode())
+            assert b" 403 " in await reader.readline()
+        assert [(await at.send(one, method="POST")).status for one in (APP, APP, ORIGIN)] == [200] * 3
+        assert len(set(at.seen)) == 4
+
+
+@in_a_loop
+async def test_apps_cannot_use_up_the_requests_of_the_consoles_pages(tmp_path, monkeypatch):
+    async with console(tmp_path) as at, at.client.ws_connect("/socket", headers=at.headers[APP]):
+        monkeypatch.setattr(proxy, "REQUESTS_MAX", 1)
+        assert [(await at.send(one)).status for one in (APP, ORIGIN)] == [503, 200]
 
 
 @in_a_loop

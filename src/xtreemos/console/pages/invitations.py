@@ -46,9 +46,9 @@ def handout_of(origin: str, verb: str, token: str) -> Handout:
     return Handout(link, command, len(rows), "".join(runs))
 
 
-async def origin_of(request: web.Request, session: Session) -> str:
+async def origin_of(session: Session) -> str:
     """Return the shared console to which people may bring a token and a password, or an empty string."""
-    return f"https://{request.host.lower()}" if session.is_shared else str(await session.agent.call("core_console"))
+    return session.shared_origin or str(await session.agent.call("core_console"))
 
 
 @routes.post("/people/-/invite")
@@ -57,7 +57,7 @@ async def _invite(request: web.Request, session: Session) -> View:
     form, cda = await form_of(request), session.agent.cda
     user, until = name_of(session, form["user"]), end_of(form["until"])
     groups = [check_group(group) for group in words_in(form["groups"])]
-    origin = await origin_of(request, session)
+    origin = await origin_of(session)
     try:
         made = await cda("invite", user=user, roles=["member", "admin"] if form["admin"] else ["member"], again=bool(form["again"]))
     except XosError as error:
@@ -101,7 +101,7 @@ async def _add_link(request: web.Request) -> web.Response:
 async def _link(request: web.Request, session: Session) -> View:
     for form in (await session.agent.cda("forms"))["forms"]:
         if form["id"] == request.match_info["id"]:
-            return View("people_link.html", form=form, handout=handout_of(await origin_of(request, session), "apply", form["link"]))
+            return View("people_link.html", form=form, handout=handout_of(await origin_of(session), "apply", form["link"]))
     raise NotFound("the VO has no such application link")
 
 

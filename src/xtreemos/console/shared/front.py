@@ -65,13 +65,13 @@ async def _route(request: web.Request, handler: Handler) -> web.StreamResponse:
         if tag not in sign_ins.by_tag:
             raise NotLoggedIn("your session has ended", f"sign in at {sign_ins.origin}/apps and open the app again")
         headers = end_to_end(request.headers)
-        headers["Cookie"] = request.headers.get("Cookie", "")
-        return await sign_ins.by_tag[tag].proxy.forward(request, headers)
+        headers["Host"], headers["Cookie"] = host, request.headers.get("Cookie", "")
+        return await sign_ins.by_tag[tag].apps.forward(request, headers)
     guards.check_origin(request, sign_ins.origin)
     if request.match_info.http_exception is None:
         return await handler(request)
     if sign_in := sign_ins.of(request):
-        return await sign_in.proxy.forward(request, end_to_end(request.headers))
+        return await sign_in.pages.forward(request, end_to_end(request.headers))
     if request.method == "GET" and "text/html" in request.headers.get("Accept", ""):
         return views.redirect(request, f"/sign-in?next={quote(public.own_path(request.raw_path))}")
     raise NotLoggedIn("you are not signed in", "reload the page")

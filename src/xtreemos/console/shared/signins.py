@@ -24,7 +24,11 @@ COOKIE: Final = "xos-console"
 
 
 class SignIn:
-    """One browser and its worker. The `tag` is no secret: it is part of the host names of apps."""
+    """One browser and its worker. The `tag` is no secret: it is part of the host names of apps.
+
+    So strangers reach the worker through `apps`, and the worker trusts every request for the console's host. Each request for
+    an app therefore has a connection of its own, on which neither it nor an app's answer can run into another one.
+    """
 
     def __init__(self, tag: str, socket: str) -> None:
         self.tag = tag
@@ -32,7 +36,10 @@ class SignIn:
         self.signed_out = asyncio.Event()
         self._used_s = boot_clock_s()
         silence = Unreachable("your console does not answer", "reload the page")
-        self.proxy = Proxy(aiohttp.UnixConnector(socket, limit=0), "http://worker", silence=silence, used=self._use)
+        self.pages = Proxy(aiohttp.UnixConnector(socket, limit=0), "http://worker", silence=silence, used=self._use)
+        self.apps = Proxy(
+            aiohttp.UnixConnector(socket, limit=0, force_close=True), "http://worker", silence=silence, used=self._use
+        )
 
     def _use(self) -> None:
         self._used_s = boot_clock_s()
@@ -90,7 +97,7 @@ class SignIns:
                 await views.until_one_ends(call.result(), sign_in.wait_idle(), sign_in.signed_out.wait())
         finally:
             del self.by_tag[sign_in.tag]
-            await sign_in.proxy.close()
+            await asyncio.gather(sign_in.pages.close(), sign_in.apps.close())
 
 
 def _address(request: web.Request) -> str:

@@ -51,7 +51,7 @@ async def _serve(line: socket.socket) -> None:
             listener, given = held.enter_context(socket.socket(fileno=call.fds.pop())), call.params
             agent = held.enter_context(launcher.attached(find_grid_dir(), given["vo"], given["user"], given["session"]))
             loop.add_reader(ended := portable.pidfd_open(agent), stop.set)
-            session = await Session.of(Agent(agent_dir() / f"agent-{given['vo']}.sock"), is_shared=True)
+            session = await Session.of(Agent(agent_dir() / f"agent-{given['vo']}.sock"), shared_origin=given["origin"])
             await held.enter_async_context(app.serving(session, _gate(given["origin"]), listener, given["apps"]))
             held.callback(loop.remove_reader, ended)
 

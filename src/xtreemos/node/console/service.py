@@ -150,6 +150,14 @@ class Consoles(Component):
     def facts(self, vo: str) -> dict[str, Any]:  # noqa: ARG002  # the interface
         return {"console": self._origin} if self._origin else {}
 
+    @property
+    def trouble(self) -> str:
+        """A line for `xos status` while the console is switched on and no front listens."""
+        paths = self._node.paths
+        if self._origin or (setting := usable_settings(paths).console) is None:
+            return ""
+        return f"the console at {setting.origin} has not started; see {paths.log}/{switch.SERVICE}.log"
+
     def _setting(self) -> SharedConsole:
         if (setting := usable_settings(self._node.paths).console) is None:
             raise NotFound("the console of this machine is switched off")
