@@ -74,7 +74,7 @@ async def _route(request: web.Request, handler: Handler) -> web.StreamResponse:
         return await sign_in.pages.forward(request, end_to_end(request.headers))
     if request.method == "GET" and "text/html" in request.headers.get("Accept", ""):
         return views.redirect(request, f"/sign-in?next={quote(public.own_path(request.raw_path))}")
-    raise NotLoggedIn("you are not signed in", "reload the page")
+    raise NotLoggedIn("you are not signed in", "sign in in another tab, which keeps what you have typed here")
 
 
 def _tag_in(host: str, origin: str) -> str:
