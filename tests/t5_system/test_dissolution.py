@@ -33,7 +33,9 @@ def test_a_dissolved_vo_leaves_only_its_audit_also_on_a_node_that_was_off(grid):
     grid.out(f"xos join {json.loads(carol('xos vo resource invite --json').stdout)['token']} --yes", user=None, node="n2")
     accounts = nats_accounts(grid, VO)
     until(lambda: carol("xos run --node n2 -- sh -c 'echo thesis-7f3a >~/file; sync ~/file'").returncode == 0, "n2 runs programs")
-    assert carol("xos sub --node n1 -- sleep 300").returncode == 0
+    for node in ("n1", "n2"):
+        assert carol(f"xos sub --node {node} -- sh -c 'echo up; sleep 300'").returncode == 0
+    until(lambda: carol("xos ps").stdout.count(b"running") == 2, "both nodes run a job of the VO")
     other = grid.out("xos sub --node n1 -- sleep 300").strip()
     assert traces(grid, "n2", VO, accounts=accounts)
 

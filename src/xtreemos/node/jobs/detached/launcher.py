@@ -12,7 +12,7 @@ from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import AWAY_S, Cause
+from xtreemos.aem.manager.model import AWAY_S, Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.aem.scheduling.tenants import Absence
 from xtreemos.errors import RemoteError
@@ -119,7 +119,12 @@ class Launcher(JobHook, Component):
     async def ended(self, running: Running, cause: Cause) -> None:
         if running.detached and running.is_attempt:
             assert running.exit is not None
-            await self.by_vo[running.vo].ended(running.job, running.attempt, running.exit | self._remarks(running), cause)
+            record = running.exit | self._remarks(running)
+            if running.vo in self.by_vo:
+                await self.by_vo[running.vo].ended(running.job, running.attempt, record, cause)
+            else:  # jobd still had a job of a VO that this node has left, or cannot serve now
+                end = Ended(running.job, running.attempt, cause, str(record.get("reason") or ""), record)
+                await self._jobs.commit.do(self._jobs.store.ended, [end], time.time())
         self._wake_waiting()
 
     async def before_start(self, running: Running) -> None:
