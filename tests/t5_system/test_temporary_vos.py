@@ -170,6 +170,17 @@ def test_a_job_creates_a_temporary_vo_that_ends_with_it(grid, how):
     until(lambda: is_gone(grid, "t5-job"), "it ends with the job", 60)
 
 
+def test_a_temporary_vo_ends_with_a_killed_program_whose_job_goes_on(grid):
+    killed = "from xtreemos import xosaga\nwith xosaga.temporary_vo(name='t5-killed'): __import__('os').kill(__import__('os').getpid(), 9)"
+    script = "cd; cat >t5-killed.py; xos sub --env PYTHONPATH=/run/xos/app -- sh -c 'python3 t5-killed.py; echo code $?; sleep 600'"
+    job = grid.out(script, user="bob", stdin=killed.encode()).strip()
+    try:
+        until(lambda: b"code 137" in grid.sh(f"xos logs {job}", user="bob").stdout, "the program is killed")
+        until(lambda: is_gone(grid, "t5-killed"), "its VO ends")
+    finally:
+        grid.out(f"xos kill -9 {job}", user="bob")
+
+
 @pytest.mark.soak
 def test_a_foreground_job_renews_the_lease_of_its_temporary_vo_and_stays_on_its_node(grid):
     script = "cd; xos run --node n2 -- sh -c '(xos job-vo t5-held 2>&1 &) | head -1; read x && sleep 45; ls -d /xos/demo/t5-held'"

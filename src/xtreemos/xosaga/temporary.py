@@ -9,6 +9,7 @@ import json
 import os
 import secrets
 import subprocess
+import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -65,7 +66,7 @@ def temporary_vo(
 ) -> Iterator[TemporaryVo]:
     """Create a VO with a volume of its own. Its jobs end and its volume is removed when the block or this process ends.
 
-    In a job, it ends with the block or that job, and has only nodes that the job may use.
+    In a job, it has only nodes that the job may use.
 
     Args:
         members: members of the parent VO. You are always one.
@@ -118,10 +119,29 @@ def _of_job(vo: str | None, params: dict[str, Any]) -> Iterator[Any]:
             assert command.stdout is not None
             if not (line := command.stdout.readline()):
                 _check(command)
-            yield json.loads(line)
+            made = json.loads(line)
+            with _watched(made["full_name"]):
+                yield made
         finally:
             if os.getpid() == pid:
                 command.kill()
+
+
+@contextlib.contextmanager
+def _watched(full_name: str) -> Iterator[None]:
+    """End the VO if this process dies and its job goes on. The watcher waits on a pipe, which migrates with the job."""
+    script = "import os, sys; os.read(0, 1); os.execv(sys.argv[1], sys.argv[1:])"
+    argv, null, pid = (
+        [sys.executable, "-I", "-S", "-c", script, JOB_XOS, "job-vo", "--end", full_name],
+        subprocess.DEVNULL,
+        os.getpid(),
+    )
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=null, stderr=null, start_new_session=True) as watcher:
+        try:
+            yield
+        finally:
+            if os.getpid() == pid:
+                watcher.kill()
 
 
 def _job_vo(vo: str | None, words: list[str]) -> subprocess.Popen[bytes]:

@@ -129,7 +129,7 @@ class Admin:
         actor = self._core.actors.get(call.peer, who)
         if not actor.user or actor.guest_of:
             self._audit(str(call.caller), call.method, f"{actor.user or 'nobody'} may not do this")
-            raise PermissionRefused("that takes a user of the VO", "log in first")
+            raise PermissionRefused("that takes a user of the VO", "log in first, from an account other than root")
         return actor
 
     def _ask_rules(self, call: ServerCall, actor: Actor) -> None:
