@@ -87,7 +87,8 @@ def apply(kv: Kv, seq: int, command: do.Command, *, again: bool = False) -> Outc
         overlay.put(schema.FORMAT_KEY, schema.FORMAT)
 
     def write() -> None:
-        keep(kv, overlay.changed())
+        if not isinstance(command, do.Purge):  # it deletes files only after the last snapshot, which `kv` may still show
+            keep(kv, overlay.changed())
         overlay.flush()
 
     placements.follow(kv, {command.ino} if isinstance(command, do.Wish) else placements.affected(overlay), seq, write)

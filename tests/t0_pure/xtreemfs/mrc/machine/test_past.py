@@ -264,7 +264,8 @@ def test_names_ids_and_count_of_snapshots_are_bounded():
     snap(world, "more", 5000)
 
 
-def test_a_removed_volume_takes_its_snapshots_with_it():
+@pytest.mark.parametrize("keys", [7, 1000])
+def test_a_removed_volume_takes_its_snapshots_with_it(keys):
     world = World()
     kept = [world.make(f"f{number}").ino for number in range(20)]
     snap(world, "one", 901)
@@ -273,7 +274,7 @@ def test_a_removed_volume_takes_its_snapshots_with_it():
     snap(world, "two", 902)
     assert not world.state.all_garbage(0, 100)
     world.run(do.RemoveVolume(1, force=True))
-    while not world.run(do.Purge(1, 7)):
+    while not world.run(do.Purge(1, keys)):
         pass
     assert {ino for ino, _osds in world.state.all_garbage(0, 100)} == set(kept)
     assert not [key for key in world.kv.rows if key[:1] in (schema.OLD, schema.SNAPSHOTS, schema.SHOWN)]
