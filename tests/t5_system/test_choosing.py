@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 @pytest.mark.parametrize(
     ("where", "said"),
     [
-        ("memroy>=1G", "no node has an attribute 'memroy'; did you mean memory? there are arch, busy, checkpoints, clock_off, cpus, "),
+        ("memroy>=1G", "no node has an attribute 'memroy'; did you mean memory? there are arch, busy, checkpoints, clock_off, "),
         ("not free<1G", "did you mean disk_free or memory_free?"),
         ("memory>=30", "memory>=30 means 30 bytes; write the unit: memory>=30G"),
     ],

@@ -205,7 +205,7 @@ def test_no_process_of_a_sign_in_outlives_a_part_of_the_console(shared, victim):
     alice = Visitor(shared).sign_in("alice")
     sid = last_sid(shared)
     assert alice.post("/terminal").status == 303
-    until(lambda: "bash -l" in shared.out("xos ps"), "the terminal's shell runs")
+    until(lambda: "bash" in [row["command"] for row in json.loads(shared.out("xos ps --json"))], "the terminal's shell runs")
     if victim == "down":
         assert not as_owner(shared, f"xos down >&2; {PROCESSES}; xos up >&2")
     else:

@@ -174,7 +174,7 @@ def test_a_shell_outlives_its_agent_and_its_log_in(grid):
     script = """
         mkdir -p .config/xtreemos; echo 'far hostname --on node==n2' >.config/xtreemos/catalogue
         xos shell -c '
-            hostname; agent=$(near pgrep -u $UID -f "^[^ ]*python[^ ]* -m xtreemos.aem.agent"); kill -9 $agent; while kill -0 $agent; do :; done 2>/dev/null
+            hostname; agent=$(near pgrep -u $UID -f "^[^ ]*python[^ ]* -P -m xtreemos.aem.agent"); kill -9 $agent; while kill -0 $agent; do :; done 2>/dev/null
             hostname; xos whoami >/dev/null; until [ $(hostname) = n2 ]; do :; done; rm .config/xtreemos/catalogue; cd /; xos logout >/dev/null; hostname'
     """
     assert grid.out(script, user="bob") == "n2\nn1\nn1\n"
