@@ -105,8 +105,8 @@ def test_ps_tells_the_job_s_own_time_and_memory(grid):
         "import sys, time\nx = bytearray(100 << 20)\nwhile time.process_time() < 1: pass\nprint(1, flush=True)\nsys.stdin.read()"
     )
     job = grid.out(
-        f"rm -f out; mkfifo hold; exec 9<>hold; rm hold; xos run --node n2 -- python3 -c '{program}' <&9 > out 2> err & "
-        "until test -s out; do sleep 0.05; done; xos ps --json; xos ps > table; xos kill -9 $(awk '/python3 -c/ {print $1}' table); wait"
+        f"cd $(mktemp -d -p ~); mkfifo hold; exec 9<>hold; xos run --node n2 -- python3 -c '{program}' <&9 > out & "
+        "until test -s out; do kill -0 $! || exit 1; sleep 0.05; done; xos ps --json; xos ps > ~/table; xos kill -9 $(awk '/python3 -c/ {print $1}' ~/table); wait; rm hold"
     )
     row = next(row for row in json.loads(job) if row["command"].startswith("python3 -c"))
     assert row["cpu_s"] >= 0.9

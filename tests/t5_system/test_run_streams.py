@@ -74,7 +74,7 @@ def test_end_of_file_passes_both_ways(grid):
 
 def test_a_reader_sees_the_end_of_output_while_the_program_goes_on(grid):
     done = grid.sh(
-        "rm -f wake; mkfifo wake; exec 9<>wake; rm wake\n"
+        "wake=$(mktemp -u); mkfifo $wake; exec 9<>$wake; rm $wake\n"
         "r -- sh -c 'echo x; exec >&-; read line; echo got $line >&2' <&9 9>&- | (cat; echo ended; echo go >&9)"
     )
     assert (done.stdout, done.stderr) == (b"x\nended\n", b"got go\n")
