@@ -114,7 +114,7 @@ def read(sock, size):
 def test_ports_lead_to_the_kernel_and_signals_too(start):
     kernel = start()
     assert kernel.told() == {"node": "n7"}
-    assert "key k1 False True" in kernel.log.read_text()  # no secret of the server's goes along
+    kernel.wait_log("key k1 False True")  # no secret of the server's goes along
     with kernel.connect(0) as shell, kernel.connect(1) as output, kernel.connect(4) as heart:
         output.sendall(b"flood")  # nobody reads that
         for one in (shell, heart):
