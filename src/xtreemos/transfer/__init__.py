@@ -1,0 +1,1 @@
+"""File work between this machine and the grid, through a job: see README.md."""

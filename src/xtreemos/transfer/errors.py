@@ -1,0 +1,37 @@
+"""The errors of file work through a far end."""
+
+from __future__ import annotations
+
+from xtreemos.errors import Unreachable, XosError
+
+
+class FarEndLost(Unreachable):
+    """The job that does file work in the grid has ended or could not start. Its unanswered requests may have been carried out."""
+
+    code = "far-end-lost"
+
+
+class FarEndMisbehaves(XosError):
+    """The job that does file work in the grid has sent a malformed or excessive answer. The rest of the answer was discarded."""
+
+    fault = "peer"
+    code = "far-end-misbehaves"
+
+
+class FarFailed(XosError):
+    """A file operation in the grid has failed, for example because the quota is used up."""
+
+    fault = "environment"
+    code = "far-failed"
+
+    def __init__(self, message: str, hint: str = "", *, errno_name: str = "") -> None:
+        """`errno_name` is a name such as ENOENT, because systems number their errors differently."""
+        super().__init__(message, hint)
+        self.errno_name = errno_name
+
+
+class PathRefused(XosError):
+    """A path from the grid leads out of the local folder, or has a name that local programs obey. Nothing was written there."""
+
+    fault = "peer"
+    code = "path-refused"

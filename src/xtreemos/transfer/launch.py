@@ -1,0 +1,112 @@
+"""Starts a far end as a job of `xos run`, from a command or from the agent.
+
+The client sends the far end's source, so both sides are always of one version, and nodes of earlier releases can run it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import functools
+import io
+import logging
+import os
+import sys
+import zipfile
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from xtreemos.errors import EXIT_PERMISSION, PermissionRefused
+from xtreemos.foundation import tools
+from xtreemos.transfer.errors import FarEndLost
+from xtreemos.transfer.farend import FarEnd, Say
+
+log = logging.getLogger(__name__)
+
+ARGV: Final = ("python3", "-Xxos-files", "-Xutf8", "-ISc", "import sys;exec(sys.stdin.buffer.readline())")
+"""Python ignores the first option, which marks the job in listings."""
+IDLE_S: Final = 300
+LIMITS: Final = (
+    (),
+    ("--time", "1h"),
+    ("--time", "1h", "--memory", "256M"),
+    ("--time", "1h", "--memory", "256M", "--cpus", "0.5"),
+    ("--time", "10m", "--memory", "256M", "--cpus", "0.5"),
+    ("--time", "1m", "--memory", "128M", "--cpus", "0.25"),
+)
+"""Tried in turn while rules refuse the job. The first ones book nothing, so they fit on busy nodes and keep no job waiting."""
+_ALWAYS: Final = ("xtreemos.errors", "xtreemos.transfer.errors", "xtreemos.transfer.wire", "xtreemos.transfer.serving")
+_VARIABLES: Final = ("HOME", "XOS_AGENT_DIR", "XOS_GRID", "XDG_RUNTIME_DIR", "TMPDIR", "PREFIX", "LD_LIBRARY_PATH")
+"""The ghost needs these to find its agent. No other variable is passed on, so no secret reaches the job."""
+
+
+def is_far_end(command: str) -> bool:
+    """Tell whether a job's command line is that of a far end."""
+    return command.startswith(" ".join(ARGV[:2]))
+
+
+@functools.cache
+def program(modules: tuple[str, ...], idle_s: int = IDLE_S) -> bytes:
+    """Return the line of Python that unpacks these modules and serves their operations."""
+    packed = io.BytesIO()
+    paths = {name.replace(".", "/") for name in (*_ALWAYS, *modules)}
+    with zipfile.ZipFile(packed, "w", zipfile.ZIP_DEFLATED) as archive:
+        for package in {path[:at] for path in paths for at, char in enumerate(path) if char == "/"}:
+            archive.writestr(f"{package}/__init__.py", "")
+        for path in paths:
+            archive.writestr(f"{path}.py", (tools.modules() / f"{path}.py").read_bytes())
+    return (
+        f"import base64,tempfile;z=tempfile.TemporaryFile();z.write(base64.b64decode({base64.b64encode(packed.getvalue())!r}));"
+        "z.flush();sys.path.insert(0,'/dev/fd/%d'%z.fileno());"
+        f"from xtreemos.transfer import serving;serving.main({list(modules)!r},{idle_s})\n"
+    ).encode()
+
+
+async def spawn(
+    argv: Sequence[str], source: bytes, *, env: Mapping[str, str] | None = None, cwd: str = "/", say: Say = log.info
+) -> FarEnd:
+    """Run a command that ends with ARGV, and give it a `program`. Raises FarEndLost, PermissionRefused."""
+    pipe = asyncio.subprocess.PIPE
+    process = await asyncio.create_subprocess_exec(
+        *argv, env=env, cwd=cwd, stdin=pipe, stdout=pipe, stderr=pipe, limit=1 << 20, start_new_session=True
+    )
+    far = FarEnd(process, say)
+    try:
+        await far.greet(source)
+    except BaseException as error:
+        await far.close()
+        if isinstance(error, FarEndLost):
+            kind = PermissionRefused if process.returncode == EXIT_PERMISSION else FarEndLost
+            raise kind(f"the job that copies files cannot start: {far.last_line}") from error
+        raise
+    return far
+
+
+async def start(
+    modules: Sequence[str], *, vo: str | None = None, options: Sequence[str] = (), idle_s: int = IDLE_S, say: Say = log.info
+) -> FarEnd:
+    """Start a far end in the user's grid home. A time limit may end it at any moment: then start another one.
+
+    Args:
+        modules: the modules with its `OPERATIONS`, and all of ours that they import.
+        vo: the session to use; None is the default one.
+        options: further options of `xos run`, such as `--node`.
+        idle_s: it ends after so long without traffic.
+        say: receives the lines about waiting for a node.
+
+    Raises:
+        FarEndLost, PermissionRefused: no node takes the job.
+    """
+    native = tools.native("xos")
+    xos = [str(native)] if native else [sys.executable, "-P", "-m", "xtreemos.cli"]
+    run = [*xos, "run", *(("--vo", vo) if vo else ()), "-T", "-x", "--cwd", "home", "--image", "node"]
+    env = {name: os.environ[name] for name in _VARIABLES if name in os.environ} | {"PYTHONPATH": str(tools.modules())}
+    if "XOS_GRID" in env:
+        env["XOS_GRID"] = os.path.abspath(env["XOS_GRID"])
+    for limits in LIMITS:
+        try:
+            return await spawn([*run, *limits, *options, "--", *ARGV], program(tuple(modules), idle_s), env=env, say=say)
+        except PermissionRefused:
+            if limits is LIMITS[-1]:
+                raise
+    raise AssertionError("the last refusal is raised")
