@@ -14,6 +14,7 @@ import pytest
 
 from kits.ghost import Agent, build, python_ghost
 from kits.grid import Shell, own_lab
+from kits.laptop import laptop, module_laptop  # noqa: F401  # fixtures
 from kits.unlike import unlike  # noqa: F401  # a fixture
 
 

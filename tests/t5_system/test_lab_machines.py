@@ -226,12 +226,8 @@ def test_added_node_is_known_to_the_others(lab):
     assert "has no site" in lab("add", "--name", NAME, "--site", "s9", code=2)
 
 
-def test_delay_works_or_says_that_the_kernel_cannot(lab):
-    words = [*lab.words, "lab", "delay", "n1", "n2", "100", "--name", NAME]
-    done = subprocess.run(words, env=lab.env, capture_output=True, text=True, check=False)
-    if done.returncode:
-        assert (done.returncode, "sch_netem" in done.stderr) == (1, True)
-        return
+def test_delay_needs_no_netem(lab):
+    lab("delay", "n1", "n2", "100", "--name", NAME)
     begin = time.monotonic()
     assert lab.comes_to_reach("n1", "n2")
     assert time.monotonic() - begin > 0.2

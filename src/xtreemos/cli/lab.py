@@ -8,12 +8,15 @@ from typing import Annotated, Any
 
 import typer
 
+from xtreemos.errors import UsageError
 from xtreemos.lab.model import DEFAULT_NAME, FORGETFUL, UNKIND
 
 app = typer.Typer(help="A real grid on this one machine, for trying out, teaching and testing. Needs root.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Option("--name", metavar="L", help="Name of the lab.")]
-NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="n1, n2, ...")]
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="n1, n2, ... or laptop.")]
+One = Annotated[str, typer.Argument(metavar="A", help="The machine at one end of the link.")]
+Other = Annotated[str, typer.Argument(metavar="B", help="The machine at the other end, or `all`.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
@@ -27,12 +30,13 @@ def up(
     files: Annotated[str, typer.Option(metavar="grid|local", help="Homes: the same on all nodes, or folders of each node.")] = "grid",
     unkind: Annotated[bool, typer.Option("--unkind", help=f"The same as --with for each of {', '.join(UNKIND)}.")] = False,
     with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out; or gpus: each has two stand-ins for GPUs.")] = None,
+    laptop: Annotated[bool, typer.Option("--laptop", help="Also a laptop: a machine without a node, used without root.")] = False,
 ) -> None:
     """Make a lab; ready when every node is a resource of VO demo."""
     from xtreemos.lab import lab
 
     unkindness = list(dict.fromkeys([*(UNKIND if unkind else ()), *(with_ or ())]))
-    for line in lab.up(name, nodes=nodes, sites=sites, core=core, bare=bare, files=files, unkind=unkindness, say=_say):
+    for line in lab.up(name, nodes=nodes, sites=sites, core=core, bare=bare, files=files, unkind=unkindness, laptop=laptop, say=_say):
         _say(line)
 
 
@@ -67,7 +71,7 @@ def list_(
 def exec_(
     node: NodeArgument,
     command: Annotated[list[str], typer.Argument(metavar="-- CMD...", help="The command and its arguments.")],
-    user: Annotated[str | None, typer.Option(metavar="U", help="A user of VO demo, logged in if need be; else root.")] = None,
+    user: Annotated[str | None, typer.Option(metavar="U", help="A user of VO demo, logged in if need be; else root. The laptop uses its local account, unless U is root.")] = None,
     name: Name = DEFAULT_NAME,
 ) -> None:
     """Run a command inside a node; streams, terminal, signals and exit status pass through."""
@@ -139,21 +143,69 @@ def heal(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
 def add(
     site: Annotated[str | None, typer.Option(metavar="sK", help="Which site; the next in turn by default.")] = None,
     name: Name = DEFAULT_NAME,
+    laptop: Annotated[bool, typer.Option("--laptop", help="Add the laptop: a machine without a node, used without root.")] = False,
 ) -> None:
     """Add a node, which joins VO demo."""
     from xtreemos.lab import lab
 
-    _say(lab.add(name, site))
+    if laptop and site:
+        raise UsageError("--site does not go with --laptop", "the laptop belongs to no site")
+    _say(lab.add_laptop(name) if laptop else lab.add(name, site))
+
+
+@app.command()
+def remove(node: Annotated[str, typer.Argument(metavar="MACHINE", help="Only `laptop`.")], name: Name = DEFAULT_NAME) -> None:
+    """Remove the laptop with its disk."""
+    from xtreemos.lab import lab
+
+    _say(lab.remove(name, node))
+
+
+@app.command()
+def sleep(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
+    """Put a machine to sleep: it is frozen and off the network."""
+    from xtreemos.lab import lab
+
+    _say(lab.sleep(name, node))
+
+
+@app.command()
+def wake(node: NodeArgument, name: Name = DEFAULT_NAME) -> None:
+    """Wake a sleeping machine."""
+    from xtreemos.lab import lab
+
+    _say(lab.wake(name, node))
+
+
+@app.command()
+def move(name: Name = DEFAULT_NAME) -> None:
+    """Give the laptop a new address, awake or asleep."""
+    from xtreemos.lab import lab
+
+    _say(lab.move(name))
+
+
+@app.command()
+def loss(
+    one: One,
+    other: Other,
+    percent: Annotated[float, typer.Argument(metavar="PERCENT", help="The share that is lost in each direction; 0 ends it.")],
+    name: Name = DEFAULT_NAME,
+) -> None:
+    """Drop packets between two machines at random."""
+    from xtreemos.lab import lab
+
+    _say(lab.loss(name, one, other, percent))
 
 
 @app.command()
 def delay(
-    one: Annotated[str, typer.Argument(metavar="A", help="The node at one end of the link.")],
-    other: Annotated[str, typer.Argument(metavar="B", help="The node at the other end.")],
+    one: One,
+    other: Other,
     delay_ms: Annotated[int, typer.Argument(metavar="MS", help="Added to every packet in each direction; 0 ends it.")],
     name: Name = DEFAULT_NAME,
 ) -> None:
-    """Put two nodes further apart, where the kernel can (netem)."""
+    """Delay the packets between two machines."""
     from xtreemos.lab import lab
 
     _say(lab.delay(name, one, other, delay_ms))

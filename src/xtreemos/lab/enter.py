@@ -4,6 +4,7 @@ We enter the node's namespaces, fork the command (the fork is what enters the PI
 its relay. If stdin and stdout are a terminal, the command gets a new one of the node's own devpts, so that job control, `tty`
 and `ps` are right inside; otherwise it gets our descriptors as they are. `--user alice` becomes the node's Unix user
 of that member of VO demo, in a session keyring of its own, logged in (by the password in users.json) if her agent is not there yet.
+On the laptop every command runs as its local account, which `--user alice` logs in as alice; only `--user root` is root there.
 
 Kept free of heavy imports: start-up is most of what a user waits for. Knows nodes from outside and only the commands of `xos`.
 """
@@ -29,7 +30,7 @@ from xtreemos.foundation import portable
 from xtreemos.foundation.paths import SEATS
 from xtreemos.lab import groups, linux, store, terminal
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import DEFAULT_NAME, VO, WrongState
+from xtreemos.lab.model import DEFAULT_NAME, LAPTOP, LAPTOP_ACCOUNT, VO, WrongState
 from xtreemos.lab.view import search_path
 from xtreemos.names import check_user, unix_name
 
@@ -122,8 +123,8 @@ def _open_door(request: Request) -> _Door:
     if node.init is None or not is_alive(node.init):
         raise WrongState(f"{node.name} is off", f"`xos lab start {node.name}` switches it on")
     if groups.is_frozen(lab.name, node.name):
-        raise WrongState(f"{node.name} is frozen", f"`xos lab thaw {node.name}` wakes it")
-    if request.user is not None:
+        raise WrongState(f"{node.name} is frozen", f"`xos lab {'wake' if node.is_laptop else 'thaw'} {node.name}` wakes it")
+    if request.user is not None and (request.node, request.user) != (LAPTOP, "root"):
         check_user(request.user)
     joined = tuple(groups.open_groups(lab.name, node.name))
     return _Door(portable.pidfd_open(node.init.pid), joined, store.load_users(lab.name))
@@ -136,7 +137,7 @@ def _child(request: Request, door: _Door, pty: terminal.Pair | None, mask: termi
         for descriptor in door.groups:
             os.write(descriptor, b"0")
         env = _root_env()
-        account = _account(request) if request.user is not None else None
+        account = _account(request)
         if pty is not None:
             terminal.take(pty, account)
         _reset_signals(mask)
@@ -177,8 +178,12 @@ def _root_env() -> dict[str, str]:
     return {**kept, "PATH": search_path(), "HOME": "/root", "USER": "root", "LOGNAME": "root", "SHELL": "/bin/bash"}
 
 
-def _account(request: Request) -> pwd.struct_passwd:
-    """Look the grid user up as any program in the node would; raise NotFound."""
+def _account(request: Request) -> pwd.struct_passwd | None:
+    """Look the user up as any program in the machine would; None for root. Raise NotFound."""
+    if request.node == LAPTOP:
+        return None if request.user == "root" else pwd.getpwnam(LAPTOP_ACCOUNT)
+    if request.user is None:
+        return None
     name = unix_name(str(request.user), VO)  # always theirs; the account may be shown by a shorter one
     try:
         return pwd.getpwuid(pwd.getpwnam(name).pw_uid)
@@ -207,7 +212,7 @@ def _become_user(request: Request, account: pwd.struct_passwd, passwords: Mappin
     os.chdir("/")
     fcntl.flock(lock, fcntl.LOCK_EX)  # two first commands at a time must not log in twice
     seat = str(SEATS / str(account.pw_uid))
-    if not _agent_is_alive(seat if os.path.isdir(seat) else f"{runtime}/xtreemos"):
+    if request.user is not None and not _agent_is_alive(seat if os.path.isdir(seat) else f"{runtime}/xtreemos"):
         _log_in(request, env, passwords)
     os.close(lock)
     try:

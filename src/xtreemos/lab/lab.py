@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shutil
 import subprocess
 import sys
 import time
@@ -24,8 +25,12 @@ from xtreemos.lab import disks, gpus, groups, linux, netns, product, software, s
 from xtreemos.lab.enter import require_root
 from xtreemos.lab.launch import is_alive
 from xtreemos.lab.model import (
+    DELAY_MS_MAX,
+    EVERY_OTHER,
     FORGETFUL,
     GPUS,
+    LAPTOP,
+    NEW_LAPTOP,
     VO,
     Lab,
     LabError,
@@ -33,6 +38,7 @@ from xtreemos.lab.model import (
     WrongState,
     check_unkind,
     hosts_file,
+    laptop_uid,
     next_node,
     plan,
     user_names,
@@ -54,6 +60,7 @@ def up(
     bare: bool = False,
     files: str = "grid",
     unkind: Iterable[str] = (),
+    laptop: bool = False,
     say: Say,
 ) -> list[str]:
     """Make a lab and, unless `bare`, the grid on it; return the closing lines. What fails is left for a look and for `down`."""
@@ -71,6 +78,7 @@ def up(
         store.create(replace(lab, nodes=(), bare=bare))
         try:
             lab = _build(lab, bare=bare, say=say)
+            lab = _add_laptop(store.load(name)) if laptop else lab
         except BaseException:
             say(f"lab {name} is unfinished, and its machines stay on for inspection; `xos lab down --name {name}` removes it")
             raise
@@ -116,9 +124,15 @@ def _remove(name: str) -> None:
     groups.kill_and_remove(name)  # takes the namespaces along, and with them every network and mount of the nodes
     _wait_reaped(pids)
     if states := list(store.lab_dir(name).glob("nodes/*/state")):
-        subprocess.run([sys.executable, "-m", "xtreemos.lab.keys", *states], env={**os.environ, "PYTHONPATH": str(modules())}, check=True)
+        _forget_sessions(name, states)
     _unmount_below(store.lab_dir(name))
     store.remove(name)
+
+
+def _forget_sessions(name: str, states: Iterable[Path] = ()) -> None:
+    """Take the sessions of the laptop, and of the nodes with these folders, out of the kernel's keyring."""
+    words = [sys.executable, "-m", "xtreemos.lab.keys", str(laptop_uid(name)), *map(str, states)]
+    subprocess.run(words, env={**os.environ, "PYTHONPATH": str(modules())}, check=True)
 
 
 def _remove_places() -> None:
@@ -145,7 +159,7 @@ def rows(name: str | None = None) -> list[dict[str, Any]]:
 
 def _rows_of(lab: Lab) -> Iterable[dict[str, Any]]:
     cut = netns.cut_nodes(lab) if is_alive(lab.switch) else set()
-    for node in lab.nodes:
+    for node in lab.machines:
         on, frozen = is_alive(node.init), groups.is_frozen(lab.name, node.name)
         yield {
             "lab": lab.name,
@@ -166,12 +180,9 @@ def kill(name: str, node_name: str) -> str:
     with _changing(name) as lab:
         node = _alive(lab, node_name)
         count = groups.processes(name, node.name)
-        netns.link_down(lab, node)
-        groups.kill_and_remove(name, node.name)
-        netns.unplug(lab, node)
-        store.save(lab.with_node(replace(node, init=None)))
+        _switch_off(lab, node)
         if FORGETFUL in lab.unkind:
-            disks.lose_power(store.node_dir(lab, node) / "state")
+            disks.lose_power(_disk(lab, node))
     return f"{node.name}: power cut, {count} processes killed"
 
 
@@ -182,7 +193,7 @@ def start(name: str, node_name: str) -> str:
         if is_alive(node.init):
             raise WrongState(f"{node.name} is on already")
         now = _switch_on(lab, node)
-        if not now.bare:
+        if not now.bare and not node.is_laptop:
             product.boot(now, now.node(node_name))
     return f"{node.name}: on again"
 
@@ -198,6 +209,69 @@ def add(name: str, site: str | None = None) -> str:
             _join(now, now.node(node.name))
             product.wait_ready(now, _speaker(now), user_names()[0])
     return f"{node.name}: added to site s{node.site} with address {node.address}"
+
+
+def add_laptop(name: str) -> str:
+    """Add the machine that is no node."""
+    with _changing(name) as lab:
+        if lab.laptop:
+            raise WrongState(f"lab {name} has a laptop already", f"`xos lab remove {LAPTOP}` removes it")
+        _add_laptop(lab)
+    return f"{LAPTOP}: added with address {NEW_LAPTOP.address}"
+
+
+def _add_laptop(lab: Lab) -> Lab:
+    lab = _switch_on(lab, NEW_LAPTOP)
+    if not lab.bare:
+        product.introduce(lab, _speaker(lab), lab.node(LAPTOP))
+    return lab
+
+
+def remove(name: str, node_name: str) -> str:
+    """Remove the laptop with its disk."""
+    with _changing(name) as lab:
+        node = lab.node(node_name)
+        if not node.is_laptop:
+            raise UsageError("only the laptop can be removed", f"`xos lab kill {node.name}` switches a node off")
+        _switch_off(lab, node)
+        netns.heal(lab, node)
+        now = replace(lab.with_link(LAPTOP, EVERY_OTHER, delay_ms=0, loss_percent=0), laptop=None)
+        if now.links != lab.links:
+            netns.shape(now)
+        store.save(now)
+        _unmount_below(store.node_dir(lab, node))
+        shutil.rmtree(store.node_dir(lab, node))
+    return f"{LAPTOP}: removed"
+
+
+def sleep(name: str, node_name: str) -> str:
+    """Freeze a machine and take it off the network, so that not even its kernel answers."""
+    with _changing(name) as lab:
+        node = _alive(lab, node_name)
+        groups.set_frozen(name, node.name, frozen=True)
+        netns.cut(lab, node)
+    return f"{node.name}: asleep"
+
+
+def wake(name: str, node_name: str) -> str:
+    """End what `sleep` began."""
+    with _changing(name) as lab:
+        node = _alive(lab, node_name)
+        netns.heal(lab, node)
+        groups.set_frozen(name, node.name, frozen=False)
+    return f"{node.name}: awake"
+
+
+def move(name: str) -> str:
+    """Give the laptop another address, awake or asleep."""
+    with _changing(name) as lab:
+        old = _alive(lab, LAPTOP)
+        node = replace(old, moves=old.moves + 1)
+        if lab.links:
+            netns.shape(lab.with_node(node))
+        netns.readdress(node)
+        store.save(lab.with_node(node))
+    return f"{LAPTOP}: now at {node.address}"
 
 
 def freeze(name: str, node_name: str) -> str:
@@ -234,11 +308,25 @@ def heal(name: str, node_name: str) -> str:
 
 def delay(name: str, one: str, other: str, delay_ms: int) -> str:
     """Make packets between two nodes take `delay_ms` longer, in each direction; 0 ends it."""
-    if delay_ms < 0 or one == other:
-        raise UsageError("a delay needs two different nodes and 0 or more milliseconds")
-    with _changing(name) as lab:
-        netns.delay(lab, _alive(lab, one), _alive(lab, other), delay_ms)
+    if not 0 <= delay_ms <= DELAY_MS_MAX:
+        raise UsageError(f"a delay is 0 to {DELAY_MS_MAX} milliseconds")
+    _change_link(name, one, other, delay_ms=delay_ms)
     return f"{one} and {other}: {delay_ms} ms apart each way"
+
+
+def loss(name: str, one: str, other: str, percent: float) -> str:
+    """Drop a share of the packets between two machines at random, in each direction; 0 ends it."""
+    if not 0 <= percent <= 100:
+        raise UsageError("a loss is 0 to 100 percent")
+    _change_link(name, one, other, loss_percent=percent)
+    return f"{one} and {other}: {percent:g} % of packets lost each way"
+
+
+def _change_link(name: str, one: str, other: str, **change: float) -> None:
+    with _changing(name) as lab:
+        now = lab.with_link(one, other, **change)
+        netns.shape(now)
+        store.save(now)
 
 
 @contextlib.contextmanager
@@ -257,6 +345,20 @@ def _alive(lab: Lab, node_name: str) -> Node:
     return node
 
 
+def _disk(lab: Lab, node: Node) -> Path:
+    """The folder in which our software keeps a machine's state."""
+    return store.node_dir(lab, node) / ("home" if node.is_laptop else "state")
+
+
+def _switch_off(lab: Lab, node: Node) -> None:
+    netns.link_down(lab, node)
+    groups.kill_and_remove(lab.name, node.name)
+    netns.unplug(lab, node)
+    store.save(lab.with_node(replace(node, init=None)))
+    if node.is_laptop:
+        _forget_sessions(lab.name)
+
+
 def _switch_on(lab: Lab, node: Node) -> Lab:
     """Give a node power and network, record it, and return the lab with it. Clears away what an earlier life left."""
     groups.kill_and_remove(lab.name, node.name)
@@ -265,9 +367,9 @@ def _switch_on(lab: Lab, node: Node) -> Lab:
     if lab.has_other_software(node):
         software.fetch()  # for a machine that is added later, or after the cache was cleared
     if "small-disk" in lab.unkind:
-        _mount_small_disk(folder / "state")
-    elif FORGETFUL in lab.unkind and not (folder / "state").is_mount():
-        disks.make(folder / "state")
+        _mount_small_disk(_disk(lab, node))
+    elif FORGETFUL in lab.unkind and not _disk(lab, node).is_mount():
+        disks.make(_disk(lab, node))
     if GPUS in lab.unkind:
         gpus.build(folder)
     init = power_on(Machine(lab, node, folder))
@@ -276,6 +378,8 @@ def _switch_on(lab: Lab, node: Node) -> Lab:
         netns.bar_forwarding(init.pid)
     lab = lab.with_node(replace(node, init=init))
     store.save(lab)
+    if lab.links:
+        netns.shape(lab)
     return lab
 
 
@@ -360,5 +464,6 @@ def _closing_lines(lab: Lab) -> list[str]:
         f"  passwords: {store.lab_dir(lab.name)}/users.json",
         f"  open it in your browser: xos lab console{option}",
         f"  log in as alice: xos lab exec{option} n1 --user alice -- bash",
+        *([f"  or work on the laptop: xos lab exec{option} {LAPTOP} --user alice -- bash"] if lab.laptop else []),
         f"  then run a program in the grid: xos run -- hostname; take the lab down with: xos lab down{option}",
     ]

@@ -7,6 +7,7 @@ so all of them use the same addresses, 10.78.SITE.0/24, with the switch as gatew
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Iterable
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -29,6 +30,13 @@ ROUTERS = "routers"
 GPUS = "gpus"
 """Each machine has two stand-ins for GPUs."""
 PRIVATE_ADDRESS = "192.168.1.2"
+LAPTOP = "laptop"
+"""The name of the one machine that is no node."""
+LAPTOP_ACCOUNT = "me"
+EVERY_OTHER = "all"
+DELAY_MS_MAX = 60_000
+_LAPTOP_HOSTS = range(220, 250)  # the last bytes of its addresses, above those of nodes
+_LAPTOP_UIDS = range(40_000, 60_000)
 RECORD_VERSION = 1
 _LAB_NAME = re.compile(r"[a-z0-9][a-z0-9-]{0,30}")
 _USERS_OF_A_LAB = ("alice", "bob")
@@ -76,16 +84,37 @@ class Node:
     site: int
     core: bool
     init: Running | None = None
+    moves: int = 0
+    """How often the laptop has changed its address."""
+
+    @property
+    def is_laptop(self) -> bool:
+        """Whether this is the machine without a node."""
+        return self.index == 0
 
     @property
     def name(self) -> str:
         """`n1`, `n2`, ...: host name, and name of its port on the switch."""
-        return f"n{self.index}"
+        return LAPTOP if self.is_laptop else f"n{self.index}"
 
     @property
     def address(self) -> str:
         """IPv4 address of its eth0."""
-        return f"10.78.{self.site}.{10 + self.index}"
+        host = _LAPTOP_HOSTS[self.moves % len(_LAPTOP_HOSTS)] if self.is_laptop else 10 + self.index
+        return f"10.78.{self.site}.{host}"
+
+
+NEW_LAPTOP = Node(0, 1, core=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Link:
+    """What packets suffer between two machines, in each direction. The names are sorted."""
+
+    one: str
+    other: str
+    delay_ms: int = 0
+    loss_percent: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,12 +133,21 @@ class Lab:
     """What `xos up --files` is told on each node."""
     unkind: tuple[str, ...] = ()
     """Which of UNKIND its machines have."""
+    laptop: Node | None = None
+    links: tuple[Link, ...] = ()
+
+    @property
+    def machines(self) -> tuple[Node, ...]:
+        """The nodes and the laptop."""
+        return (*self.nodes, self.laptop) if self.laptop else self.nodes
 
     def node(self, name: str) -> Node:
         """Return the node called `name`; raise NoSuchNode."""
-        for node in self.nodes:
+        for node in self.machines:
             if node.name == name:
                 return node
+        if name == LAPTOP:
+            raise NoSuchNode(f"lab {self.name} has no laptop", "`xos lab add --laptop` adds it")
         raise NoSuchNode(f"lab {self.name} has no node {name!r}", f"its nodes are {', '.join(n.name for n in self.nodes)}")
 
     def has_router(self, node: Node) -> bool:
@@ -122,8 +160,21 @@ class Lab:
 
     def with_node(self, node: Node) -> Lab:
         """Return the lab with `node` in place of its namesake, or added."""
+        if node.is_laptop:
+            return replace(self, laptop=node)
         others = [other for other in self.nodes if other.index != node.index]
         return replace(self, nodes=tuple(sorted([*others, node], key=lambda n: n.index)))
+
+    def with_link(self, one: str, other: str, **change: Any) -> Lab:
+        """Return the lab with these fields changed in the link of two machines; `other` may be EVERY_OTHER."""
+        if one == other:
+            raise UsageError("a link needs two different machines")
+        peers = {*self.machines} - {self.node(one)} if other == EVERY_OTHER else {self.node(other)}
+        links = {(link.one, link.other): link for link in self.links}
+        for peer in peers:
+            first, second = sorted((self.node(one).name, peer.name))
+            links[first, second] = replace(links.get((first, second), Link(first, second)), **change)
+        return replace(self, links=tuple(link for _, link in sorted(links.items()) if link.delay_ms or link.loss_percent))
 
     def to_json(self) -> dict[str, Any]:
         """Return what `lab.json` holds."""
@@ -134,25 +185,27 @@ def lab_from_json(raw: dict[str, Any]) -> Lab:
     """Rebuild a Lab from what `to_json` made; raise LabError if another version wrote it."""
     if raw.get("version") != RECORD_VERSION:
         raise LabError("the lab was made by another version of xos", "remove it with `xos lab down`")
-    nodes = tuple(
-        Node(
-            index=int(item["index"]),
-            site=int(item["site"]),
-            core=bool(item["core"]),
-            init=_running(item["init"]),
-        )
-        for item in raw["nodes"]
-    )
     return Lab(
         name=str(raw["name"]),
         sites=int(raw["sites"]),
-        nodes=nodes,
+        nodes=tuple(map(_node, raw["nodes"])),
         switch=_running(raw["switch"]),
         ready=bool(raw["ready"]),
         bare=bool(raw["bare"]),
         files=str(raw.get("files", "grid")),
         unkind=tuple(map(str, raw.get("unkind", ()))),
+        laptop=_node(raw["laptop"]) if raw.get("laptop") else None,
+        links=tuple(Link(**link) for link in raw.get("links", ())),
     )
+
+
+def _node(raw: dict[str, Any]) -> Node:
+    return Node(int(raw["index"]), int(raw["site"]), bool(raw["core"]), _running(raw["init"]), int(raw.get("moves", 0)))
+
+
+def laptop_uid(lab_name: str) -> int:
+    """The uid of the laptop's account. It differs between labs, because the kernel has one keyring for each uid."""
+    return _LAPTOP_UIDS[zlib.crc32(lab_name.encode()) % len(_LAPTOP_UIDS)]
 
 
 def _running(raw: dict[str, Any] | None) -> Running | None:
@@ -204,6 +257,8 @@ def next_node(lab: Lab, site: str | None = None) -> Node:
 def hosts_file(lab: Lab, me: Node) -> str:
     """Text of a node's /etc/hosts: itself and all its fellows by name."""
     lines = ["127.0.0.1 localhost", "::1 localhost ip6-localhost ip6-loopback"]
+    if me.is_laptop:  # it knows no node by name
+        return "\n".join([*lines, f"127.0.1.1 {LAPTOP}"]) + "\n"
     lines += [f"{node.address} {node.name}" for node in sorted({*lab.nodes, me}, key=lambda n: n.index)]
     return "\n".join(lines) + "\n"
 

@@ -3,21 +3,25 @@
 The switch is a network namespace that a process of the lab holds, connected to nothing outside: the host's own network and its
 list of named namespaces stay as they are. A node's
 cable is a veth pair whose switch end bears the node's name. A cut node's frames are dropped silently at its port, both ways,
-as on a broken path: no link goes down, no connection is refused. Everything here is done with ip(8), nft(8) and tc(8).
+as on a broken path: no link goes down, no connection is refused. Everything here is done with ip(8) and nft(8).
+Packets that are to be late or lost take a detour from the sender's port through a tap, which `slowlink.py` serves.
 
 Knows interfaces; must not know processes or mounts of nodes (except the pid whose network namespace gets the cable's end).
 """
 
 from __future__ import annotations
 
+import json
 import subprocess
+import sys
 from dataclasses import replace
 
-from xtreemos.lab import groups, linux
+from xtreemos.lab import groups, linux, slowlink, store
 from xtreemos.lab.launch import is_alive, launch
 from xtreemos.lab.model import PRIVATE_ADDRESS, Lab, LabError, Node, Running
 
 SWITCH = "switch"
+_LINKS = "links"  # the control group of `slowlink.py`
 _PREFIX = 24
 _BATCH = ["ip", "-batch", "-"]
 _DROP_RULES = """
@@ -127,54 +131,75 @@ def _port_exists(lab: Lab, node: Node) -> bool:
 
 def cut(lab: Lab, node: Node) -> None:
     """Drop every frame from and to the node, silently. Cutting twice is no error."""
-    _in_switch(lab, ["nft", "add", "element", "bridge", "lab", "cut", f'{{ "{node.name}" }}'])
+    _in_switch(lab, ["nft", "add", "element", "bridge", "lab", "cut", _ports(node)])
 
 
 def heal(lab: Lab, node: Node) -> None:
     """Let the node's frames pass again."""
     if node.name in cut_nodes(lab):
-        _in_switch(lab, ["nft", "delete", "element", "bridge", "lab", "cut", f'{{ "{node.name}" }}'])
+        _in_switch(lab, ["nft", "delete", "element", "bridge", "lab", "cut", _ports(node)])
 
 
 def cut_nodes(lab: Lab) -> set[str]:
-    """Names of the nodes that are cut off now."""
+    """Names of the ports that are cut off now."""
     text = _in_switch(lab, ["nft", "list", "set", "bridge", "lab", "cut"])
     _, found, elements = text.partition("elements = {")
     return {word.strip().strip('"') for word in elements.partition("}")[0].split(",")} if found else set()
 
 
-def delay(lab: Lab, one: Node, other: Node, delay_ms: int) -> None:
-    """Add `delay_ms` to every packet between two nodes, in each direction; 0 takes it away. Needs the netem queue of the kernel."""
-    if not _has_netem(lab):
-        raise LabError("this kernel cannot delay packets (module sch_netem is missing)", "use a kernel that has it")
-    for port, peer in ((one, other), (other, one)):
-        _delay_towards(lab, port, peer, delay_ms)
+def readdress(node: Node) -> None:
+    """Replace the address of a running machine by the one in its record. Its connections are not told, as on a real machine."""
+    assert node.init is not None
+    network = f"/proc/{node.init.pid}/ns/net"
+    _run(["nsenter", f"--net={network}", "ip", "-4", "addr", "flush", "dev", "eth0"])
+    _run(["nsenter", f"--net={network}", "ip", "link", "set", "eth0", "address", _card(node.address)])
+    _bring_up(network, node.address, f"10.78.{node.site}.1")
 
 
-def _has_netem(lab: Lab) -> bool:
-    """Try netem on the switch's own loopback: the only sure way to know."""
-    try:
-        _in_switch(lab, ["tc", "qdisc", "replace", "dev", "lo", "root", "netem", "delay", "1ms"])
-    except LabError:
-        return False
-    return True
+def _tap(node: Node) -> str:
+    return f"{node.name}-slow"
 
 
-def _delay_towards(lab: Lab, port: Node, peer: Node, delay_ms: int) -> None:
-    """At the port of one node, let packets from `peer` through a netem queue of their own (one class of HTB per peer)."""
-    dev, handle = port.name, f"{0x100 + peer.index:x}"
-    shown = _in_switch(lab, ["tc", "qdisc", "show", "dev", dev])
-    if "htb" not in shown:
-        _in_switch(lab, ["tc", "qdisc", "replace", "dev", dev, "root", "handle", "1:", "htb", "default", "0"])
-    match = ["protocol", "ip", "prio", str(peer.index), "u32", "match", "ip", "src", f"{peer.address}/32"]
-    if f"netem {handle}:" in shown:
-        _in_switch(lab, ["tc", "filter", "delete", "dev", dev, "parent", "1:", "protocol", "ip", "prio", str(peer.index)])
-        _in_switch(lab, ["tc", "class", "delete", "dev", dev, "classid", f"1:{handle}"])
-    if delay_ms > 0:
-        _in_switch(lab, ["tc", "class", "add", "dev", dev, "parent", "1:", "classid", f"1:{handle}", "htb", "rate", "10gbit"])
-        netem = ["netem", "delay", f"{delay_ms}ms", "limit", "100000"]
-        _in_switch(lab, ["tc", "qdisc", "add", "dev", dev, "parent", f"1:{handle}", "handle", f"{handle}:", *netem])
-        _in_switch(lab, ["tc", "filter", "add", "dev", dev, "parent", "1:", *match, "flowid", f"1:{handle}"])
+def _ports(node: Node) -> str:
+    return f'{{ "{node.name}", "{_tap(node)}" }}'
+
+
+def shape(lab: Lab) -> None:
+    """Give the links the delay and loss that the record names, and no other. Packets that are being delayed now are lost."""
+    _in_switch(lab, ["nft", "-f", "-"], "table netdev slow\ndelete table netdev slow\n")
+    groups.kill_and_remove(lab.name, _LINKS)
+    ways: dict[Node, dict[str, tuple[int, float]]] = {}
+    for link in lab.links:
+        one, other = lab.node(link.one), lab.node(link.other)
+        if is_alive(one.init) and is_alive(other.init):
+            for source, target in ((one, other), (other, one)):
+                ways.setdefault(source, {})[target.address] = (link.delay_ms, link.loss_percent)
+    if not ways:
+        return
+    _start_slowlink(lab, json.dumps({_tap(source): targets for source, targets in ways.items()}))
+    ports, chains = [], []
+    for source, targets in ways.items():
+        tap = _tap(source)
+        ports += [
+            f"link set {tap} txqueuelen 20000 master s{source.site}",
+            f"link set {tap} type bridge_slave learning off flood off mcast_flood off",  # frames only come in by this port
+            f"link set {tap} up",
+        ]
+        hook = f'type filter hook ingress device "{source.name}" priority 0'
+        chains.append(f'chain {source.name} {{ {hook}; ip daddr {{ {", ".join(targets)} }} fwd to "{tap}"; }}')
+    _in_switch(lab, _BATCH, "\n".join(ports))
+    _in_switch(lab, ["nft", "-f", "-"], "\n".join(["table netdev slow {", *chains, "}\n"]))
+
+
+def _start_slowlink(lab: Lab, settings: str) -> None:
+    groups.make(lab.name, _LINKS)
+    group = groups.lab_group(groups.trees()[0], lab.name) / _LINKS / groups.SYSTEM
+    log = store.lab_dir(lab.name) / "links.log"
+    script = 'cd / && echo 0 > "$0/cgroup.procs" && exec setsid --fork nice -n -10 "$1" -I "$2" 2> "$3"'
+    said = _in_switch(lab, ["sh", "-c", script, str(group), sys.executable, slowlink.__file__, str(log)], settings)
+    if said.strip() != slowlink.READY:
+        reason = "".join(log.read_text().splitlines()[-1:])
+        raise LabError(f"the lab cannot delay or drop packets: {reason}", "it needs /dev/net/tun: modprobe tun")
 
 
 def _in_switch(lab: Lab, argv: list[str], text: str = "") -> str:

@@ -21,9 +21,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from xtreemos.foundation.paths import GRID_FILES
-from xtreemos.lab import gpus, groups, linux, software
+from xtreemos.lab import gpus, groups, laptop, linux, software
 from xtreemos.lab.launch import launch
-from xtreemos.lab.model import FORGETFUL, GPUS, Lab, Node, Running, hosts_file
+from xtreemos.lab.model import FORGETFUL, GPUS, Lab, Node, Running, hosts_file, laptop_uid
 from xtreemos.lab.view import search_path, visible_trees
 
 _PERSISTENT = {"state": "/var/lib/xtreemos", "log": "/var/log/xtreemos", "home": "/home", "root": "/root"}
@@ -91,6 +91,8 @@ def build_root(machine: Machine) -> None:
         linux.set_read_only(f"{sys.prefix}/bin")
     _mount_v1(v1)
     _write_identity(machine, machine_id)
+    if machine.node.is_laptop:
+        laptop.furnish(laptop_uid(machine.lab.name))
     if driver:
         gpus.install(machine.node.name, driver)
     if FORGETFUL in machine.lab.unkind:

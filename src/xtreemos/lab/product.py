@@ -78,6 +78,13 @@ def join(lab: Lab, node: Node, token: str) -> None:
     )
 
 
+def introduce(lab: Lab, node: Node, laptop: Node) -> None:
+    """Make the VO known on the laptop, so that `xos login USER@VO` works there."""
+    known = json.loads((store.node_dir(lab, node) / "state/grid.json").read_text())
+    script = "mkdir -p .config/xtreemos && cat > .config/xtreemos/grid.json && sync -f ."
+    _printed(lab, laptop, ["login"], run_in(lab, laptop, ["sh", "-c", script], stdin=json.dumps({**known, "node": ""})))
+
+
 def wait_ready(lab: Lab, node: Node, admin: str) -> None:
     """Wait until every node that is not off is a resource of the VO."""
     wanted = {member.name for member in lab.nodes if member.init}
