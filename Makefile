@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup browser demo check test fresh package trial vm vm-shell bench soak docs screenshots fmt clean distclean
+.PHONY: help setup browser demo check test fresh package client trial vm vm-shell bench soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -28,6 +28,11 @@ fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookwor
 
 package: setup  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13 and Ubuntu 24.04; ARCH=arm64 for that processor
 	@tools/package.sh
+
+client: setup  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
+	@tree=$$(mktemp -d) && trap 'rm -rf "$$tree"' EXIT && tools/sources.sh "$$tree" && \
+		XOS_PORTABLE=1 $(PYTHON) -m pip -q --disable-pip-version-check wheel --no-deps --no-build-isolation -w build "$$tree"
+	@ls build/xtreemos-*-any.whl
 
 trial: package  ## the package on machines with a real systemd: SUITES="bookworm trixie" (needs debootstrap, systemd-container)
 	@for suite in $(SUITES); do tools/trial.sh --suite $$suite || exit 1; done

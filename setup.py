@@ -6,6 +6,7 @@ They are linked statically, so that one wheel fits all Linux machines of its pro
 from __future__ import annotations
 
 import functools
+import os
 import shutil
 import subprocess
 import sys
@@ -25,9 +26,15 @@ SHORT = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 
 @functools.cache
 def compiles() -> bool:
-    """Tell whether this machine can link a static program."""
+    """Tell whether this machine can link a static program, for a system and a processor that the native programs support."""
+    if os.environ.get("XOS_PORTABLE"):  # `make client`
+        return False
     trial = [compiler(), "-static", "-x", "c", "-", "-o", "/dev/null"]
-    source = b"#include <unistd.h>\nint main(void) { return 0; }"
+    source = b"""#include <sys/signalfd.h>
+        #if defined __ANDROID__ || !(defined __x86_64__ || defined __aarch64__)
+        #error only the client runs here
+        #endif
+        int main(void) { return 0; }"""
     return (
         shutil.which(trial[0]) is not None and subprocess.run(trial, input=source, capture_output=True, check=False).returncode == 0
     )

@@ -23,6 +23,7 @@ from xtreemos.adapters.batch.resources import resources_of
 from xtreemos.adapters.batch.slurm_options import SBATCH
 from xtreemos.adapters.batch.words import clock_s, file_word
 from xtreemos.errors import EXIT_PERMISSION, EXIT_TRY_LATER, EXIT_UNREACHABLE, EXIT_USAGE, UsageError, XosError
+from xtreemos.foundation import signals
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job, State, chosen
 from xtreemos.jobs.script import Wanted, Word, inside, word
@@ -197,7 +198,7 @@ class Session:
         if action == "4":
             self._jobs.cancel(ids)
         else:
-            self._jobs.send(signal.SIGSTOP if action == "0" else signal.SIGCONT, ids)
+            self._jobs.send(signals.STOP if action == "0" else signals.CONT, ids)
         return _done()
 
     def _synchronize(self, slice_ms: str, dispose: str, *names: str) -> list[str]:

@@ -2,17 +2,18 @@
 
 Same messages and rules as ghost.c, which explains them; what differs: signals come through a wakeup descriptor instead of a signalfd,
 a TTIN or TTOU sent by `kill` is not passed on, and an agent that has died is started again only by the next command.
+It also runs on clients that are not Linux. Messages have Linux's numbers of signals, which are translated here.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import fcntl
 import os
 import resource
 import select
 import signal
-import socket
 import stat
 import struct
 import sys
@@ -24,6 +25,8 @@ import msgspec
 
 from xtreemos.aem.ghost_streams import Streams
 from xtreemos.errors import NotLoggedIn, error_report
+from xtreemos.foundation import platform, signals, ttysettings
+from xtreemos.foundation.packets import Packets, packet_socket
 from xtreemos.foundation.paths import agent_dir
 
 PART_BYTES = 60000
@@ -35,28 +38,32 @@ RECONNECT_EVERY_MS = 100
 UNANSWERED_SIGNAL_S = 1.0
 EXIT_TRY_LATER = 75
 NOT_LOGGED_IN = 69
-KERNEL_TERMIOS_BYTES = 36
 ENDING = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT}
 JOB_CONTROL = {signal.SIGTTIN, signal.SIGTTOU}
-# Kernel struct termios: c_iflag, c_oflag, c_cflag, c_lflag (u32 each), c_line, c_cc[19].
-IFLAG_OFF = (
-    termios.IGNBRK | termios.BRKINT | termios.PARMRK | termios.ISTRIP | termios.INLCR | termios.IGNCR | termios.ICRNL
-    | termios.IXON | termios.IXOFF | termios.IXANY
-)  # fmt: skip
-LFLAG_OFF = termios.ECHO | termios.ECHONL | termios.ICANON | termios.ISIG | termios.IEXTEN
-CC_AT = 17
 
 
-def raw_of(saved: bytes) -> bytes:
-    """Return kernel termios `saved` changed to raw mode."""
-    flags = [int.from_bytes(saved[at : at + 4], "little") for at in (0, 4, 8, 12)]
-    flags[0] &= ~IFLAG_OFF
-    flags[1] &= ~termios.OPOST
-    flags[2] = flags[2] & ~(termios.CSIZE | termios.PARENB) | termios.CS8
-    flags[3] &= ~LFLAG_OFF
-    keys = bytearray(saved[16:])
-    keys[1 + termios.VMIN], keys[1 + termios.VTIME] = 1, 0
-    return b"".join(flag.to_bytes(4, "little") for flag in flags) + bytes(keys)
+def own_limits() -> list[list[int]]:
+    """Return (soft, hard) by this system's resource numbers, with 2**64-1 for infinity."""
+    limits = []
+    with contextlib.suppress(ValueError):  # this system has fewer resources
+        for number in range(16):
+            pair = resource.getrlimit(number)
+            limits.append([(-1 if value == resource.RLIM_INFINITY else value) % 2**64 for value in pair])
+    return limits
+
+
+def is_alone_by_ps() -> bool:
+    """Tell whether our process group has only ourselves and our ancestors, on a system without /proc."""
+    from xtreemos.foundation import noproc
+
+    try:
+        others = noproc.processes()
+    except OSError:
+        return os.getpgrp() == os.getpid()
+    pid = os.getpid()
+    while pid in others:
+        pid = others.pop(pid).parent
+    return all(one.group != os.getpgrp() for one in others.values())
 
 
 def working_folder(words: list[str]) -> bytes:
@@ -64,9 +71,12 @@ def working_folder(words: list[str]) -> bytes:
     try:
         path = os.getcwdb()
     except OSError:
+        if not platform.HAS_PROC:
+            return b""
         path = os.readlink(b"/proc/self/cwd").removesuffix(b" (deleted)")
+    here = "/proc/self/cwd" if platform.HAS_PROC else "."
     try:
-        return path if {"run", "sub"}.isdisjoint(words) or os.stat(path)[1:3] == os.stat("/proc/self/cwd")[1:3] else b""
+        return path if {"run", "sub"}.isdisjoint(words) or os.stat(path)[1:3] == os.stat(here)[1:3] else b""
     except OSError as error:
         return b"" if error.errno in {errno.ENOENT, errno.ENOTDIR, errno.ESTALE} else path
 
@@ -98,14 +108,14 @@ class Ghost:
     # -- small things ----------------------------------------------------------------------------------------------------
 
     @staticmethod
-    def connect(path: str) -> socket.socket | None:
-        one = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    def connect(path: str) -> Packets | None:
+        one = packet_socket()
         try:
             one.connect(path)
         except OSError:
             one.close()
             return None
-        return one
+        return Packets(one, MESSAGE_BYTES_MAX, 1)
 
     def say(self, text: str) -> None:
         try:
@@ -115,9 +125,8 @@ class Ghost:
 
     def tell(self, message: bytes, fds: list[int] | None = None) -> bool:
         assert self.agent is not None
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, b"".join(fd.to_bytes(4, "little") for fd in fds))] if fds else []
         try:
-            self.agent.sendmsg([message], rights, socket.MSG_NOSIGNAL)
+            self.agent.send(message, fds or ())
         except OSError:
             return False  # a lost agent shows as end of file on the next recv
         return True
@@ -131,7 +140,7 @@ class Ghost:
             return error.errno == errno.ENOTTY
 
     def settings(self) -> bytes:
-        return fcntl.ioctl(self.terminal, termios.TCGETS, bytes(KERNEL_TERMIOS_BYTES))
+        return ttysettings.read(self.terminal)
 
     def window(self) -> bytes:
         return fcntl.ioctl(self.terminal, termios.TIOCGWINSZ, bytes(8))[:4]
@@ -158,6 +167,8 @@ class Ghost:
         return int(text.rpartition(b") ")[2].split()[1])
 
     def is_alone(self) -> bool:
+        if not platform.HAS_PROC:
+            return is_alone_by_ps()
         ancestors, pid = set(), os.getppid()
         while pid > 1:
             ancestors.add(pid)
@@ -176,13 +187,13 @@ class Ghost:
         for fd in (self.wake_read, wake_write):
             os.set_blocking(fd, False)
         signal.set_wakeup_fd(wake_write, warn_on_full_buffer=False)  # before the handlers, which would drop a signal
-        for number in range(1, 65):
+        for number in sorted(signals.FROM_LOCAL):
             try:
                 if signal.getsignal(number) == signal.SIG_IGN and number not in {
                     signal.SIGPIPE,
                     signal.SIGXFSZ,
                 }:  # python ignores these two
-                    self.ignored.append(number)
+                    self.ignored.append(signals.FROM_LOCAL[number])
                 elif number not in JOB_CONTROL:
                     signal.signal(number, lambda *_: None)
             except (OSError, ValueError):
@@ -192,7 +203,6 @@ class Ghost:
     def make_hello(self) -> None:
         mask = os.umask(0)
         os.umask(mask)
-        limits = [[value % 2**64 for value in resource.getrlimit(number)] for number in range(16)]
         rows, cols = int.from_bytes(self.size[:2], "little"), int.from_bytes(self.size[2:], "little")
         self.hello = msgspec.msgpack.encode({
             "argv": [word.encode(errors="surrogateescape") for word in self.words],
@@ -201,7 +211,7 @@ class Ghost:
             "umask": mask,
             "pid": os.getpid(),
             "pgrp": os.getpgrp(),
-            "rlimits": limits,
+            "rlimits": own_limits(),
             "nice": os.getpriority(os.PRIO_PROCESS, 0),
             "tty": {"rows": rows, "cols": cols, "termios_ok": self.may_be_raw} if self.terminal >= 0 else None,
             "isatty": self.isatty,
@@ -224,9 +234,9 @@ class Ghost:
     def enter_raw(self) -> None:
         now = self.settings()
         if now != self.raw:  # else still ours after a stop: `saved` is the true one
-            self.saved, self.raw = now, raw_of(now)
+            self.saved, self.raw = now, ttysettings.raw_of(now)
         self.tell(b"Q" + self.saved + self.raw)
-        fcntl.ioctl(self.terminal, termios.TCSETS, self.raw)
+        ttysettings.write(self.terminal, self.raw)
         self.raw_on = True
         self.typed_ahead = int.from_bytes(fcntl.ioctl(self.terminal, termios.FIONREAD, bytes(4)), "little")
 
@@ -236,7 +246,7 @@ class Ghost:
         self.raw_on = False
         try:
             if self.in_foreground() and self.settings() == self.raw:
-                fcntl.ioctl(self.terminal, termios.TCSETS, self.saved)
+                ttysettings.write(self.terminal, self.saved)
         except OSError as error:
             if error.errno != errno.EIO:  # hung up: nothing to restore
                 raise
@@ -257,7 +267,7 @@ class Ghost:
         return True
 
     def note_typed(self, data: bytes) -> None:
-        keys = self.saved[CC_AT:]
+        keys = self.saved[ttysettings.KEYS_AT :]
         last = data[-1]
         by_key = {keys[termios.VINTR]: signal.SIGINT, keys[termios.VQUIT]: signal.SIGQUIT, keys[termios.VSUSP]: signal.SIGTSTP}
         self.typed = by_key.get(last, 0) if last else 0
@@ -273,7 +283,9 @@ class Ghost:
             data = b""
         if data and self.raw_on:
             early, self.typed_ahead = data[: self.typed_ahead], max(0, self.typed_ahead - len(data))
-            data = early.replace(b"\0", self.saved[CC_AT + termios.VEOF :][:1]) + data[len(early) :]  # ghost.c: mend_typed_ahead
+            data = (
+                early.replace(b"\0", self.saved[ttysettings.KEYS_AT + termios.VEOF :][:1]) + data[len(early) :]
+            )  # ghost.c: mend_typed_ahead
             self.note_typed(data)
         self.streams.put(data)
 
@@ -324,7 +336,9 @@ class Ghost:
         for number in numbers:
             if number == signal.SIGWINCH:
                 if not self.tell_size() or not self.raw_wanted:
-                    self.tell(b"S" + bytes([number]))  # a far terminal that changes its size signals the job itself
+                    self.tell(
+                        b"S" + bytes([signals.FROM_LOCAL[number]])
+                    )  # a far terminal that changes its size signals the job itself
             elif number == signal.SIGCONT:
                 self.raw_on = False
                 self.tell_size()
@@ -334,7 +348,7 @@ class Ghost:
             elif number != signal.SIGCHLD:
                 if number in {signal.SIGINT, signal.SIGQUIT}:  # who sent it is not told here: mostly a key
                     self.tell(b"Y")
-                self.tell(b"S" + bytes([number]))
+                self.tell(b"S" + bytes([signals.FROM_LOCAL[number]]))
                 if not self.accepted and number in ENDING and not self.dying:
                     self.dying, self.dying_at = number, time.monotonic() + UNANSWERED_SIGNAL_S
 
@@ -392,7 +406,7 @@ class Ghost:
             self.raw_wanted = bool(first) and self.may_be_raw
             if not self.raw_wanted:
                 self.leave_raw()
-        elif tag == b"N":
+        elif tag == b"N" and platform.HAS_LINUX_CALLS:
             name = self.words[-int.from_bytes(body, "little")].rpartition("/")[2]
             comm = os.open("/proc/self/comm", os.O_WRONLY)  # the words in `ps` stay Python's
             os.write(comm, name.encode(errors="surrogateescape"))
@@ -400,21 +414,21 @@ class Ghost:
         elif tag == b"L":
             os.write(2, body + (b"\r\n" if self.raw_on else b"\n"))
         elif tag == b"T":
-            self.stop_by(first)
+            self.stop_by(signals.TO_LOCAL[first])
         elif tag == b"V" and not self.accepted:
             self.go_to(body)
         elif tag == b"F" and not self.accepted:
             self.give_up("the session's agent does not know this command")
-        elif tag == b"K":
-            self.die_by(*body[:2])
-        elif tag == b"X":
+        elif tag == b"K" and first in signals.TO_LOCAL:
+            self.die_by(signals.TO_LOCAL[first], *body[1:2])
+        elif tag in b"KX":
             self.leave_raw()
-            os._exit(first)  # nothing of ours to flush
+            os._exit(first if tag == b"X" else 128 + first)  # nothing of ours to flush
 
     def read_agent(self) -> None:
         assert self.agent is not None
         try:
-            self.held, self.held_fds, _flags, _address = socket.recv_fds(self.agent, MESSAGE_BYTES_MAX, 1)
+            self.held, self.held_fds = self.agent.receive()
         except OSError:
             self.held = b""
         self.held_until = time.monotonic() + LAST_OUTPUT_S
@@ -438,8 +452,8 @@ class Ghost:
         self.streams.end_lines()
         self.say("the session's agent is gone; waiting 30 s for it to come back (Ctrl-C gives up)")
         give_up_at = time.monotonic() + RECONNECT_S
-        poller = select.poll()
-        poller.register(self.wake_read, select.POLLIN)
+        poller = platform.poller()
+        poller.register(self.wake_read, platform.READABLE)
         while time.monotonic() < give_up_at:
             poller.poll(RECONNECT_EVERY_MS)
             for number in self.woken():
@@ -495,16 +509,16 @@ class Ghost:
             if self.agent is not None and self.agent.fileno() in ready:
                 self.read_agent()
 
-    def poller(self, *, reads: bool) -> select.poll:
-        poller = select.poll()
-        poller.register(self.wake_read, select.POLLIN)
+    def poller(self, *, reads: bool) -> select.poll | platform.SelectPoller:
+        poller = platform.poller()
+        poller.register(self.wake_read, platform.READABLE)
         self.streams.watch(poller)
         if not self.held and self.agent is not None:
-            poller.register(self.agent, select.POLLIN)
+            poller.register(self.agent.fileno(), platform.READABLE)
         elif self.held[:1] in (b"O", b"P"):
-            poller.register(self.streams.ports[1 if self.held[:1] == b"O" else 2].fd, select.POLLOUT)
+            poller.register(self.streams.ports[1 if self.held[:1] == b"O" else 2].fd, platform.WRITABLE)
         if reads and self.streams.room:
-            poller.register(self.streams.ports[0].fd, select.POLLIN)
+            poller.register(self.streams.ports[0].fd, platform.READABLE)
         return poller
 
 

@@ -13,7 +13,9 @@ import stat
 from collections.abc import Callable
 
 from xtreemos.aem.agent.ghost.ports import How
+from xtreemos.foundation import platform
 from xtreemos.foundation.frames import CHUNK_BYTES, WINDOW_BYTES, Decoder, Frame, Kind, encode
+from xtreemos.foundation.packets import NO_SIGNAL
 
 OUTPUTS = (1, 2)
 
@@ -29,8 +31,9 @@ class Port:
         self._may_wait = stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
         is_right_end = fcntl.fcntl(number, fcntl.F_GETFL) & os.O_ACCMODE != (os.O_RDONLY if number else os.O_WRONLY)
         if self.is_terminal or (stat.S_ISFIFO(mode) and is_right_end):
-            with contextlib.suppress(OSError):  # another user's
-                self.fd = os.open(f"/proc/self/fd/{number}", (os.O_WRONLY if number else os.O_RDONLY) | os.O_NONBLOCK | os.O_NOCTTY)
+            with contextlib.suppress(OSError):  # another user's, or a pipe without /proc
+                path = f"/proc/self/fd/{number}" if platform.HAS_PROC else os.ttyname(number)
+                self.fd = os.open(path, (os.O_WRONLY if number else os.O_RDONLY) | os.O_NONBLOCK | os.O_NOCTTY)
                 self._may_wait = False
 
     def write(self, data: bytes | bytearray) -> int:
@@ -44,7 +47,8 @@ class Port:
         except BlockingIOError:
             return 0
         except OSError:
-            signal.sigtimedwait({signal.SIGPIPE, signal.SIGXFSZ}, 0)  # it is not for the program
+            for pending in signal.sigpending() & {signal.SIGPIPE, signal.SIGXFSZ}:
+                signal.sigwait({pending})  # it is not for the program
             raise
         finally:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
@@ -116,7 +120,7 @@ class _Line:
     def send(self) -> None:
         try:
             if self.sock is not None and self.out:
-                del self.out[: self.sock.send(self.out, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)]
+                del self.out[: self.sock.send(self.out, NO_SIGNAL)]
         except BlockingIOError:
             return
         except OSError:  # its end is read next
@@ -175,7 +179,9 @@ class Streams:
     def begin_line(self, index: int, how: int, offset: int, fd: int) -> bool:
         """See D; False: it wants input that is not kept."""
         line = self._lines.setdefault(index, _Line())
-        line.begin(socket.socket(fileno=fd), how)
+        sock = socket.socket(fileno=fd)
+        sock.setblocking(False)
+        line.begin(sock, how)
         if index:
             line.put(encode(Frame(Kind.EOF, 0, None, 0, offset)))
             return True
@@ -192,14 +198,14 @@ class Streams:
         for line in self._lines.values():
             line.begin(None, 0)
 
-    def watch(self, poller: select.poll) -> None:
+    def watch(self, poller: select.poll | platform.SelectPoller) -> None:
         """Wait for whatever lets the outputs and the lines go on."""
         for line in self._lines.values():
             if line.sock is not None:
-                poller.register(line.sock, select.POLLIN | (select.POLLOUT if line.out else 0))
+                poller.register(line.sock.fileno(), platform.READABLE | (platform.WRITABLE if line.out else 0))
             for number, sink in line.sinks.items():
                 if sink.waiting:
-                    poller.register(self.ports[number].fd, select.POLLOUT)
+                    poller.register(self.ports[number].fd, platform.WRITABLE)
 
     def serve(self, *, is_cooked: bool) -> None:
         """Do all that can be done now."""
@@ -216,7 +222,7 @@ class Streams:
 
     def _receive(self, line: _Line, *, is_first: bool) -> None:
         try:
-            data = b"" if line.sock is None else line.sock.recv(CHUNK_BYTES, socket.MSG_DONTWAIT)
+            data = b"" if line.sock is None else line.sock.recv(CHUNK_BYTES)
         except BlockingIOError:
             return
         except OSError:

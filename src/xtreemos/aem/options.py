@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import functools
 import re
-import signal
 import time
 from dataclasses import dataclass, field, replace
 from datetime import datetime
@@ -18,7 +17,7 @@ from xtreemos.aem import redirect
 from xtreemos.aem.course import BEGIN_S_MAX, CHECK_S
 from xtreemos.aem.jobspec import ENV_TOLD, PARTS_MAX, RETRY_MAX, both, check_label
 from xtreemos.errors import UsageError
-from xtreemos.foundation import filescope, gpus, query
+from xtreemos.foundation import filescope, gpus, query, signals
 from xtreemos.images.model import MINE, NODE, ImageRef
 from xtreemos.names import ARRAY_TASKS_MAX, check_reservation, check_service, check_within
 
@@ -221,7 +220,7 @@ def _sweep(found: Any) -> dict[str, Any]:
     if found.at_once is not None and not 1 <= found.at_once <= ARRAY_TASKS_MAX:
         raise UsageError(f"--at-once {found.at_once} is not between 1 and {ARRAY_TASKS_MAX}")
     label = "" if found.label is None else check_label(found.label)
-    if not 0 <= found.requeue_signal < signal.NSIG:
+    if not 0 <= found.requeue_signal <= signals.SIGNAL_MAX:
         raise UsageError(f"--requeue-signal {found.requeue_signal} is no signal")
     notes = dict(note.partition("=")[::2] for note in found.note)
     later = {"begin_at": _begin_at(found.begin), "notes": notes, "requeue_signal": found.requeue_signal}

@@ -46,6 +46,7 @@ from xtreemos.cli import topics as topic_commands
 from xtreemos.cli import vo as vo_commands
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.paths import GRID_FILES
+from xtreemos.foundation.tools import as_client_only
 
 
 class ByTask(TyperGroup):
@@ -174,6 +175,8 @@ def run() -> None:
         context.fail(UsageError("a question was asked and no answer came", "say --yes if you agree"))
     except XosError as error:
         context.fail(error)
+    except ModuleNotFoundError as error:
+        context.fail(as_client_only(error))
     except BrokenPipeError:
         os._exit(1)  # the reader is gone; flushing at exit would complain
     except OSError as error:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
 import sys
 from pathlib import Path
 from typing import NoReturn
@@ -14,6 +13,7 @@ import typer
 from xtreemos.aem.agent.commands import table
 from xtreemos.cli import context
 from xtreemos.errors import NotLoggedIn, TryLater, Unreachable, XosError
+from xtreemos.foundation.packets import packet_socket
 from xtreemos.foundation.tools import native
 
 RESUME_TRIES = 3
@@ -66,7 +66,7 @@ def ensure_agent(argv: list[str]) -> bool:
 
 
 def _is_served(ghosts: Path) -> bool:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+    with packet_socket() as probe:
         return probe.connect_ex(str(ghosts)) == 0
 
 

@@ -29,6 +29,7 @@ async def _serve(vo: str | None, port: int, *, opens: bool) -> None:
     from xtreemos.console import local
     from xtreemos.console.agent import Agent
     from xtreemos.console.session import Session
+    from xtreemos.foundation import loopback
     from xtreemos.foundation.cancelling import Tasks
 
     async def warn(line: str) -> None:
@@ -41,7 +42,7 @@ async def _serve(vo: str | None, port: int, *, opens: bool) -> None:
     async with local.serving(session, port, lambda link: fs_text.note(f"for another browser: {link}")) as link:
         print(link, flush=True)
         fs_text.note(f"the console of {session.who.user}@{session.who.vo} runs until Ctrl-C")
-        if opens:
+        if opens and loopback.shows_callers():  # else only the link keeps other accounts out, so it stays out of all arguments
             beside.start(browse(link, os.environ, warn), "browser")
         await stop.wait()
         await beside.close()

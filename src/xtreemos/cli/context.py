@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from xtreemos.errors import EXIT_FAILURE, NotLoggedIn, PermissionRefused, Unreachable, UsageError, XosError, error_report
 from xtreemos.foundation.paths import NodePaths, agent_dir, find_grid_dir
+from xtreemos.foundation.tools import need_node
 
 if TYPE_CHECKING:
     from xtreemos.fabric.rpc import Peer
@@ -48,7 +49,8 @@ def vo_option() -> str | None:
 
 
 def need_root() -> None:
-    """Refuse politely without root."""
+    """Refuse politely without root, and on a client, where root would not help."""
+    need_node()
     if os.geteuid() != 0:
         raise PermissionRefused(ROOT_NEEDED, "run it with sudo")
 
@@ -88,6 +90,7 @@ async def node_status() -> dict[str, Any]:
 async def _xosd_call(socket: Path, method: str, params: dict[str, Any] | None, timeout_s: float | None) -> Any:
     from xtreemos.fabric import rpc
 
+    need_node()
     end, looked = time.monotonic() + STARTED_S, False
     while True:
         try:

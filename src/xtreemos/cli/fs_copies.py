@@ -15,6 +15,7 @@ from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, ask
 from xtreemos.cli.fs_stat import refused
 from xtreemos.errors import UsageError
+from xtreemos.foundation import platform
 from xtreemos.foundation.paths import GRID_FILES
 
 app = typer.Typer()
@@ -70,6 +71,7 @@ def _is_volume(words: str) -> bool:
 def _wish(path: Path, wanted: int | None) -> int:
     """Return how many copies of a file are wished for, or of what is made in a folder; set it first if it is said."""
     try:
+        platform.need_xattrs()
         if wanted is not None:
             os.setxattr(path, ATTRIBUTE, str(wanted).encode(), follow_symlinks=False)
         return int(os.getxattr(path, ATTRIBUTE, follow_symlinks=False))

@@ -16,6 +16,7 @@ from typing import Any
 
 from xtreemos.cli import fs_text
 from xtreemos.errors import PermissionRefused, UsageError, XosError
+from xtreemos.foundation import platform
 
 PREFIX = "xtreemfs."  # not `user.`: of links, FIFOs and devices the kernel asks no file system for such attributes
 SNAPSHOTS = ".snapshots"
@@ -103,6 +104,7 @@ def show(paths: list[Path], as_json: bool) -> None:
 def _ask(path: Path, what: str) -> str | None:
     """Return one magic attribute, None if this kind of file has none, or is in no grid."""
     try:
+        platform.need_xattrs()
         return os.getxattr(path, PREFIX + what, follow_symlinks=False).decode()
     except OSError as error:
         if error.errno in (errno.ENODATA, errno.ENOTSUP):

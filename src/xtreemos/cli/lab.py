@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation.tools import need_node
 from xtreemos.lab.model import DEFAULT_NAME, FORGETFUL, UNKIND
 
 app = typer.Typer(help="A real grid on this one machine, for trying out, teaching and testing. Needs root.", no_args_is_help=True)
@@ -18,6 +19,11 @@ NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="n1, n2, ... o
 One = Annotated[str, typer.Argument(metavar="A", help="The machine at one end of the link.")]
 Other = Annotated[str, typer.Argument(metavar="B", help="The machine at the other end, or `all`.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
+
+
+@app.callback()
+def _only_where_nodes_run() -> None:
+    need_node("a lab")
 
 
 @app.command()

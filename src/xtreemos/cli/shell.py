@@ -13,7 +13,7 @@ import typer
 
 from xtreemos.cli import agent_commands, context
 from xtreemos.errors import NotFound
-from xtreemos.foundation.tools import xos_path
+from xtreemos.foundation.tools import need_node, xos_path
 from xtreemos.names import FIRST_GRID_UID
 
 
@@ -26,6 +26,7 @@ def shell(
     def work() -> None:
         from xtreemos.vo.grid import load_grid
 
+        need_node("the grid shell")
         agent_commands.ensure_agent(["xos"])
         if here or os.getuid() >= FIRST_GRID_UID or not load_grid(context.grid_dir()).node:
             _become_shell(words or [])

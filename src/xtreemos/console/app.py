@@ -34,6 +34,7 @@ from xtreemos.console.pages import (
 from xtreemos.console.rendering import STATIC
 from xtreemos.console.session import SESSION, Session
 from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.foundation.tools import as_client_only
 
 PAGES: Final = (home, jobs, job, flow, run, terminal, files, apps, machines, people, invitations, rules, usage, audit)
 """A module may also define `lifetime`, a cleanup context of aiohttp, for state of its own."""
@@ -95,6 +96,8 @@ async def _in_session(request: web.Request, handler: Handler) -> web.StreamRespo
         error = NotFound("there is no such page")
     except web.HTTPRequestEntityTooLarge:
         error = UsageError(f"a form has at most {FORM_BYTES_MAX >> 20} MiB")
+    except ModuleNotFoundError as missing:
+        error = as_client_only(missing)
     except XosError as raised:
         error = raised
     if request.writer.output_size:  # a download has begun, and must not look complete

@@ -3,6 +3,8 @@
 Three checks keep others out. A connection must come from a process of the same account or of root, so the link may appear in a
 browser's arguments. The host name is random, because browsers send a host's cookies to all its ports. The link's key is exchanged
 for a cookie, so a web page that guesses the port gets nothing.
+
+Android does not tell who has connected. There the first check is left out, and the link is only printed, never passed to a browser.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from xtreemos.console import app, guards, views
 from xtreemos.console.apps import APPS
 from xtreemos.console.session import Session
 from xtreemos.errors import NotLoggedIn, PermissionRefused, XosError
-from xtreemos.foundation.tcptable import owner_of, read_table
+from xtreemos.foundation import loopback
 from xtreemos.foundation.weborigin import Origin, listening
 
 COOKIE: Final = "xos-console"
@@ -47,7 +49,7 @@ class Gate:
     async def admit(self, request: web.Request, handler: Handler) -> web.StreamResponse:
         """Pass a request on, or refuse it."""
         try:
-            self._check_account(request.transport)
+            await self._check_account(request.transport)
             if request.app[APPS].is_addressed(request):
                 return await request.app[APPS].serve(request)
             guards.check_origin(request, self._origin)
@@ -60,10 +62,10 @@ class Gate:
             return views.refusal(error)
         return await handler(request)
 
-    def _check_account(self, line: asyncio.BaseTransport | None) -> None:
-        if line in self._own:
+    async def _check_account(self, line: asyncio.BaseTransport | None) -> None:
+        if line in self._own or not loopback.shows_callers():
             return
-        owner = line and owner_of(read_table(), line.get_extra_info("peername"), line.get_extra_info("sockname"))
+        owner = line and await loopback.caller_uid(line.get_extra_info("peername"), line.get_extra_info("sockname"))
         if line is None or owner not in (os.getuid(), 0):
             raise PermissionRefused("this console belongs to another account of this machine")
         self._own.add(line)

@@ -12,11 +12,13 @@ import fcntl
 import itertools
 import os
 import struct
+import sys
 import termios
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from xtreemos.errors import NotFound, TryLater
+from xtreemos.foundation import platform
 from xtreemos.foundation.cancelling import Tasks
 
 TERMINALS_MAX: Final = 8
@@ -169,7 +171,7 @@ class Terminals:
         try:
             env = {**os.environ, "TERM": "xterm-256color"}
             process = await asyncio.create_subprocess_exec(
-                "setsid", "--ctty", *argv, stdin=slave, stdout=slave, stderr=slave, env=env, cwd="/"
+                *_with_terminal(), *argv, stdin=slave, stdout=slave, stderr=slave, env=env, cwd="/"
             )
         finally:
             os.close(slave)
@@ -186,6 +188,13 @@ class Terminals:
         for name in list(self.by_name):
             self.remove(name)
         await self._tasks.close()
+
+
+def _with_terminal() -> list[str]:
+    """Return the words before a command that make its standard input its controlling terminal. macOS has no setsid(1)."""
+    if platform.HAS_LINUX_CALLS:
+        return ["setsid", "--ctty"]
+    return [sys.executable, "-I", "-c", "import os, sys; os.login_tty(0); os.execvp(sys.argv[1], sys.argv[1:])"]
 
 
 async def _reap(process: asyncio.subprocess.Process, terminal: Terminal) -> None:

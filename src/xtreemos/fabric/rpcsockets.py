@@ -16,7 +16,7 @@ from typing import Generic, Protocol, TypeVar, cast
 
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpclink import Buffer, Link
-from xtreemos.foundation import frames
+from xtreemos.foundation import frames, platform
 
 log = logging.getLogger(__name__)
 
@@ -24,6 +24,8 @@ FDS_MAX = 8
 WRITE_HIGH_BYTES = 4 * frames.WINDOW_BYTES
 TLS_WRITE_BYTES = 64 * 1024
 """Of a tail encrypted at a time: the other end decrypts the last while we encrypt the next (measured: twice the speed of all at once)."""
+_TCP_KEEPIDLE: int = getattr(socket, "TCP_KEEPIDLE", 0) or getattr(socket, "TCP_KEEPALIVE", 0)  # the latter is its name on macOS
+_CLOSE_ON_EXEC: int = getattr(socket, "MSG_CMSG_CLOEXEC", 0)
 SO_SNDBUFFORCE = 32  # asm-generic/socket.h; Python has no name for it
 SOCKET_BYTES = 1024 * 1024
 """Room of a Unix socket: with the kernel's 208 KiB both ends wake each other five times for one MiB."""
@@ -47,9 +49,10 @@ def keep_alive(sock: socket.socket) -> None:
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)  # else who only listens hears after 2 hours that the other is gone
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_KEEPIDLE, 5)  # else who only listens hears after 2 hours that the other is gone
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
 
 
 async def first_byte(sock: socket.socket) -> bytes:
@@ -180,8 +183,8 @@ class UnixLink(Link):
 
     def __init__(self, sock: socket.socket, peer: Receiver) -> None:
         sock.setblocking(False)
-        with contextlib.suppress(PermissionError):  # root only; others go on with the system's limit
-            sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, SOCKET_BYTES)
+        with contextlib.suppress(OSError):  # root only; others go on with the system's limit
+            sock.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE if platform.HAS_LINUX_CALLS else socket.SO_SNDBUF, SOCKET_BYTES)
         self._sock = sock
         self._soon = bytearray()
         self._peer = peer
@@ -198,7 +201,7 @@ class UnixLink(Link):
     def _readable(self) -> None:
         try:
             count, ancillary, _flags, _address = self._sock.recvmsg_into(
-                [self._peer._space()], socket.CMSG_SPACE(FDS_MAX * 4), socket.MSG_CMSG_CLOEXEC
+                [self._peer._space()], socket.CMSG_SPACE(FDS_MAX * 4), _CLOSE_ON_EXEC
             )
         except (BlockingIOError, InterruptedError):
             return
@@ -208,6 +211,9 @@ class UnixLink(Link):
         for level, kind, payload in ancillary:
             if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
                 fds.extend(struct.unpack(f"{len(payload) // 4}i", payload[: len(payload) // 4 * 4]))
+        if not _CLOSE_ON_EXEC:
+            for fd in fds:
+                os.set_inheritable(fd, False)
         if not count:
             self.close()
             return

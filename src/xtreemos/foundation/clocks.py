@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import time
 
+_BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter counts sleep, unlike time.monotonic
+
 
 def boot_clock_s() -> float:
     """Seconds since boot, those of sleep included: a machine that slept must not believe in a lease that ended meanwhile."""
-    return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(_BOOT_CLOCK)
 
 
 def moment(at_s: float) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import gc
 import logging
@@ -10,9 +11,13 @@ import sys
 from collections.abc import Coroutine
 from typing import Any, Final, TypeVar
 
-import uvloop
-
 from xtreemos.errors import XosError
+from xtreemos.foundation import platform
+
+try:
+    from uvloop import run as _run_loop
+except ModuleNotFoundError:  # a client
+    _run_loop = asyncio.run  # type: ignore[assignment]  # both take a coroutine
 
 T = TypeVar("T")
 
@@ -21,12 +26,13 @@ ROUNDS = 20  # looks at the young before one at the next older ones
 LARGE_BYTES: Final = 8 << 20
 SPARE_BYTES: Final = 32 << 20
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
+_OPEN_MAX = 10240  # macOS reports no hard limit, but may refuse more than this
 
 
 def take_descriptors() -> None:
     """Let this process have as many descriptors as it may: each connection and each open file takes one."""
     _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (_OPEN_MAX if hard == resource.RLIM_INFINITY else hard, hard))
 
 
 def run_daemon(main: Coroutine[Any, Any, T]) -> T:
@@ -38,13 +44,13 @@ def run_daemon(main: Coroutine[Any, Any, T]) -> T:
     Freed blocks up to LARGE_BYTES are used again, SPARE_BYTES of them at most: glibc would give them back, and the kernel clear each anew
     (of 1 MiB: 0.6 ms instead of 0.1).
     """
-    libc = ctypes.CDLL(None)
-    libc.mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
-    libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
+    if platform.HAS_LINUX_CALLS and hasattr(libc := ctypes.CDLL(None), "mallopt"):
+        libc.mallopt(_M_MMAP_THRESHOLD, LARGE_BYTES)
+        libc.mallopt(_M_TRIM_THRESHOLD, SPARE_BYTES)
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_MAX, ROUNDS, ROUNDS)
-    return uvloop.run(main)
+    return _run_loop(main)
 
 
 def run_server(name: str, main: Coroutine[Any, Any, None], level: int = logging.INFO) -> int:

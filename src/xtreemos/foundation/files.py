@@ -16,13 +16,12 @@ from xtreemos.errors import TryLater
 FALLOC_KEEP_SIZE: Final = 1
 FALLOC_PUNCH_HOLE: Final = 2
 FALLOC_ZERO_RANGE: Final = 16
-_fallocate = ctypes.CDLL(None, use_errno=True).fallocate
-_fallocate.argtypes = [ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64]
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 def allocate(descriptor: int, mode: int, at: int, length: int) -> None:
-    """As fallocate(2); OSError."""
-    if _fallocate(descriptor, mode, at, length) != 0:
+    """As fallocate(2), which a client may lack; OSError."""
+    if _libc.fallocate(descriptor, mode, ctypes.c_int64(at), ctypes.c_int64(length)) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
 

@@ -12,6 +12,7 @@ import platform
 from typing import Final
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.platform import HAS_LINUX_CALLS
 
 SESSION_KEYRING: Final = -3
 USER_KEYRING: Final = -4
@@ -33,6 +34,8 @@ _libc.syscall.restype = ctypes.c_long
 
 
 def _numbers() -> tuple[int, int]:
+    if not HAS_LINUX_CALLS:
+        raise KeyringFailed("this system has no kernel keyrings", "session keys stay in memory only")
     machine = platform.machine()
     if machine not in _NUMBERS:
         raise KeyringFailed(f"keyrings are not known for {machine}", "session keys stay in memory only")

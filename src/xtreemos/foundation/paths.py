@@ -7,6 +7,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
+from xtreemos.foundation import platform
+
 DEFAULT_DIR = Path("/var/lib/xtreemos")
 
 GRID_FILES = Path("/xos")
@@ -173,5 +175,5 @@ def agent_dir() -> Path:
     if runtime and os.path.isdir(runtime):
         return Path(runtime) / "xtreemos"
     usual = Path(f"/run/user/{os.getuid()}/xtreemos")
-    other = Path(f"/tmp/xtreemos-{os.getuid()}")  # noqa: S108  # per-uid, 0700, owner checked by whoever opens it
+    other = Path(platform.temporary_root(), f"xtreemos-{os.getuid()}")  # per-uid, 0700, owner checked by whoever opens it
     return usual if os.path.isdir(usual) or (os.path.isdir(usual.parent) and not os.path.isdir(other)) else other

@@ -3,6 +3,7 @@
 Python has them only if the headers that it was compiled against have them, and conda-forge compiles against glibc 2.17. The running
 kernel has them all. Where Python lacks a function, the call goes through ctypes, which is imported only then: the supervisor and jobd
 must stay small. `tests/test_house.py` keeps other modules from using the standard library's versions.
+On a client without Linux's calls (`platform.py`), they fail with ENOSYS.
 """
 
 from __future__ import annotations
@@ -10,6 +11,8 @@ from __future__ import annotations
 import errno
 import os
 import signal
+
+from xtreemos.foundation import platform
 
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
@@ -20,6 +23,8 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438  # numbers above 4
 
 
 def _call_libc(function: str, *arguments: int | bytes) -> int:
+    if not platform.HAS_LINUX_CALLS:
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     import ctypes
 
     converted = [ctypes.c_long(one) if isinstance(one, int) else one for one in arguments]
@@ -39,7 +44,7 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to a process and becomes readable when the process ends. Raises OSError."""
-    if hasattr(os, "pidfd_open"):
+    if hasattr(os, "pidfd_open") and platform.HAS_LINUX_CALLS:
         return os.pidfd_open(pid)
     return _call_libc("syscall", _PIDFD_OPEN, pid, 0)
 

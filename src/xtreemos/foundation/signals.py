@@ -1,12 +1,28 @@
-"""Names of signals."""
+"""Names and numbers of the signals of jobs. They are Linux's, also on a client whose system numbers signals differently.
+
+HUP, INT, QUIT, KILL, PIPE and TERM have the same number everywhere, so `signal.SIGTERM` serves for a job, too.
+"""
 
 from __future__ import annotations
 
 import signal
 
-_NAMES = {one.value: one.name for one in signal.Signals}
+SIGNAL_MAX = 64
+_CLASSIC = (
+    "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT STOP TSTP TTIN TTOU URG XCPU XFSZ "
+    "VTALRM PROF WINCH IO PWR SYS"
+)
+NAMES = {number: f"SIG{name}" for number, name in enumerate(_CLASSIC.split(), 1)} | {34: "SIGRTMIN", SIGNAL_MAX: "SIGRTMAX"}
+NUMBERS = {name: number for number, name in NAMES.items()} | {"SIGIOT": 6, "SIGCLD": 17, "SIGPOLL": 29}
+CONT, STOP, TSTP, TTIN, TTOU = range(18, 23)
+
+TO_LOCAL = {number: int(getattr(signal, name)) for number, name in NAMES.items() if hasattr(signal, name)}
+"""This system's number for a job's signal, if it has that signal."""
+if hasattr(signal, "SIGRTMIN"):
+    TO_LOCAL |= {number: number for number in range(32, SIGNAL_MAX + 1)}
+FROM_LOCAL = {local: number for number, local in TO_LOCAL.items()}
 
 
 def signal_name(number: int) -> str:
     """Return `SIGTERM` for 15, and `signal 44` for a signal without a name, as most real-time signals are."""
-    return _NAMES.get(number, f"signal {number}")
+    return NAMES.get(number, f"signal {number}")

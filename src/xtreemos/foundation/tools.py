@@ -14,8 +14,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from xtreemos.errors import XosError
+from xtreemos.foundation import platform
 
 SYSTEM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_ON_LINUX = "use a Linux machine with an x86-64 or arm64 processor"
 
 
 class ToolMissing(XosError):
@@ -23,6 +25,26 @@ class ToolMissing(XosError):
 
     fault = "environment"
     code = "tool-missing"
+
+
+class ClientOnly(XosError):
+    """This machine has only the client, and the command needs a package or a system feature that nodes have. Run it on a node."""
+
+    fault = "environment"
+    code = "client-only"
+
+
+def need_node(what: str = "this command") -> None:
+    """Raise ClientOnly unless the software of a node can run here."""
+    if not platform.can_run_node():
+        raise ClientOnly(f"this machine has only the client, and {what} needs more", _ON_LINUX)
+
+
+def as_client_only(error: ModuleNotFoundError) -> ClientOnly:
+    """Return the user's error for a package that pip leaves out on clients. Any other missing module is raised again."""
+    if (name := (error.name or "").partition(".")[0]) not in platform.NODE_MODULES:
+        raise error
+    return ClientOnly(f"this machine has only the client, without the module {name}", _ON_LINUX)
 
 
 def modules() -> Path:
@@ -98,7 +120,9 @@ def check_sif_tools() -> None:
 
 
 def ending_with_us(signal_name: str) -> list[str]:
-    """Return the words before a command that have it get a signal when the calling thread ends."""
+    """Return the words before a command that have it get a signal when the calling thread ends; none on a system that cannot."""
+    if not platform.HAS_LINUX_CALLS:
+        return []
     return [str(_find("setpriv", "util-linux")), "--pdeathsig", signal_name, "--"]
 
 
@@ -112,4 +136,4 @@ def native(name: str) -> Path | None:
     """Return a program built from `src/xtreemos/native`; None where no compiler was there: use the Python fallback."""
     root = checkout()
     folder = root / "build/bin" if root else Path(__file__).resolve().parents[1] / "native"
-    return folder / name if os.access(folder / name, os.X_OK) else None
+    return folder / name if platform.HAS_LINUX_CALLS and os.access(folder / name, os.X_OK) else None

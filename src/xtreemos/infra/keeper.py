@@ -25,7 +25,7 @@ from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.nkeys import nonce_signer
 from xtreemos.fabric.rpc import Peer, ServerCall
-from xtreemos.foundation import portable
+from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.files import unlink_own
 from xtreemos.foundation.tools import modules
 
@@ -94,7 +94,7 @@ class Keeper:
             )  # fmt: skip
         door = rpc.over_unix(ours, {"prove": self._prove}, ours_odd=False, label="the door to topics")
         telling = asyncio.create_task(self._tell(door), name="door")
-        ended = portable.pidfd_open(process.pid)
+        ended = exit_descriptor(process.pid, lambda: process.poll() is not None)
         try:
             await _readable(ended)
             return process.wait()

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import os
 import shlex
-import signal
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, Self
 
 from xtreemos.errors import XosError
+from xtreemos.foundation import signals
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job as GridJob
 from xtreemos.jobs.model import State as GridState
@@ -222,11 +222,11 @@ class Job(Attributes):
 
     def suspend(self) -> None:
         """Stop its processes, until `resume`."""
-        self.signal(signal.SIGSTOP)
+        self.signal(signals.STOP)
 
     def resume(self) -> None:
         """Let them go on."""
-        self.signal(signal.SIGCONT)
+        self.signal(signals.CONT)
 
     def checkpoint(self) -> str:
         """Save it; it goes on. Return the checkpoint's id, for `xosaga.restart`."""

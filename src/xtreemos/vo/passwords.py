@@ -15,9 +15,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-import argon2
-from argon2.exceptions import InvalidHashError, VerificationError
-
 from xtreemos.vo.errors import BadPassword, Busy, TooManyAttempts
 
 MEMORY_KIB: Final = 64 * 1024
@@ -49,6 +46,9 @@ class Passwords:
     def __init__(
         self, *, memory_kib: int = MEMORY_KIB, time_cost: int = TIME_COST, workers: int = WORKERS, waiting_max: int = WAITING_MAX
     ) -> None:
+        import argon2  # clients import this module, and may lack the package
+
+        self._mismatch = (argon2.exceptions.VerificationError, argon2.exceptions.InvalidHashError)
         self._hasher = argon2.PasswordHasher(time_cost=time_cost, memory_cost=memory_kib, parallelism=LANES)
         self._pool = ThreadPoolExecutor(workers, thread_name_prefix="argon2")
         self._waiting = 0
@@ -71,7 +71,7 @@ class Passwords:
             password = ""
         try:
             return self._hasher.verify(stored, _bytes(password))
-        except (VerificationError, InvalidHashError):
+        except self._mismatch:
             return False
 
     async def _run(self, work: Callable[[], T]) -> T:

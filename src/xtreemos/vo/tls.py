@@ -2,6 +2,7 @@
 
 A name must never be valid because another VO's CA signed it: each context trusts one VO's root only, and `identify` checks the
 peer's certificate again by our own verifier. Private keys reach OpenSSL through a memfd, never through a file.
+A client without memfds uses a temporary file, encrypted with a random password that stays in memory.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from dataclasses import dataclass, replace
 from weakref import WeakKeyDictionary
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding
+from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat, load_pem_private_key
 
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.caller import Caller
-from xtreemos.foundation import portable
+from xtreemos.foundation import platform, portable
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.document import Trust
 from xtreemos.vo.x509 import attested_in, cda_dns, verify_node_x509, vo_dns
@@ -67,7 +68,21 @@ def chain_pem(chain_der: tuple[bytes, ...]) -> bytes:
     return b"".join(x509.load_der_x509_certificate(der).public_bytes(Encoding.PEM) for der in chain_der)
 
 
+def _load_encrypted(context: ssl.SSLContext, identity: Identity) -> None:
+    import tempfile  # nodes never need it
+
+    password = os.urandom(32).hex().encode()
+    key = load_pem_private_key(identity.key_pem, None)
+    with tempfile.NamedTemporaryFile(prefix="xos-tls-") as file:
+        file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)) + identity.chain_pem)
+        file.flush()
+        context.load_cert_chain(file.name, password=password)
+
+
 def _load(context: ssl.SSLContext, identity: Identity) -> None:
+    if not platform.HAS_LINUX_CALLS:
+        _load_encrypted(context, identity)
+        return
     descriptor = portable.memfd_create("tls", portable.MFD_CLOEXEC)
     try:
         os.write(descriptor, identity.key_pem + identity.chain_pem)

@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.errors import JSON_ERRORS, NotFound, NotLoggedIn, Unreachable, XosError
-from xtreemos.foundation import demands, portable
+from xtreemos.foundation import demands
+from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.paths import agent_dir
 from xtreemos.foundation.tools import xos_path
 from xtreemos.jobs import reports
@@ -102,7 +103,7 @@ def temporary_vo(
 
 @contextlib.contextmanager
 def _of_login(vo: str | None, params: dict[str, Any]) -> Iterator[Any]:
-    pidfd = portable.pidfd_open(os.getpid())
+    pidfd = exit_descriptor(os.getpid())
     try:
         made = _ask(vo, "temporary", params, (pidfd,))
     finally:

@@ -31,12 +31,12 @@ from xtreemos.adapters.batch.slurm_looking import Cancellation, Listing
 from xtreemos.adapters.batch.slurm_options import REQUEUE_SIGNAL, SBATCH
 from xtreemos.adapters.batch.words import PARTITION, Grid, Order, both
 from xtreemos.errors import UsageError, XosError
-from xtreemos.foundation import documents
+from xtreemos.foundation import documents, signals
 from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.model import Job, State
 
 UNKNOWN_JOB: Final = 153  # as PBS exits
-_TO_ALL: Final = frozenset({signal.SIGKILL, signal.SIGSTOP, signal.SIGCONT})
+_TO_ALL: Final = frozenset({signal.SIGKILL, signals.STOP, signals.CONT})
 _TO_STEPS: Final = """\
 for file in $(grep -lzx "SLURM_JOB_ID=$2" /proc/[0-9]*/environ 2>/dev/null); do
   steps=${file%/*}/root$(tr '\\0' '\\n' <"$file" | sed -n 's/^XOS_BATCH_DIR=//p')/steps

@@ -7,12 +7,12 @@ the installed pages.
 from __future__ import annotations
 
 import re
-import signal
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from xtreemos.adapters.batch.options import Chosen, Table, ignored, implied, number, obeyed, refused
 from xtreemos.errors import UsageError
+from xtreemos.foundation import signals
 
 VERSION: Final = "slurm 22.05.8"
 """The version whose commands are imitated. Clients parse this line to choose their options."""
@@ -142,7 +142,7 @@ def signal_number(text: str) -> int:
     if text[:1].isdigit():
         return number(text, "a signal", least=1, most=SIGNAL_MAX)
     try:
-        return signal.Signals[f"SIG{text.upper().removeprefix('SIG')}"].value
+        return signals.NUMBERS[f"SIG{text.upper().removeprefix('SIG')}"]
     except KeyError:
         raise UsageError(f"there is no signal {text[:40]}") from None
 

@@ -25,7 +25,8 @@ from typing import Any, Final
 
 from xtreemos.adapters.jupyter import far, machine, pump
 from xtreemos.errors import TryLater, UsageError, XosError
-from xtreemos.foundation import portable
+from xtreemos.foundation import portable, signals
+from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.tools import ToolMissing, xos_path
 
 START_S: Final = 120.0
@@ -170,7 +171,7 @@ class Near:
         def hear(_events: int) -> None:
             for number in rung.recv(64):
                 if self._ready:
-                    self._line.mux.tell(signal=number)
+                    self._line.mux.tell(signal=signals.FROM_LOCAL[number])
                 elif number != signal.SIGINT:
                     self._is_wanted = False
 
@@ -182,7 +183,7 @@ class Near:
         if not parent.isdecimal() or int(parent) <= 1:
             return
         try:
-            end = portable.pidfd_open(int(parent))
+            end = exit_descriptor(int(parent))
         except ProcessLookupError:
             self._is_wanted = False
             return

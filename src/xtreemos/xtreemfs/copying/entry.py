@@ -8,6 +8,7 @@ moment. What is open cannot be exchanged any more: all about a file is read and 
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 import stat
 import struct
@@ -18,14 +19,15 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from xtreemos.foundation import portable
+from xtreemos.foundation import platform, portable
 
 FOLDERS_OPEN = 64
 _SYS_OPENAT2: Final = 437
 _AT_FDCWD: Final = -100
 _RESOLVE_NO_SYMLINKS: Final = 4
 _RENAME_NOREPLACE: Final = 1
-_HOW: Final = struct.pack("=QQQ", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)  # struct open_how
+_O_PATH: Final[int] = getattr(os, "O_PATH", 0)  # a client's console imports this module
+_HOW: Final = struct.pack("=QQQ", _O_PATH | os.O_DIRECTORY | os.O_CLOEXEC, 0, _RESOLVE_NO_SYMLINKS)  # struct open_how
 _syscall = ctypes.CDLL(None, use_errno=True).syscall
 _syscall.argtypes = [ctypes.c_long, ctypes.c_int, ctypes.c_char_p, ctypes.c_char_p, ctypes.c_size_t]
 _syscall.restype = ctypes.c_long
@@ -35,6 +37,9 @@ class Folder:
     """A folder that is open, by a path without links, as long as somebody knows it."""
 
     def __init__(self, path: bytes) -> None:
+        self.fd = -1
+        if not platform.HAS_LINUX_CALLS:
+            raise OSError(errno.ENOSYS, "this machine has only the client; use `xos fs cp`", path)
         self.fd = int(_syscall(_SYS_OPENAT2, _AT_FDCWD, path or b".", _HOW, len(_HOW)))
         if self.fd < 0:
             number = ctypes.get_errno()

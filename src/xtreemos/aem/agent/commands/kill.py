@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from xtreemos.aem import options
 from xtreemos.errors import UsageError
+from xtreemos.foundation import signals
 from xtreemos.foundation.signals import signal_name
 
 if TYPE_CHECKING:
@@ -100,7 +101,7 @@ def _number(name: str) -> int:
     if name.isdigit() and 0 < int(name) <= SIGNAL_MAX:
         return int(name)
     try:
-        return int(signal.Signals[f"SIG{name.upper().removeprefix('SIG')}"])
+        return signals.NUMBERS[f"SIG{name.upper().removeprefix('SIG')}"]
     except KeyError:
         raise UsageError(f"{name!r} is no signal", "see `xos kill -l`") from None
 
@@ -117,7 +118,7 @@ def _other_name(word: str) -> str:
 
 
 def _table() -> str:
-    cells = [f"{int(one):2}) {_name(one):<9}" for one in sorted(signal.Signals)]
+    cells = [f"{one:2}) {_name(one):<9}" for one in signals.NAMES]
     return "".join("".join(cells[at : at + 5]).rstrip() + "\n" for at in range(0, len(cells), 5))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import html
+import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -64,9 +65,10 @@ def _entrance(url: str, token: str) -> Iterator[str]:
 async def browse(url: str, env: Mapping[str, str], warn: Warn) -> None:
     """Start the browser of a user with these variables."""
     null = subprocess.DEVNULL
+    opener = next((name for name in ("xdg-open", "wslview", "open") if shutil.which(name, path=env.get("PATH"))), "xdg-open")
     try:
         browser = await asyncio.create_subprocess_exec(
-            env.get("BROWSER") or "xdg-open", url, env=env, stdin=null, stdout=null, stderr=null, start_new_session=True
+            env.get("BROWSER") or opener, url, env=env, stdin=null, stdout=null, stderr=null, start_new_session=True
         )
         has_failed = await browser.wait() != 0
     except OSError:

@@ -35,9 +35,10 @@ from xtreemos.aem.agent.ghost.ports import (
     Owned,
     Stopped,
 )
+from xtreemos.foundation import signals
 
 _ENDING = frozenset({signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE})
-_STOPPING = frozenset({signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU})
+_STOPPING = frozenset({signals.TSTP, signals.TTIN, signals.TTOU})
 
 
 class State(Enum):
@@ -234,7 +235,7 @@ class GhostMachine:
         self._early.clear()
         if self._ghost_stopped or self._stops_told:
             self._stop_is_ours = True
-            out.append(SignalProgram(signal.SIGSTOP))
+            out.append(SignalProgram(signals.STOP))
         return tuple(out)
 
     def _on_input_free(self, _: InputFree) -> Effects:
@@ -318,7 +319,7 @@ class GhostMachine:
         if event.after_stop and not self._program_stopped and not self._stop_is_ours:
             return ()  # the program was continued first, that is why the ghost woke up
         self._program_stopped = False  # its own word may take longer than the next stop of the ghost
-        return (SignalProgram(signal.SIGCONT),)
+        return (SignalProgram(signals.CONT),)
 
     def _on_resized(self, event: wire.Resized) -> Effects:
         self._size = (event.rows, event.cols)
@@ -349,7 +350,7 @@ class GhostMachine:
             return ()
         if self.state is State.RUNNING and not self._program_stopped:
             self._stop_is_ours = True
-            return (SignalProgram(signal.SIGSTOP), RestoreTerminal())
+            return (SignalProgram(signals.STOP), RestoreTerminal())
         return (RestoreTerminal(),)
 
     def _on_reniced(self, event: Reniced) -> Effects:

@@ -15,7 +15,6 @@ import os
 import signal
 import socket
 import stat
-import termios
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import replace
@@ -42,14 +41,16 @@ from xtreemos.aem.agent.ghost.ports import (
     Terminal,
 )
 from xtreemos.errors import NotFound, XosError
-from xtreemos.foundation import portable
+from xtreemos.foundation import platform, portable, signals, ttysettings
 from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.files import unlink_own
+from xtreemos.foundation.packets import Packets, packet_socket
 from xtreemos.foundation.peers import peer_ids
 
 log = logging.getLogger(__name__)
 
 GHOSTS_MAX = 4096
+SENT_ENDS_MAX = 16
 WATCH_EVERY_S = 0.2
 LOAN_END_S = 3.0  # a ghost that is stopped does not answer
 LAST_CALLS_S = 5.0  # to hand the last signals to a run that is being left
@@ -92,7 +93,8 @@ class GhostServer:
         self.launcher = launcher
         self._path = Path(socket_path)
         _remove_if_dead(self._path)
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        listener = packet_socket()
+        listener.setblocking(False)
         listener.bind(str(self._path))
         self._inode = self._path.lstat().st_ino
         self._path.chmod(0o600)
@@ -159,7 +161,7 @@ class GhostServer:
 
 
 def _remove_if_dead(path: Path) -> None:
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as probe:
+    with packet_socket() as probe:
         try:
             probe.connect(str(path))
         except FileNotFoundError:
@@ -179,10 +181,14 @@ def _same_file(one: int, two: int) -> bool:
     a, b = os.fstat(one), os.fstat(two)
     if (a.st_dev, a.st_ino, a.st_rdev) != (b.st_dev, b.st_ino, b.st_rdev):
         return False
-    return (
-        not stat.S_ISREG(a.st_mode)
-        or len({tuple(Path(f"/proc/self/fdinfo/{fd}").read_bytes().splitlines()[:2]) for fd in (one, two)}) == 1
-    )
+    return not stat.S_ISREG(a.st_mode) or _opening(one) == _opening(two)
+
+
+def _opening(fd: int) -> tuple[object, ...]:
+    """Return offset and flags. /proc is preferred, since lseek(2) waits for a write that hangs."""
+    if platform.HAS_PROC:
+        return tuple(Path(f"/proc/self/fdinfo/{fd}").read_bytes().splitlines()[:2])
+    return os.lseek(fd, 0, os.SEEK_CUR), fcntl.fcntl(fd, fcntl.F_GETFL)
 
 
 class _Answered:
@@ -218,7 +224,8 @@ class _Ghost:
 
     def __init__(self, server: GhostServer, connection: socket.socket, pid: int) -> None:
         self._server = server
-        self._socket = connection
+        self._socket = Packets(connection, wire.MESSAGE_BYTES_MAX + 16, wire.FDS_MAX)
+        self._sent_ends: deque[Owned] = deque(maxlen=SENT_ENDS_MAX)
         self._machine = gm.GhostMachine()
         self._pid = pid
         self._pidfd = -1
@@ -269,6 +276,7 @@ class _Ghost:
             return  # in another pid namespace: lives without being watched
         with contextlib.suppress(OSError):  # died already; the socket's end will tell
             self._pidfd = portable.pidfd_open(self._pid)
+        with contextlib.suppress(OSError):  # a client may have either without the other
             self._stat_fd = os.open(f"/proc/{self._pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
 
     async def _greet(self) -> Callable[[], Coroutine[Any, Any, Run | Done]] | None:
@@ -344,12 +352,9 @@ class _Ghost:
 
     def _receive(self) -> tuple[bytes, list[int]]:
         try:
-            message, fds, _, _ = socket.recv_fds(self._socket, wire.MESSAGE_BYTES_MAX + 16, wire.FDS_MAX)  # it ignores flags
+            return self._socket.receive()
         except ConnectionResetError:
             return b"", []
-        for fd in fds:  # a child of ours that had a ghost's pipe would hold up its reader for ever
-            os.set_inheritable(fd, False)
-        return message, fds
 
     def _take_descriptors(self, first: Hello | str, fds: list[int]) -> None:
         hello = self._hello
@@ -396,6 +401,7 @@ class _Ghost:
         if self._run is not None:
             self._run.detach()
         self._socket.close()
+        self._sent_ends.clear()
         for fd in (self._terminal_fd, self._pidfd, self._stat_fd):
             if fd >= 0:
                 os.close(fd)
@@ -529,7 +535,7 @@ class _Ghost:
         """Queue a call on the run. A signal that is already pending is not queued again, as in the kernel; STOP and CONT keep their order."""
         if self._run is None:
             return
-        ordered = {signal.SIGSTOP, signal.SIGCONT, signal.SIGTSTP}
+        ordered = {signals.STOP, signals.CONT, signals.TSTP}
         if isinstance(call, gm.SignalProgram) and call.signal not in ordered and call in self._calls:
             return
         if self._calls and self._calls[-1] == call:
@@ -585,10 +591,9 @@ class _Ghost:
         while self._outbox:
             message, end = self._outbox[0]
             try:
-                if end is None:
-                    self._socket.send(message, socket.MSG_NOSIGNAL)
-                else:
-                    socket.send_fds(self._socket, [message], [end.fd])
+                self._socket.send(message, () if end is None else [end.fd])
+                if end is not None and self._socket.is_stream:
+                    self._sent_ends.append(end)  # macOS may collect a socket whose only reference is on its way
             except BlockingIOError:
                 if self._all_told.is_set():
                     self._all_told.clear()
@@ -625,9 +630,11 @@ class _Ghost:
             self._nice = nice
 
     def _wake(self) -> None:
-        if self._pidfd >= 0:
-            with contextlib.suppress(ProcessLookupError):
+        with contextlib.suppress(ProcessLookupError):
+            if self._pidfd >= 0:
                 portable.pidfd_send_signal(self._pidfd, signal.SIGCONT)
+            elif not platform.HAS_LINUX_CALLS and self._pid > 0 and not self._gone.is_set():
+                os.kill(self._pid, signal.SIGCONT)
 
     def _restore_terminal(self) -> None:
         """Put back the settings if they are still exactly those the ghost made; a shell that was quicker keeps its own."""
@@ -637,8 +644,8 @@ class _Ghost:
         # Were it our own controlling terminal (an agent started by hand), the call would stop us with SIGTTOU.
         old = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
         try:
-            if fcntl.ioctl(self._terminal_fd, termios.TCGETS, bytes(len(raw))) == raw:
-                fcntl.ioctl(self._terminal_fd, termios.TCSETS, before)
+            if ttysettings.read(self._terminal_fd, len(raw)) == raw:
+                ttysettings.write(self._terminal_fd, before)
         except OSError as error:
             log.debug("terminal of ghost %d is gone: %s", self._pid, error)
         finally:

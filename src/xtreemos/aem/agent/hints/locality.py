@@ -23,6 +23,7 @@ import msgspec
 from xtreemos.aem import redirect
 from xtreemos.aem.jobspec import PLACES_MAX, Data, JobSpec, is_everywhere
 from xtreemos.aem.shell.rules import named_paths
+from xtreemos.foundation import platform
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.words import bytes_of
@@ -95,6 +96,7 @@ def large_files(paths: Iterable[str]) -> list[File]:
     found = []
     for path in map(bytes_of, paths):
         try:
+            platform.need_xattrs()
             status = os.stat(path)
             if stat.S_ISREG(status.st_mode) and status.st_size > LARGE_BYTES:
                 found.append(File(status.st_size, json.loads(os.getxattr(path, "xtreemfs.layout"))["replicas"]))

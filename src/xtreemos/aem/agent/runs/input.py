@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import select
+import re
 import stat
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from xtreemos.aem.agent.ghost.ports import Owned
 from xtreemos.aem.jobspec import Input, volume_at
 from xtreemos.errors import UsageError
+from xtreemos.foundation import noproc, platform
 from xtreemos.foundation.filescope import Scope, mode_in
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.words import text_of
@@ -30,7 +31,7 @@ SILENT_S = 1.0
 """A caller that holds the other end of our pipe, as programs in Java do, may never write to it: it is listened to for so long."""
 LOOK_S = 0.25
 FILES = "fuse.xtreemfs"
-_NULL = os.makedev(1, 3)
+_NULL = os.stat(os.devnull).st_rdev
 _GONE = b" (deleted)"
 
 
@@ -60,16 +61,19 @@ async def input_for(
 
 def _look(fd: int, pid: int, user: str, vo: str, volumes: Scope | None) -> Input | Stream | None:
     status = os.fstat(fd)
-    if status.st_rdev == _NULL or _is_callers_own(fd, pid):
+    if status.st_rdev == _NULL:
+        return None
+    is_callers_own, is_held = (_is_callers_own(fd, pid), None) if platform.HAS_PROC else _holders_without_proc(pid)
+    if is_callers_own:
         return None
     if not stat.S_ISREG(status.st_mode):
-        return Stream(stat.S_ISSOCK(status.st_mode) or _is_held_by(_parent(pid), fd))
+        return Stream(stat.S_ISSOCK(status.st_mode) or (_is_held_by(_parent(pid), fd) if is_held is None else is_held))
     offset = os.lseek(fd, 0, os.SEEK_CUR)
-    name = os.readlink(f"/proc/self/fd/{fd}".encode()).removesuffix(
-        _GONE
-    )  # XtreemFS has the kernel forget names: the mark may be wrong
-    if (volume := volume_at(text_of(name), user, vo)) and mode_in(volumes, volume) and _is_name_of(name, status):
-        return Input(path=text_of(name), offset=offset)
+    if platform.HAS_PROC:
+        # XtreemFS has the kernel forget names: the mark may be wrong.
+        name = os.readlink(f"/proc/self/fd/{fd}".encode()).removesuffix(_GONE)
+        if (volume := volume_at(text_of(name), user, vo)) and mode_in(volumes, volume) and _is_name_of(name, status):
+            return Input(path=text_of(name), offset=offset)
     data = b""
     while len(data) <= INPUT_BYTES_MAX and (piece := os.pread(fd, INPUT_BYTES_MAX + 1, offset + len(data))):
         data += piece
@@ -101,8 +105,8 @@ async def _read(given: Owned, stream: Stream, say: Callable[[str], Awaitable[Non
 
 def _is_readable(given: Owned, within_s: float) -> bool:
     """Not by the event loop, which would make the shell's own descriptor non-blocking."""
-    poll = select.poll()
-    poll.register(given.fd, select.POLLIN)
+    poll = platform.poller()
+    poll.register(given.fd, platform.READABLE)
     return bool(poll.poll(within_s * 1000))
 
 
@@ -123,7 +127,7 @@ def _is_callers_own(fd: int, pid: int) -> bool:
 
     Of another user's process (su, cron, sshd) nobody can tell: then it may be so.
     """
-    words = _words(pid)
+    words = _as_typed(_words(pid))
     caller = _parent(pid)
     while caller > 1 and _words(caller).endswith(words):
         caller = _parent(caller)
@@ -131,6 +135,27 @@ def _is_callers_own(fd: int, pid: int) -> bool:
         return os.readlink(f"/proc/{caller}/fd/0") == os.readlink(f"/proc/self/fd/{fd}")
     except OSError:
         return caller != 1  # else who called us has ended
+
+
+def _holders_without_proc(pid: int) -> tuple[bool, bool]:
+    """Return the answers of `_is_callers_own` and `_is_held_by` for the standard input of the ghost `pid`."""
+    processes = noproc.processes()
+    if (ghost := processes.pop(pid, None)) is None:
+        raise OSError(errno.ESRCH, "ps does not list this command")
+    caller = ghost.parent
+    while caller > 1 and caller in processes and processes[caller].words.endswith(_as_typed(ghost.words)):
+        caller = processes.pop(caller).parent
+    files = noproc.open_files("-p", f"{pid},{ghost.parent},{caller}")
+    inputs = {one.pid: one.identity for one in files if one.fd == "0"}
+    if (ours := inputs.get(pid)) is None:
+        raise OSError(errno.ESRCH, "lsof does not list this command")
+    is_held = any(one.pid == ghost.parent and ours in (one.identity, one.name.removeprefix("->")) for one in files)
+    return inputs[caller] == ours if caller in inputs else caller != 1, is_held
+
+
+def _as_typed(words: bytes) -> bytes:
+    """Return a ghost's arguments without the interpreter and the folder, which the kernel adds where `xos` is a script."""
+    return re.sub(rb"\A[^\0]*?[Pp]ython[\d.]*[\0 ][^\0]*?/(?=xos[\0 ])", b"", words)
 
 
 def _is_held_by(pid: int, fd: int) -> bool:

@@ -19,9 +19,10 @@ from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.foundation import loopback
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.listener import accept_each
-from xtreemos.foundation.tcptable import owner_of, read_table
+from xtreemos.foundation.tools import ClientOnly
 from xtreemos.names import array_of, check_service
 
 CONNECTIONS_MAX = 256
@@ -125,15 +126,21 @@ class Services:
     async def forwarded(self, name: str, wanted_port: int = 0, *, warn: Warn) -> AsyncIterator[int]:
         """Forward a loopback port to a service, for this user's processes only, and yield the port. Raises NotFound, UsageError."""
         await self.record(name)
+        if not loopback.shows_callers():
+            raise ClientOnly("this system does not tell who connects to a port, so any app could use it", "use `xos console`")
         try:
             listener = socket.create_server(("127.0.0.1", wanted_port), backlog=CONNECTIONS_MAX)
         except (OSError, OverflowError) as error:
             raise UsageError(f"port {wanted_port} of this machine cannot be had", "name another one, or none") from error
         port, joined = listener.getsockname()[1], Tasks()
 
+        async def join_own(sock: socket.socket, address: tuple[str, int]) -> None:
+            if await loopback.caller_uid(address, ("127.0.0.1", port)) == os.getuid():
+                await self._join(sock, name, warn)
+
         def taken(sock: socket.socket, address: tuple[str, int]) -> None:
-            if len(joined) < CONNECTIONS_MAX and owner_of(read_table(), address, ("127.0.0.1", port)) == os.getuid():
-                joined.start(self._join(sock, name, warn), f"forward to {name}").add_done_callback(lambda _task: sock.close())
+            if len(joined) < CONNECTIONS_MAX:
+                joined.start(join_own(sock, address), f"forward to {name}").add_done_callback(lambda _task: sock.close())
             else:
                 sock.close()
 

@@ -74,7 +74,8 @@ class SshAgent:
         self.write_known_hosts()
         with contextlib.suppress(FileNotFoundError):
             self.socket.unlink()
-        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
+        listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+        listener.setblocking(False)
         listener.bind(str(self.socket))
         self.socket.chmod(0o600)
         listener.listen(CLIENTS_MAX)

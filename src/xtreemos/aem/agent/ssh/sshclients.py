@@ -15,7 +15,7 @@ import msgspec
 
 from xtreemos.foundation.paths import vo_ports
 from xtreemos.foundation.reaping import start_ticks
-from xtreemos.foundation.tcptable import read_table, sockets_in
+from xtreemos.foundation.tcptable import TcpSocket, read_table, sockets_in
 
 _SSHD_PORTS = frozenset(vo_ports(place).sshd for place in range(30))
 
@@ -49,14 +49,21 @@ def sockets_of(pid: int) -> frozenset[int]:
     return frozenset(sockets)
 
 
+def _visible_sockets() -> list[TcpSocket]:
+    try:
+        return list(sockets_in(read_table()))
+    except PermissionError:  # Android
+        return []
+
+
 def tcp_sockets() -> set[int]:
     """Return the inode numbers of this machine's open TCP sockets."""
-    return {one.inode for one in sockets_in(read_table())}
+    return {one.inode for one in _visible_sockets()}
 
 
 def peers_of(sockets: frozenset[int]) -> set[tuple[str, int]]:
     """Return the addresses and ports to which these sockets are connected by TCP."""
-    return {one.remote for one in sockets_in(read_table()) if one.inode in sockets}
+    return {one.remote for one in _visible_sockets() if one.inode in sockets}
 
 
 def nodes_at(peers: Iterable[tuple[str, int]], addresses: Mapping[str, Sequence[str]]) -> set[str]:
