@@ -18,6 +18,7 @@ nav:
       - Tutorial: tutorial.md
       - Concepts: concepts.md
       - Which interface to use: interfaces.md
+      - The lab: lab.md
       - Three demos: use/demos.md
   - Use:
       - Running programs: use/programs.md

@@ -35,6 +35,7 @@ FROM_CODE = "<!-- Written by tools/reference.py out of the code; change it there
 SETTINGS = {
     "XOS_AGENT_DIR": "Folder of the session agent's sockets, in place of `$XDG_RUNTIME_DIR/xtreemos`.",
     "XOS_CPUS": "Set in a job that has a limit of cores: that limit, rounded up.",
+    "XOS_ENV_EXCLUDE": "[Variables that jobs do not inherit](../use/programs.md#secrets-in-variables): names, patterns such as `AWS_*`, or `secrets`.",
     "XOS_IMAGE": "The [image](../use/images.md) of jobs that have no `--image`.",
     "XOS_CWD": "Where programs start unless `--cwd` says it: a folder, `home` or `new`. For machines that do not have the grid's files.",
     "XOS_DEBUG": "Not empty: an error's causes are printed below its line.",

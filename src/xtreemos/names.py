@@ -10,6 +10,7 @@ import re
 
 from xtreemos.errors import UsageError
 
+ENV_EXCLUDE = "XOS_ENV_EXCLUDE"  # the setting that keeps variables out of jobs
 FIRST_GRID_UID = 1879048192
 LAST_GRID_UID = 2147483647 - 1
 

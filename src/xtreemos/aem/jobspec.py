@@ -12,6 +12,7 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.aem.course import LABEL_CHARS_MAX, Course
+from xtreemos.aem.withheld import excluded
 from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
@@ -60,7 +61,7 @@ ENV_DROPPED = frozenset({
     "LD_PRELOAD", "LD_LIBRARY_PATH", "LD_AUDIT", "LD_DEBUG", "SSH_AUTH_SOCK", "SSH_AGENT_PID", "SSH_CONNECTION", "SSH_CLIENT", "SSH_TTY",
     "DBUS_SESSION_BUS_ADDRESS", "XDG_RUNTIME_DIR", "XDG_SESSION_ID", "XOS_AGENT_DIR", "XOS_GRID", "KRB5CCNAME", "GPG_AGENT_INFO",
     "NOTIFY_SOCKET", "LISTEN_FDS", "LISTEN_PID", "INVOCATION_ID", "MAIL", "TMUX", "TMUX_PANE", "STY", "WINDOWID", "XAUTHORITY",
-    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS",
+    "TMPDIR", "OLDPWD", "_", "XOS_CWD", "XOS_IMAGE", "XOS_JSON_ERRORS", "XOS_ENV_EXCLUDE",
     "CUDA_VISIBLE_DEVICES", "NVIDIA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL", "ZE_AFFINITY_MASK",
 })  # fmt: skip
 # The far side's own, unless the user names one with --env: the identity belongs to the VO, not to the local account.
@@ -437,10 +438,11 @@ def carried_env(env: dict[str, str]) -> dict[str, str]:
     What a node has told a calling job about its cores does not apply to the new job.
     """
     told = {name for name, value in core_variables(env["XOS_CPUS"]).items() if env.get(name) == value} if "XOS_CPUS" in env else ()
+    dropped = ENV_DROPPED | excluded(env)
     return {
         k: v
         for k, v in env.items()
-        if k not in ENV_DROPPED and k not in told and k not in ENV_OURS and not k.startswith(("LD_", "GIT_ASKPASS"))
+        if k not in dropped and k not in told and k not in ENV_OURS and not k.startswith(("LD_", "GIT_ASKPASS"))
     }
 
 

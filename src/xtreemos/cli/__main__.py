@@ -89,11 +89,19 @@ def main(
 
 
 @app.command(rich_help_panel=table.MACHINE)
-def doctor(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
+def doctor(
+    as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    as_node: Annotated[
+        bool,
+        typer.Option(
+            "--node", help="Check what a node needs. Without root and without a node, the default is to check the client."
+        ),
+    ] = False,
+) -> None:
     """Check this machine: what works, what is missing, what that costs, how to mend it. As root, also run a trial job."""
     from xtreemos.cli.doctor import doctor as check
 
-    raise typer.Exit(check(as_json))
+    raise typer.Exit(check(as_json, as_node=as_node))
 
 
 for function in (node.up, node.down, node.status, node.join, node.leave, owner.trust, owner.pause, owner.balance):

@@ -12,12 +12,14 @@ from textwrap import wrap
 from rich.console import Console
 from rich.text import Text
 
+from xtreemos.cli import doctor_client
 from xtreemos.cli.context import node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
 from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
+from xtreemos.foundation.paths import has_node
 from xtreemos.node import ownerfiles
 from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
 from xtreemos.node.gpus import doctor as gpu_doctor
@@ -96,15 +98,20 @@ def _of_machine(config: NodeConfig | None) -> list[Check]:
     return [*([probe_job_rules()] if is_running else []), *examine(ranges), *of_addresses, *of_vxlan]
 
 
-def doctor(json: bool = False) -> int:
-    """Check this machine and print the table; return 0 if nothing failed, else 1."""
+def _as_node() -> list[Check]:
     config, mistakes = _settings()
     of_node = [row for row in _of_node() if not any(row.detail.startswith(one.detail) for one in mistakes)]
-    checks = [*of_node, *mistakes, *_of_machine(config), *gpu_doctor.examine(config.gpus if config else AUTO), run_trial_job()]
+    return [*of_node, *mistakes, *_of_machine(config), *gpu_doctor.examine(config.gpus if config else AUTO), run_trial_job()]
+
+
+def doctor(json: bool = False, *, as_node: bool = False) -> int:
+    """Check this machine and print the table; return 0 if nothing failed, else 1."""
+    as_node = as_node or os.geteuid() == 0 or has_node(node_paths().dir)
+    checks = _as_node() if as_node else doctor_client.examine()
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:
         console = Console(highlight=False)
         console.print(table(checks, console.width), soft_wrap=True)
-        console.print(Text(summary(checks)))
+        console.print(Text(summary(checks) if as_node else doctor_client.summary(checks)))
     return EXIT_FAILURE if any(check.state == "fail" for check in checks) else 0

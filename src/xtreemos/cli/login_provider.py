@@ -42,6 +42,12 @@ def known_vo(word: str) -> str:
     return str(accept_invitation(context.grid_dir(), word, None)["vo"])
 
 
+def without_link(who: str) -> str:
+    """Return USER@VO for USER@LINK, which also makes the VO known to this machine; any other text unchanged."""
+    user, _, place = who.partition("@")
+    return f"{user}@{known_vo(place)}" if place.startswith(PREFIX) else who
+
+
 def get_ticket(entry: VoEntry, provider: str, *, browser: bool, user: str, password: str) -> tuple[str, str]:
     """Return the member's name and a ticket. With `user` and `password`, that member is linked to the provider's account."""
     params = {"provider": provider, "user": user, "password": password}

@@ -21,7 +21,7 @@ def login(
     who: Annotated[
         str,
         typer.Argument(
-            metavar="USER@VO", help="Such as alice@demo. The VO's name or link alone logs in with your institute's account."
+            metavar="USER@VO", help="Such as alice@demo; on a new machine USER@LINK, see `xos vo link`. The VO's name or link alone logs in with your institute's account."
         ),
     ],
     password_stdin: Annotated[
@@ -42,7 +42,7 @@ def login(
         if home and (provider or browser):
             raise UsageError("--from does not go with --provider or --browser", "choose one way of logging in")
         if "@" in who or link or password_stdin:
-            user, vo = split_user_at_vo(who)
+            user, vo = split_user_at_vo(login_provider.without_link(who))
             if (provider or browser or home) and not link:
                 raise UsageError("--provider, --browser and --from go with no user name", f"type: xos login {vo} ...")
         else:

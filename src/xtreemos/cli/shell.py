@@ -24,11 +24,11 @@ def shell(
     """Open the grid shell: type a program's name, and it runs in the grid if that pays. On a node you become the grid's user, in your home."""
 
     def work() -> None:
-        from xtreemos.vo.grid import load_grid
+        from xtreemos.vo.grid import load_grid, own_node
 
         need_node("the grid shell")
         agent_commands.ensure_agent(["xos"])
-        if here or os.getuid() >= FIRST_GRID_UID or not load_grid(context.grid_dir()).node:
+        if here or os.getuid() >= FIRST_GRID_UID or not own_node(load_grid(context.grid_dir()), context.grid_dir()):
             _become_shell(words or [])
         account = context.run(context.agent_call("sit"))["account"]
         command = shlex.join(["exec", xos_path() or "xos", "shell", "--", *(words or [])])

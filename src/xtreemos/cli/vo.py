@@ -148,6 +148,17 @@ def moved(
     context.guarded(work)
 
 
+@app.command()
+def link(vo: Vo = None) -> None:
+    """Print the VO's link, which holds no secret. On a new machine, a member logs in with: xos login USER@LINK."""
+    from xtreemos.vo.grid import load_grid
+    from xtreemos.vo.tokens import Token
+
+    grid = load_grid(context.grid_dir())
+    entry = grid.entry(vo or context.vo_option() or default_vo(agent_dir()) or grid.default_vo)
+    print(Token(kind="invite", vo=entry.vo, id="", secret=b"", endpoints=tuple(entry.endpoints), ca=entry.root_sha256).text())
+
+
 @app.command("default")
 def default_(vo: Annotated[str | None, typer.Argument(metavar="[VO]", help="One that you are logged in to; without it the default is shown.")] = None) -> None:
     """Show or set the VO that your commands go to if they name none. It is that of your last log-in until you set another."""

@@ -161,6 +161,16 @@ def find_grid_dir(option: str | None = None) -> Path:
         return DEFAULT_DIR
 
 
+def has_node(directory: Path) -> bool:
+    """Tell whether this machine has a node, up or down, in this folder or the default one."""
+    return any(os.path.isdir(NodePaths(folder).private) for folder in (directory, DEFAULT_DIR))
+
+
+def user_state_dir() -> Path:
+    """Folder of the state that the calling user keeps on this machine."""
+    return Path.home() / ".local" / "state" / "xtreemos"
+
+
 def agent_dir() -> Path:
     """Folder of the session agent's sockets for the calling user; the caller checks owner and mode.
 

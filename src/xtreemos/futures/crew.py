@@ -32,6 +32,7 @@ from xtreemos.foundation.signals import signal_name
 from xtreemos.futures import culprit, machine, worker
 from xtreemos.futures.errors import CallLost, CannotSend, FarTraceback, NoWorker
 from xtreemos.futures.places import Terms
+from xtreemos.names import ENV_EXCLUDE
 
 log = logging.getLogger("xtreemos.futures")
 
@@ -363,6 +364,9 @@ class Crew:
     def error_output(self, far: Far, data: bytes) -> None:
         """Pass on what a worker writes to standard error; before it has begun, that is why it could not."""
         if not far.ready:
+            for line in XOS_LINE.findall(data):
+                if ENV_EXCLUDE.encode() in line:  # this warning comes only once
+                    self.say(line.decode(errors="replace"))
             return
         for line in XOS_LINE.findall(data):
             self.say(JOB.sub("a worker", line.decode(errors="replace").partition("; use ")[0]))

@@ -7,6 +7,7 @@ A failure is an `XosError` whose `code` is one of those in the reference of erro
 from __future__ import annotations
 
 import json
+import logging
 import math
 import os
 import signal
@@ -22,7 +23,7 @@ from xtreemos.foundation.tools import ToolMissing, xos_path
 from xtreemos.jobs import reports
 from xtreemos.jobs.model import EVALUATE, LABEL_NOTE, SCRIPT_VARIABLE, Job, State, job_of, ranges
 from xtreemos.jobs.script import Wanted, script
-from xtreemos.names import array_of, split_name
+from xtreemos.names import ENV_EXCLUDE, array_of, split_name
 
 GRACE_S = 5.0
 """A cancelled program has so long to end by itself."""
@@ -156,6 +157,8 @@ class Jobs:
         for line in done.stderr.decode(errors="replace").splitlines():
             if warn is not None:
                 warn(line.removeprefix("xos: "))
+            elif ENV_EXCLUDE in line:  # this warning comes only once
+                logging.getLogger(__name__).warning("%s", line)
         return done.stdout.decode().split()
 
     def become_job(self, wanted: Wanted, *, terminal: bool = False) -> NoReturn:

@@ -80,9 +80,9 @@ def join(lab: Lab, node: Node, token: str) -> None:
 
 def introduce(lab: Lab, node: Node, laptop: Node) -> None:
     """Make the VO known on the laptop, so that `xos login USER@VO` works there."""
-    known = json.loads((store.node_dir(lab, node) / "state/grid.json").read_text())
+    known = (store.node_dir(lab, node) / "state/grid.json").read_text()
     script = "mkdir -p .config/xtreemos && cat > .config/xtreemos/grid.json && sync -f ."
-    _printed(lab, laptop, ["login"], run_in(lab, laptop, ["sh", "-c", script], stdin=json.dumps({**known, "node": ""})))
+    _printed(lab, laptop, ["login"], run_in(lab, laptop, ["sh", "-c", script], stdin=known))
 
 
 def wait_ready(lab: Lab, node: Node, admin: str) -> None:

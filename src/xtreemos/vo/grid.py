@@ -12,10 +12,11 @@ import msgspec
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation import documents, formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import RPC_PORT
+from xtreemos.foundation.paths import RPC_PORT, has_node
 from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
+HOW_TO_KNOW = "accept an invitation: xos vo accept TOKEN; or, as a member: xos login USER@LINK, with the link from `xos vo link`"
 ONE_PER_NAME = (
     "a machine keeps one VO of each name, also after leaving it: use another name or machine, or `xos leave --purge` for the old VO"
 )
@@ -65,7 +66,7 @@ class GridFile(msgspec.Struct, frozen=True, kw_only=True):
         """Return a VO's entry; raises NoGrid if it is not known here."""
         if vo not in self.vos:
             known = ", ".join(sorted(self.vos)) or "none"
-            raise NoGrid(f"VO {vo} is not known on this machine (known: {known})", "accept an invitation: xos vo accept TOKEN")
+            raise NoGrid(f"VO {vo} is not known on this machine (known: {known})", HOW_TO_KNOW)
         return self.vos[vo]
 
 
@@ -75,11 +76,14 @@ def load_grid(directory: Path) -> GridFile:
     try:
         return formats.read_edited(path, GridFile)
     except FileNotFoundError:
-        raise NoGrid(
-            f"there is no grid in {directory}", "found one with `xos up`, or accept an invitation: xos vo accept TOKEN"
-        ) from None
+        raise NoGrid(f"there is no grid in {directory}", f"found one with `xos up`, or {HOW_TO_KNOW}") from None
     except UsageError as error:
         raise UsageError(documents.unusable(str(path), error), "move it away and accept the invitation again") from error
+
+
+def own_node(grid: GridFile, directory: Path) -> str:
+    """Return the name of this machine's node, or "". A file that was copied from a node still names that node."""
+    return grid.node if has_node(directory) else ""
 
 
 def check_same_grid(vo: str, mine: Path, wanted: Path) -> None:

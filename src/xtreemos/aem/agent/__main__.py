@@ -66,7 +66,7 @@ from xtreemos.infra.keeper import Keeper
 from xtreemos.names import ISOLATION_FACT
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import Revoked, VoDissolved
-from xtreemos.vo.grid import VoEntry, load_grid
+from xtreemos.vo.grid import VoEntry, load_grid, own_node
 from xtreemos.vo.topics import TopicTokens
 from xtreemos.xtreemfs.errors import NoFilesHere
 
@@ -492,9 +492,8 @@ async def run(args: argparse.Namespace, secret: str) -> None:
             session = shared_session(entry, secret)
         else:
             session = await _log_in(entry, args, password, directory)
-        agent = Agent(
-            session, directory, args.grid.absolute(), LocalNode(grid.node, args.grid), resumed=args.resume, attached=args.attached
-        )
+        local = LocalNode(own_node(grid, args.grid), args.grid)
+        agent = Agent(session, directory, args.grid.absolute(), local, resumed=args.resume, attached=args.attached)
         try:
             await agent.start()
         except XosError:

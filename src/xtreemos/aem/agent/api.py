@@ -147,14 +147,19 @@ class JobsApi:
         if options.name:
             spec = await self.services.claim(spec, options)
         await self._detached.submit(spec)
+        secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
-        for line in filter(None, (*of_nodes, submitting.output_warning(options, spec), options.remark)):
+        for line in filter(None, (*of_nodes, submitting.output_warning(options, spec), options.remark, secrets)):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
 
     def describe(self, options: RunOptions, caller: Hello) -> JobSpec:
         """Return the specification of a plain detached job, for `check` and `submit_specs`."""
         return describe(options, caller, self.vo, self.user, detached=True)
+
+    def secrets_warning(self, spec: JobSpec, caller: Hello) -> str:
+        """Return, once, the line that names the secrets which a job takes from a machine without a node; else ""."""
+        return self._core.secrets_warning(spec, caller)
 
     async def with_image(self, options: RunOptions, caller: Hello, *, wrapper: str = "") -> RunOptions:
         """Return the options with their image resolved, if they have one. `wrapper` names what needs a shell in that image."""

@@ -173,6 +173,8 @@ class FlowCommand:
             with self._blaming(step):
                 argv = await asyncio.to_thread(seen.argv[step.name])
                 spec = await self._api.job_of(dataclasses.replace(step.chosen, argv=argv), self._caller)
+                if line := self._api.secrets_warning(spec, self._caller):
+                    await self._call.warn(line)
             if step.chosen.remark:
                 await self._call.warn(f"step {step.name}: {step.chosen.remark}")
             indexes, files = due[step.name], seen.files[step.name]

@@ -26,7 +26,7 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
-from xtreemos.aem.agent.runs import beside, executing, startable
+from xtreemos.aem.agent.runs import beside, executing, exposed, startable
 from xtreemos.aem.agent.runs.description import describe, within_volumes
 from xtreemos.aem.agent.runs.display import Display, has_windows
 from xtreemos.aem.agent.runs.imaging import Imaging
@@ -157,7 +157,8 @@ class AgentCore:
     async def run(self, chosen: options.RunOptions, hello: Hello) -> Run:
         """Begin to place and start a program; what becomes of it are the run's events."""
         spec = await self.prepare(chosen, hello)
-        remarks = [f"xos: {line}" for line in (chosen.remark, await startable.shared_cards(spec, self.pool)) if line]
+        lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
+        remarks = [f"xos: {line}" for line in lines if line]
         if chosen.nodes:
             own_node = hello.environment.get("XOS_NODE", "") if self.driver else ""
             parts = self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin, own_node=own_node)
@@ -214,6 +215,10 @@ class AgentCore:
         if specs[0].part is None or specs[0].part.keep_s is None:
             return start(specs, self.driver)
         return KeptParallelRun(specs, pool=self.pool, start=start, no_stdin=no_stdin, driver=self.driver, own_node=own_node)
+
+    def secrets_warning(self, spec: JobSpec, hello: Hello) -> str:
+        """Return the line of `exposed.warning` for a log-in on a machine without a node; "" elsewhere."""
+        return "" if self.local is None or self.local.name else exposed.warning(spec, on_terminal=hello.isatty[2])
 
     def own(self, wish: JobSpec) -> JobSpec:
         """Return what this session starts for a wish."""
