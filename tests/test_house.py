@@ -38,6 +38,8 @@ SLEEP_ALLOWED = {
     "groups/passive/member.py": "a primary says at intervals that it lives; a door that comes back tells nobody",
     "node/moves/segments.py": "another node's mount tells nobody when it has added to a file of notes; that wait has a deadline",
     "adapters/batch/launcher.py": "a step that was replaced by its program, or killed, tells nobody that its CPUs are free",
+    "remotefs/mounts.py": "rclone tells nobody when its cache is uploaded; that wait has a deadline",
+    "remotefs/keeper.py": "no portable event says that a folder is mounted, a socket removed, or a process group empty",
     "lab/": "whole machines and emptied cgroups become ready without telling anybody; every wait there has a deadline",
 }
 

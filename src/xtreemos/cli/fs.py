@@ -17,6 +17,7 @@ from xtreemos.cli import (
     fs_disks,
     fs_drain,
     fs_health,
+    fs_remote,
     fs_share,
     fs_snapshots,
     fs_verify,
@@ -25,7 +26,8 @@ from xtreemos.cli import (
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo, Volume
 from xtreemos.cli.fs_options import ask as _ask
-from xtreemos.errors import RemoteError, UsageError, XosError
+from xtreemos.errors import PermissionRefused, RemoteError, UsageError, XosError
+from xtreemos.remotefs import model as grid_paths
 
 app = typer.Typer(help="The grid's files: volumes, quotas, mounts, health.", no_args_is_help=True)
 
@@ -35,6 +37,7 @@ Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
 
 _run = context.run
 
+app.add_typer(fs_remote.app)
 app.add_typer(fs_share.app)
 app.add_typer(fs_ahead.app)
 app.add_typer(fs_verify.app)
@@ -241,31 +244,45 @@ def events(
 
 @app.command()
 def mount(
-    volume: Annotated[str | None, typer.Argument(metavar="[VOLUME", help="Which volume; without it the mounts are listed.")] = None,
-    folder: Annotated[Path | None, typer.Argument(metavar="DIR]", parser=Path, help="An existing folder.")] = None,
+    volume: Annotated[str | None, typer.Argument(metavar="[[WHAT]", help="A grid path such as results: (by default your home); for root of a node, a volume.")] = None,
+    folder: Annotated[Path | None, typer.Argument(metavar="DIR]", parser=Path, help="Where; without it the mounts are listed.")] = None,
     root: Annotated[
         bool, typer.Option("--root", help="Act as root of the volume: plain uids, any owner. For imports and backups.")
     ] = False,
     owner: Annotated[str | None, typer.Option("--as", metavar="USER", help="With --root: by the ticket of this user.")] = None,
     read_only: Annotated[bool, typer.Option("--read-only", help="Refuse changes.")] = False,
+    everything: Annotated[bool, typer.Option("--all", help="Mount all volumes of the VO, a folder each.")] = False,
+    program: Annotated[str, typer.Option("--with", metavar="sshfs|rclone", help="By default sshfs, if it is installed.")] = "",
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Mount one volume at a folder of this machine (root), beside /xos/VO; or list such mounts.
+    """Mount files of the grid at a folder of this machine, or list such mounts.
 
-    With --root by the ticket of the volume's owner, who must be logged in on this machine.
+    `xos fs mount DIR` and `xos fs mount VOLUME:PATH DIR` need neither root nor a node: they use sshfs or rclone.
+    `xos fs mount VOLUME DIR` is for root of a node; with --root it uses the ticket of the volume's owner, who must be logged in there.
     """
 
     def work() -> None:
+        if volume is None:
+            if everything or program:
+                raise UsageError("say where to mount it", "xos fs mount DIR")
+            _list_mounts(as_json)
+            return
+        place = grid_paths.parse(volume)
+        if folder is None and (place or (_is_root_of_node() and not everything)):
+            raise UsageError("say where to mount it", f"xos fs mount {volume if place else 'VOLUME'} DIR")
+        if (everything and folder) or (program and folder and not place):
+            raise UsageError("--all takes no volume, and --with takes it as VOLUME:", "see `xos fs mount --help`")
+        if place or folder is None:
+            if root or owner:
+                raise UsageError("--root and --as are for root of a node", "xos fs mount --root VOLUME DIR")
+            place = place or grid_paths.GridPath("" if everything else grid_paths.HOME)
+            fs_remote.mount(vo, place, folder or Path(volume), read_only=read_only, program=program)
+            return
+        if os.geteuid() != 0:
+            raise PermissionRefused(context.ROOT_NEEDED, f"without root, add a colon: xos fs mount {volume}: {folder}")
         from xtreemos.cli import fs_mount
 
-        context.need_root()
-        if volume is None or folder is None:
-            if volume is not None:
-                raise UsageError("say where to mount it", "xos fs mount VOLUME DIR")
-            found = fs_mount.rows()
-            text.show(found, as_json, fs_mount.text_of(found))
-            return
         record = fs_mount.mount(vo, volume, folder, root=root, owner=owner, read_only=read_only)
         power = f" as its root, by the ticket of {record.owner}" if record.owner else ""
         print(f"volume {record.volume} is mounted at {record.dir}{power}")
@@ -273,17 +290,32 @@ def mount(
     context.guarded(work)
 
 
+def _list_mounts(as_json: bool) -> None:
+    rows, table = fs_remote.mount_rows()
+    if _is_root_of_node():
+        from xtreemos.cli import fs_mount
+
+        if found := fs_mount.rows():
+            rows, table = found + rows, f"{fs_mount.text_of(found)}\n{table}".rstrip("\n")
+    text.show(rows, as_json, table or "nothing is mounted by `xos fs mount`")
+
+
+def _is_root_of_node() -> bool:
+    return os.geteuid() == 0 and context.node_paths().private.exists()
+
+
 @app.command()
 def umount(
     folder: Annotated[Path, typer.Argument(metavar="DIR", parser=Path, help="Where it is mounted.")],
     lazy: Annotated[bool, typer.Option("--lazy", help="Out of sight at once; programs with open files go on, and end it.")] = False,
 ) -> None:
-    """Unmount what `xos fs mount` mounted (root); returns when everything written is safe on the object servers' disks."""
+    """Unmount what `xos fs mount` mounted. For root's mount of a volume, returns when everything written is safe on disk."""
+    if fs_remote.umount(folder, lazy=lazy):
+        return
 
     def work() -> None:
         from xtreemos.cli import fs_mount
 
-        context.need_root()
         how = _run(fs_mount.umount(folder, lazy=lazy))
         print(f"{folder} is unmounted; {how}")
 

@@ -139,6 +139,8 @@ def judge_cgroups(mountinfo: str, controllers: str, *, writable: bool) -> Check:
 
 def judge_fuse(error: str) -> Check:
     """Judge /dev/fuse by the error of opening it, "" if it opened."""
+    if error == "Permission denied":
+        return Check("fuse", "warn", f"/dev/fuse: {error}", "only root can mount the grid's files", "chmod 666 /dev/fuse")
     if error:
         return Check("fuse", "warn", f"/dev/fuse: {error}", "XtreemFS volumes cannot be mounted", "modprobe fuse; in a container pass --device /dev/fuse")
     return ok("fuse", "/dev/fuse opens")

@@ -1,0 +1,232 @@
+"""Folders that are kept both here and in the grid. Unison merges them, with `xos run` in the place of ssh.
+
+Unison names its archives (the state at the last merge) after both host names. So both ends get fixed names, and the far end keeps its
+archive in the grid home: any node can serve, and this machine may change its name. Source: Unison's manual, "Archive Files" and
+"Mount Points and Removable Media".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import re
+import secrets
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from xtreemos.errors import NotFound, TryLater, UsageError
+from xtreemos.foundation import formats
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.tools import ToolMissing
+from xtreemos.remotefs import mounters
+from xtreemos.remotefs.errors import SyncIncomplete
+from xtreemos.remotefs.model import GridPath
+from xtreemos.remotefs.session import Session, environment, state_dir
+from xtreemos.transfer import guard
+from xtreemos.transfer.wire import shown
+
+MARK: Final = ".xos-synced"
+"""An empty file in both roots. A root without it has vanished or was made anew, and its missing files are no deletions."""
+ARCHIVES: Final = ".xos-sync"
+REFUSED: Final = tuple(sorted({*guard.REFUSED, ".env"}))
+_HOST: Final = "grid"
+_FATAL_EXIT: Final = 3
+_CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Unison .* (started|finished) propagating")
+_CONFLICT: Final = "====>"
+
+
+class Pair(msgspec.Struct, frozen=True):
+    """A local folder and its counterpart `path` in the grid. `id` stands for this machine in the names of the archives."""
+
+    id: str
+    local: str
+    vo: str
+    user: str
+    path: str
+    ignore: tuple[str, ...] = ()
+
+    @property
+    def state(self) -> Path:
+        """The folder with this record and Unison's local archive."""
+        return state_dir() / "sync" / hashlib.sha256(os.fsencode(self.local)).hexdigest()[:16]
+
+
+def unison() -> str:
+    """Return the path of Unison, or raise ToolMissing."""
+    if (found := mounters.find("unison")) is None:
+        raise ToolMissing("unison is not installed", "run `apt install unison`, or on macOS `brew install unison`")
+    return found
+
+
+def pairs() -> list[Pair]:
+    """Return the remembered pairs, sorted by local folder."""
+    return sorted((formats.read_edited(path, Pair) for path in state_dir().glob("sync/*/pair.json")), key=lambda one: one.local)
+
+
+def pair_of(local: Path) -> Pair:
+    """Return the pair of a local folder, or raise NotFound."""
+    for pair in pairs():
+        if pair.local == os.path.realpath(local):
+            return pair
+    raise NotFound(f"{local} is not synchronized with the grid", f"name its counterpart once: xos fs sync {local} home:FOLDER")
+
+
+def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[str] = ()) -> Pair:
+    """Pair two folders, and create them if need be. An existing pair is kept, and gains the patterns of `ignore`.
+
+    Raises:
+        UsageError: the local folder is unsuitable, or has another counterpart. ToolMissing: one end lacks Unison.
+    """
+    unison()
+    real = Path(os.path.realpath(local))
+    pair = Pair(secrets.token_hex(8), str(real), session.vo, session.user, session.path_of(place), tuple(ignore))
+    if Path.home().resolve().is_relative_to(real) or state_dir().resolve().is_relative_to(real):
+        raise UsageError(f"{local} holds your home or its settings, which the grid must not change", "name a folder of a project")
+    if not all(text.isprintable() and text == text.strip() and " -> " not in text for text in (pair.local, pair.path, *ignore)):
+        raise UsageError("Unison cannot take this name as a root or pattern", "avoid control characters, ` -> ` and outer spaces")
+    for old in pairs():
+        if (old.local, old.user, old.path) == (pair.local, pair.user, pair.path):
+            pair = msgspec.structs.replace(old, ignore=tuple(dict.fromkeys([*old.ignore, *ignore])))
+            break
+        if real.is_relative_to(old.local) or Path(old.local).is_relative_to(real):
+            raise UsageError(f"{old.local} is synchronized with {old.path} already", f"to end that: {_forgetting(old)}")
+    else:
+        _make_roots(session, pair, place)
+    write_atomically(pair.state / "pair.json", formats.to_json(pair))
+    return pair
+
+
+def _make_roots(session: Session, pair: Pair, place: GridPath) -> None:
+    session.check(["unison", "-version"], package="unison", cwd=session.path_of(GridPath(place.volume, "", place.vo)))
+    try:
+        os.makedirs(pair.local, exist_ok=True)
+        Path(pair.local, MARK).touch()
+    except OSError as error:
+        raise UsageError(f"{pair.local} cannot be synchronized: {error.strerror}", "name a folder that you can write") from error
+    script = 'mkdir -p "$1" && { test -e "$2" || touch "$2"; } && sync "$1"'
+    session.check(["sh", "-c", script, "sh", pair.path, f"{pair.path}/{MARK}"], package="coreutils")
+
+
+def forget(pair: Pair) -> None:
+    """End a pair. The files of both folders stay."""
+    with _locked(pair):
+        shutil.rmtree(pair.state)
+
+
+def _forgetting(pair: Pair) -> str:
+    return f"xos fs sync --forget {shlex.quote(pair.local)}"
+
+
+@contextlib.contextmanager
+def _locked(pair: Pair) -> Iterator[int]:
+    with (pair.state / "lock").open("w") as lock:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise TryLater(f"{pair.local} is being synchronized already", "wait for the end of that") from error
+        yield lock.fileno()
+
+
+def _holders(local: str) -> set[str]:
+    """Return the folders with a refused name below them. Unison would delete such a folder whole, with its only `.git`."""
+    found: set[str] = set()
+    for parent, folders, files in os.walk(local):
+        if any(name.lower() in REFUSED for name in (*folders, *files)):
+            inside = Path(parent).relative_to(local)
+            found.update(map(str, (inside, *inside.parents)))
+        folders[:] = [name for name in folders if name.lower() not in REFUSED]
+    return found - {"."}
+
+
+def arguments(pair: Pair, *, allow_empty: bool) -> list[str]:
+    """Return Unison's arguments. It must run in the pair's state folder, where `sh grid` reaches the far end."""
+    words = [pair.local, f"ssh://{_HOST}/{pair.path}", "-ui", "text", "-sshcmd", "sh", "-batch", "-terse", "-dumbtty", "-log=false"]
+    words += ["-times", "-perms", "511", "-copyonconflict", "-prefer", pair.local, "-mountpoint", MARK]
+    words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
+    words += ["-confirmbigdel=false"] * allow_empty
+    any_case = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
+    for name in (*any_case, MARK, ARCHIVES, f"{guard.PART_PREFIX}*", *pair.ignore):
+        words += ["-ignore", f"Path {name.strip('/')}" if "/" in name.rstrip("/") else f"Name {name.rstrip('/')}"]
+    for folder in sorted(_holders(pair.local)):
+        pattern = re.sub(r"[^A-Za-z0-9/_-]+", "[^/]+", folder)
+        words += ["-nodeletionpartial", f"Regex {pattern} -> {pair.local}"]
+    return words
+
+
+def merge(session: Session, pair: Pair, show: Callable[[str], None], *, allow_empty: bool = False, node: str = "") -> None:
+    """Merge the changes of both sides. `show` gets a line for each change.
+
+    Raises:
+        SyncIncomplete: a root has vanished or is emptied, or a file could not be transferred. TryLater: a merge is running.
+    """
+    if session.user != pair.user:
+        raise UsageError(f"{pair.local} is synchronized as {pair.user}@{pair.vo}", f"log in as that user, or: {_forgetting(pair)}")
+    if not os.path.exists(os.path.join(pair.local, MARK)):
+        raise _vanished(pair, pair.local)
+    options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
+    options += session.check(["unison", "-version"], package="unison")
+    server = session.command(["unison"], options=[*options, *(["--node", node] if node else [])])
+    with _locked(pair) as lock:
+        # Unison passes options of ssh, then `unison -server` and the version of its protocol.
+        script = f'while [ $# -gt 0 ] && [ "$1" != -server ]; do shift; done\nexec {shlex.join(server)} "$@"\n'
+        write_atomically(pair.state / _HOST, os.fsencode(script))
+        words = arguments(pair, allow_empty=allow_empty)
+        code, said = _run(pair, words, show, lock)
+        if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
+            code, said = _run(pair, words, show, lock)
+    if code:
+        raise _failure(pair, said)
+
+
+def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:
+    said = []
+    with subprocess.Popen(
+        [unison(), *words],
+        cwd=pair.state,
+        env={**environment(), "UNISON": str(pair.state), "UNISONLOCALHOSTNAME": pair.id},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        pass_fds=[lock],
+        text=True,
+        errors="replace",
+    ) as process:
+        assert process.stdout is not None
+        for line in map(str.strip, process.stdout):
+            if not _CHATTER.match(line):
+                said.append(line)
+                show(shown(line, 2000))
+    return process.returncode if process.returncode >= 0 else _FATAL_EXIT, "\n".join(said)
+
+
+def _anew(pair: Pair) -> str:
+    return f"run `{_forgetting(pair)}` and pair the folders again, which deletes nothing"
+
+
+def _vanished(pair: Pair, root: str) -> SyncIncomplete:
+    return SyncIncomplete(f"{root} has vanished or lacks its file {MARK}; nothing was changed", f"bring it back, or {_anew(pair)}")
+
+
+def _failure(pair: Pair, said: str) -> SyncIncomplete:
+    if "designated as a mountpoint" in said or "Cannot find canonical name" in said:
+        return _vanished(pair, pair.path)
+    if "completely emptied" in said:
+        return SyncIncomplete(
+            f"one side of {pair.local} is empty; nothing was changed", f"--allow-empty empties the other side, too; or {_anew(pair)}"
+        )
+    if "inconsistent state" in said or "archives are not identical" in said:
+        return SyncIncomplete(f"the record of the last merge of {pair.local} is lost on one side", _anew(pair))
+    if "nodeletion" in said:
+        return SyncIncomplete(
+            f"a folder that was removed in the grid stays in {pair.local}, because it holds a name such as .git",
+            "remove or rename the skipped folder yourself",
+        )
+    return SyncIncomplete(f"{pair.local} is not fully synchronized", "see the lines above; the same command continues")
