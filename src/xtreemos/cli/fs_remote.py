@@ -85,9 +85,15 @@ def _report(ended: Mount) -> None:
 
 @app.command()
 def sync(
-    local: Annotated[Path | None, typer.Argument(metavar="[LOCAL", parser=Path, help="A local folder; by default all pairs.")] = None,
-    grid: Annotated[str | None, typer.Argument(metavar="[GRID]]", help="Its counterpart, such as home:thesis; needed once.")] = None,
-    ignore: Annotated[list[str] | None, typer.Option(metavar="PATTERN", help="With GRID: leave these names out, from now on.")] = None,
+    local: Annotated[
+        Path | None, typer.Argument(metavar="[LOCAL", parser=Path, help="A local folder; by default all pairs.")
+    ] = None,
+    grid: Annotated[
+        str | None, typer.Argument(metavar="[GRID]]", help="Its counterpart, such as home:thesis; needed once.")
+    ] = None,
+    ignore: Annotated[
+        list[str] | None, typer.Option(metavar="PATTERN", help="With GRID: leave these names out, from now on.")
+    ] = None,
     allow_empty: Annotated[bool, typer.Option("--allow-empty", help="If one side was emptied, empty the other side.")] = False,
     listing: Annotated[bool, typer.Option("--list", help="List the pairs.")] = False,
     forget: Annotated[bool, typer.Option("--forget", help="End the pair of LOCAL; all files stay.")] = False,
@@ -98,7 +104,12 @@ def sync(
     """Merge a local folder and a folder of the grid, by Unison. Where both sides changed a file, both versions are kept."""
     from xtreemos.remotefs import sync as syncing
 
-    if (ignore and not grid) or (as_json and not listing) or ((forget or allow_empty) and not local) or (grid and (forget or listing)):
+    if (
+        (ignore and not grid)
+        or (as_json and not listing)
+        or ((forget or allow_empty) and not local)
+        or (grid and (forget or listing))
+    ):
         raise UsageError("these arguments do not go together", "see `xos fs sync --help`")
     if local is not None and grid is not None:
         place = model.parse(grid)
@@ -110,7 +121,11 @@ def sync(
     pairs = [syncing.pair_of(local)] if local else [one for one in syncing.pairs() if vo in (None, one.vo)]
     if listing:
         rows = [{"local": one.local, "path": one.path, "vo": one.vo, "ignore": list(one.ignore)} for one in pairs]
-        fs_text.show(rows, as_json, fs_text.table(("local", "grid", "ignore"), [(one.local, one.path, " ".join(one.ignore)) for one in pairs]))
+        fs_text.show(
+            rows,
+            as_json,
+            fs_text.table(("local", "grid", "ignore"), [(one.local, one.path, " ".join(one.ignore)) for one in pairs]),
+        )
         return
     if not pairs:
         raise UsageError("no folder is synchronized yet", "name a pair: xos fs sync LOCAL home:FOLDER")
@@ -129,3 +144,22 @@ def sync(
         fs_text.note(failure.line())
     if failures:
         raise failures[-1]
+
+
+@app.command()
+def cp(
+    paths: Annotated[list[str], typer.Argument(metavar="SOURCE... TARGET", help="Local paths, or home:PATH and VOLUME:PATH.")],
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", "-R", "-a", help="Copy folders, too.")] = False,
+    preserve: Annotated[bool, typer.Option("-p", help="Keep modes and times, as by default.")] = False,
+    trust: Annotated[bool, typer.Option("--trust", help="Also download names such as .git, and links that lead outside.")] = False,
+    streams: Annotated[int, typer.Option(metavar="N", min=1, max=32, help="The most streams; each is a job.")] = 12,
+    quiet: Annotated[bool, typer.Option("--quiet", "-q", help="Print only errors.")] = False,
+    node: Node = "",
+    vo: Vo = None,
+) -> None:
+    """Copy files to the grid, from it, or between volumes, with checksums. After an interruption the same command resumes."""
+    from xtreemos.cli import fs_cp
+
+    del preserve
+    session = session_of(vo, filter(None, map(model.parse, paths)))
+    fs_cp.copy(session, fs_cp.order_of(session, paths, recursive=recursive, trust=trust), streams=streams, node=node, quiet=quiet)

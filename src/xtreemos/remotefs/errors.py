@@ -1,4 +1,4 @@
-"""The errors of mounts and synchronized folders on a machine that is no node."""
+"""The errors of copies, mounts and synchronized folders on a machine that is no node."""
 
 from xtreemos.errors import XosError
 
@@ -15,3 +15,10 @@ class SyncIncomplete(XosError):
 
     fault = "environment"
     code = "sync-incomplete"
+
+
+class TransferIncomplete(XosError):
+    """`xos fs cp` did not copy everything; the lines before name the files. The same command resumes the copy."""
+
+    fault = "environment"
+    code = "transfer-incomplete"

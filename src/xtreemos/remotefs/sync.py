@@ -220,7 +220,8 @@ def _failure(pair: Pair, said: str) -> SyncIncomplete:
         return _vanished(pair, pair.path)
     if "completely emptied" in said:
         return SyncIncomplete(
-            f"one side of {pair.local} is empty; nothing was changed", f"--allow-empty empties the other side, too; or {_anew(pair)}"
+            f"one side of {pair.local} is empty; nothing was changed",
+            f"--allow-empty empties the other side, too; or {_anew(pair)}",
         )
     if "inconsistent state" in said or "archives are not identical" in said:
         return SyncIncomplete(f"the record of the last merge of {pair.local} is lost on one side", _anew(pair))

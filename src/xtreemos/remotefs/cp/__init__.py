@@ -1,0 +1,1 @@
+"""`xos fs cp`. `driver.py` has the overview."""
