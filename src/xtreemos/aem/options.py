@@ -181,6 +181,8 @@ class RunOptions:
     """The name or reference of an image, or `node`. With an image, `argv` may be empty."""
     image_ref: ImageRef | None = None
     """What the agent has resolved that to."""
+    back: list[str] = field(default_factory=list)
+    """With `--cwd copy`: patterns of the only results to fetch."""
 
 
 def _add_sweep(parser: argparse.ArgumentParser) -> None:
@@ -347,6 +349,17 @@ def _add_within(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--within", metavar="NAME", help="run in this temporary VO (see `xos vo temporary`); the job ends with it")
 
 
+def _add_folder(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--cwd",
+        metavar="DIR",
+        help="the working directory; `home` is your home in the grid, `new` is a new empty directory, and `copy` is a copy of this folder, whose results come back",
+    )
+    parser.add_argument(
+        "--back", action="append", default=[], metavar="PATTERN", help="with --cwd copy: fetch only these results; may be repeated"
+    )
+
+
 def _add_common(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--no-stdin", action="store_true", help="give the program no standard input (like ssh -n)")
     parser.add_argument("--cpus", type=float, metavar="N", help="book N cores and limit the job to them; fractions are allowed")
@@ -380,9 +393,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         metavar="NAME[=VALUE]",
         help="set an environment variable, without VALUE to its local value; may be repeated",
     )
-    parser.add_argument(
-        "--cwd", metavar="DIR", help="the working directory; `home` is your home in the grid, and `new` is a new empty directory"
-    )
+    _add_folder(parser)
     parser.add_argument(
         "--retry",
         type=int,
@@ -591,6 +602,7 @@ def parse(name: str, words: list[str]) -> RunOptions:
         image=found.image or "",
         env=list(found.env),
         cwd=found.cwd or None,
+        back=list(found.back),
         retry=found.retry,
         no_stdin=bool(found.no_stdin),
         force_tty=getattr(found, "tty", None),

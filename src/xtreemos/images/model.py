@@ -14,6 +14,8 @@ NODE: Final = "node"
 """In place of an image: the node's own software."""
 MINE: Final = "mine"
 """In place of an image: the software of the machine where the command is typed."""
+LOCAL_PATHS: Final = "/dev/shm/.xos"  # noqa: S108  # the job's own
+"""In a laptop's capture, /home/NAME is a link to this folder's home/NAME, where a job links its project's path to its copy."""
 VO_VOLUME: Final = "images"
 """The volume with the images that a VO offers to all members. A capture may have pieces in its packs."""
 CAPTURE_SCANNED_S: Final = 3600.0

@@ -35,3 +35,17 @@ class PathRefused(XosError):
 
     fault = "peer"
     code = "path-refused"
+
+
+class CopyTooLarge(XosError):
+    """The files to send with `--cwd copy`, or the results, exceed the limit. Results that were not fetched stay in the grid."""
+
+    fault = "caller"
+    code = "copy-too-large"
+
+
+class CopyFailed(XosError):
+    """A local file of `--cwd copy` cannot be read or written, or the folder's copy in the grid is gone."""
+
+    fault = "environment"
+    code = "copy-failed"

@@ -35,6 +35,7 @@ from xtreemos.aem.agent.login.session import Session, kept_session, shared_sessi
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
+from xtreemos.aem.agent.runs.copying import Copier
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
@@ -137,7 +138,10 @@ class Agent:
         self.core.queueing.use(detached.turn)
         services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
         finder = JobFinder(self.core, detached)
-        self.api = JobsApi(self.core, detached, finder, whoami=self.whoami, ssh_config=self.ssh_config, services=services)
+        copier = None if self._attached else Copier(self.core, detached.statuses)
+        self.api = JobsApi(
+            self.core, detached, finder, whoami=self.whoami, ssh_config=self.ssh_config, services=services, copier=copier
+        )
         dispatch.load_commands()
         handlers = {
             "audit": lambda call: search_audit(self.pool, self.session.cda, call.params),
@@ -229,6 +233,8 @@ class Agent:
         if self._attached:
             signal.alarm(ATTACHED_END_S)
             await self._leave_vo()
+        if self.api.copier:
+            await self.api.copier.close()
         await self.ghosts.close()
         await self.learner.close()
         await self.server.close()

@@ -21,6 +21,7 @@ from xtreemos.aem.agent.ghost.ports import Hello, Owned, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
 from xtreemos.aem.agent.runs.attaching import Attacher
+from xtreemos.aem.agent.runs.copying import Copier, Plan
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe
 from xtreemos.aem.agent.runs.detached import Detached
@@ -88,10 +89,12 @@ class JobsApi:
         whoami: Callable[[], dict[str, Any]],
         ssh_config: Callable[[], Awaitable[str]] | None = None,
         services: Services | None = None,
+        copier: Copier | None = None,
     ) -> None:
         """`whoami` returns the fields of `xos whoami --json`. Only a log-in has `ssh_config` and `services`."""
         self.vo, self.user, self.grid = core.vo, core.user, core.grid
         self.whoami = whoami
+        self.copier = copier
         self._core = core
         self._detached = detached
         self._finder = finder
@@ -106,19 +109,25 @@ class JobsApi:
 
     async def run(self, options: RunOptions, caller: Hello) -> Run:
         """Begin to place and start a foreground job. The run's events report what happens next."""
+        if self.copier and (plan := await self.copier.plan(options, caller, detached=False)):
+            return await self.copier.run(plan, caller)
         return await self._core.run(options, caller)
 
     async def explain_run(self, options: RunOptions, caller: Hello, *, would: str | None = None) -> Explanation:
         """Return where `run` would start a job now, and why. Nothing is started. An administrator may name the user who `would` run it."""
+        if self.copier and (plan := await self.copier.plan(options, caller, detached=False)):
+            options, caller = plan.options, plan.caller
         return await explaining.of_command(self._core, options, caller, would)
 
     async def attach(self, job: str, caller: Hello) -> Run:
         """Take over a running foreground job from its previous ghost."""
-        return await self._attacher.attach(job, caller)
+        run = await self._attacher.attach(job, caller)
+        return await self.copier.rejoined(run, caller) if self.copier else run
 
     async def resume(self, job: str, caller: Hello) -> Run:
         """Reconnect a ghost that has outlived an earlier agent."""
-        return await self._attacher.resume(job, caller)
+        run = await self._attacher.resume(job, caller)
+        return await self.copier.rejoined(run, caller) if self.copier else run
 
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 
@@ -137,21 +146,39 @@ class JobsApi:
                 await warn(line)
             await again.remove_checkpoints(plan.checkpoints, self.remove_checkpoint)
             return await self.submit_specs(plan.specs)
-        spec = await submitting.job_of(options, caller, self._core, self._detached)
+        spec, copy = await self._job_and_copy(options, caller)
         notices = await self.notices(options.notify, spec, spec.tasks())
         if isinstance(stdin, Input):
             spec = msgspec.structs.replace(spec, input=stdin)
         elif stdin is not None and not options.no_stdin and spec.input is None:
             spec = msgspec.structs.replace(spec, input=await input_for(stdin, caller.pid, spec.user, spec.vo, warn, spec.volumes))
         await self.check(spec)
+        if self.copier and copy:
+            await self.copier.send(copy, spec.job, warn)
         if options.name:
             spec = await self.services.claim(spec, options)
         await self._detached.submit(spec)
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
-        for line in filter(None, (*of_nodes, submitting.output_warning(options, spec), options.remark, secrets)):
+        for line in filter(
+            None, (*of_nodes, submitting.output_warning(copy.options if copy else options, spec), options.remark, secrets)
+        ):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
+
+    async def _job_and_copy(self, options: RunOptions, caller: Hello) -> tuple[JobSpec, Plan | None]:
+        copy = await self.copier.plan(options, caller, detached=True) if self.copier else None
+        if copy is not None:
+            options, caller = await self.with_image(copy.options, caller), copy.caller
+        spec = await self.job_of(options, caller)
+        if self.copier:
+            self.copier.check_folder(spec, caller)
+        return spec, copy
+
+    async def fetch_results(self, finished: Sequence[Finished], caller: Hello, *, warn: Warn) -> None:
+        """Fetch the results of those jobs that ran in a copy of one of this machine's folders."""
+        if self.copier:
+            await self.copier.fetch_ended([status for one in finished for status in one.jobs], caller, warn)
 
     def describe(self, options: RunOptions, caller: Hello) -> JobSpec:
         """Return the specification of a plain detached job, for `check` and `submit_specs`."""

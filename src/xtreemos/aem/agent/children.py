@@ -26,7 +26,7 @@ from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs import noticing, submitting
-from xtreemos.aem.agent.runs.core import AgentCore
+from xtreemos.aem.agent.runs.core import AgentCore, Before
 from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
@@ -136,12 +136,12 @@ class _Core(AgentCore):
     def own(self, wish: JobSpec) -> JobSpec:
         return self._kin.child(charged(wish, of_driver=self.driver is not None))
 
-    async def run(self, chosen: RunOptions, hello: Hello) -> Run:
+    async def run(self, chosen: RunOptions, hello: Hello, before: Before | None = None) -> Run:
         if chosen.display:  # this process would connect to whatever DISPLAY names
             raise NotInJobs("a job cannot give a display to another one")
         if chosen.nodes and chosen.keep_s is not None and self.driver is None:  # a job has names for one series of checkpoints
             raise NotInJobs("a job cannot run a parallel job with --keep", "submit it: xos sub --nodes N --keep")
-        return await super().run(dataclasses.replace(chosen, display=False), hello)
+        return await super().run(dataclasses.replace(chosen, display=False), hello, before)
 
     def follow(
         self,

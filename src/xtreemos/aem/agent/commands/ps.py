@@ -13,6 +13,7 @@ from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.jobspec import check_label
 from xtreemos.aem.manager.model import JobUnknown
 from xtreemos.aem.status import JobStatus
+from xtreemos.transfer.launch import is_far_end
 
 if TYPE_CHECKING:
     from argparse import Namespace
@@ -31,7 +32,7 @@ def parser() -> options.Parser:
         "-a",
         "--all",
         action="store_true",
-        help="include jobs that ended within the last day; administrators of the VO see the jobs of all users",
+        help="include jobs that ended within the last day, and the jobs that copy files for you; administrators of the VO see the jobs of all users",
     )
     made.add_argument(
         "--since",
@@ -64,6 +65,7 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     if args.jobs and args.label:
         parser().error("give either JOB or --label")
     found = await (_named(api, args.jobs, call) if by_name else _listing(api, args, call))
+    found = [status for status in found if args.all or by_name or not is_far_end(status.command)]
     shown = [status for status in found if with_ended or by_name or not status.has_ended]
     if args.json:
         await call.write_json([listings.job_json(status) | {"elapsed_s": status.elapsed_s(time.time())} for status in shown])

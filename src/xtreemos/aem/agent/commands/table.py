@@ -92,6 +92,7 @@ _ROWS = (
     Command("migrate", JOBS, "Migrate a running job to another node."),
     Command("checkpoint", JOBS, "Checkpoint a running job; list or remove checkpoints."),
     Command("restart", JOBS, "Restore a checkpoint as a new job.", follows_job=True),
+    Command("copies", FILES, "List the copies of local folders; fetch their results or remove them."),
     Command("services", SERVICES, "List the services of the VO."),
     Command("notebook", SERVICES, "Start JupyterLab on a node and open it in your browser."),
     Command("forward", SERVICES, "Forward a local port to a service."),

@@ -20,6 +20,7 @@ def parser() -> options.Parser:
     made = options.command_parser(
         "wait",
         "Wait until jobs have ended. The exit code is that of the last job named; for an array, that of its first failed task. "
+        "The results of jobs with --cwd copy are fetched. "
         "Inside a job, `xos wait` without arguments waits for all children of that job.",
     )
     made.add_argument("jobs", nargs="*", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
@@ -37,6 +38,7 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     for one in finished:
         if line := await _explanation(api, one, interactive=call.interactive):
             await call.warn(line)
+    await api.fetch_results(finished, call.hello, warn=call.warn)
     if args.json:
         await call.write_json([{"job": status.job, "exit": status.exit} for one in finished for status in one.jobs])
     return next((status.shell_code for status in finished[-1].jobs if status.shell_code), 0)

@@ -25,6 +25,7 @@ from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import formats
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.files import write_atomically
+from xtreemos.transfer.launch import is_far_end
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +50,7 @@ def _learnable(spec: JobSpec) -> Program | None:
     course = spec.course
     if spec.part or spec.into or spec.resume or spec.service or (course and (course.parts or course.always or course.told)):
         return None
-    return program_of(spec)
+    return None if is_far_end(" ".join(spec.argv[:2])) else program_of(spec)
 
 
 class Learner:

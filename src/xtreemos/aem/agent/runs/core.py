@@ -33,6 +33,7 @@ from xtreemos.aem.agent.runs.imaging import Imaging
 from xtreemos.aem.agent.runs.keptparts import KeptParallelRun
 from xtreemos.aem.agent.runs.lines import Lines
 from xtreemos.aem.agent.runs.local import LocalNode
+from xtreemos.aem.agent.runs.localfolder import folder_hint
 from xtreemos.aem.agent.runs.locating import Locator
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, add_part, parts_of, tell_moves
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, Patience, Refusals
@@ -80,6 +81,7 @@ ELSEWHERE = frozenset(
 )
 
 Say = Callable[[str], None]
+Before = Callable[[JobSpec, Say], Awaitable[None]]
 Vouch = Callable[[JobSpec, Placement], Awaitable[None]]
 
 
@@ -127,6 +129,7 @@ class AgentCore:
         self.locator = Locator(pool, user, registry, lambda: {job: run.node for job, run in self.runs.items()})
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
+        self._before = weakref.WeakKeyDictionary[RemoteRun, Before]()
         self._trials = itertools.count(1)
         self._beside = Tasks()
 
@@ -154,11 +157,13 @@ class AgentCore:
             spec = await self._locality.with_data(spec, is_urgent=not chosen.why)
         return await within_standing(self.registry, spec)
 
-    async def run(self, chosen: options.RunOptions, hello: Hello) -> Run:
-        """Begin to place and start a program; what becomes of it are the run's events."""
+    async def run(self, chosen: options.RunOptions, hello: Hello, before: Before | None = None) -> Run:
+        """Begin to place and start a program; what becomes of it are the run's events. No node is asked until `before` has ended."""
         spec = await self.prepare(chosen, hello)
         lines = chosen.remark, await startable.shared_cards(spec, self.pool), self.secrets_warning(spec, hello)
         remarks = [f"xos: {line}" for line in lines if line]
+        if before is not None and (chosen.nodes or chosen.part):
+            await before(spec, remarks.append)
         if chosen.nodes:
             own_node = hello.environment.get("XOS_NODE", "") if self.driver else ""
             parts = self.follow_parts(parts_of(spec, chosen), chosen.nodes, no_stdin=chosen.no_stdin, own_node=own_node)
@@ -171,10 +176,12 @@ class AgentCore:
             host = await beside.host_of(str(chosen.into), self.pool, self.locator, as_part=True)
             spec, placement = await add_part(self._like_host(spec, host), self.pool, self.place, self.own, (host.job, host.node))
         else:
-            verdicts = await self._verdicts_here(spec, chosen, hello)
+            verdicts = [] if before else await self._verdicts_here(spec, chosen, hello)
             placement = await self._place_here(spec, hello) if verdicts else None
         has_descriptors = placement is not None and placement.has_descriptors
         run = self.follow(spec, placement, no_stdin=has_descriptors or chosen.no_stdin, times=chosen.times)
+        if before is not None and placement is None:
+            self._before[run] = before
         run.placing.note_options(chosen)
         for line in remarks:
             run.say(line)
@@ -372,9 +379,15 @@ class AgentCore:
         Raises:
             NoNode, or what the last node said. Definite: not started.
         """
+        if (run := self.runs.get(spec.job)) is not None and (before := self._before.pop(run, None)):
+            await before(spec, say)
         place = Place(self.queueing, spec, may_wait=wait_for_room)
         try:
             return await self._search(spec, attempt, avoid, say, place, wait_for_room=wait_for_room)
+        except RemoteError as error:
+            if error.code == "folder-missing" and self.local is not None and not self.local.name:
+                raise RemoteError(error.to_wire() | {"hint": folder_hint(spec.cwd or "/")}) from error
+            raise
         finally:
             place.leave()
 

@@ -20,6 +20,8 @@ from xtreemos.names import array_id, job_id, unix_name
 
 def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: bool = False) -> JobSpec:
     """Describe the job that `chosen` asks for, as `hello`'s process would have run it locally."""
+    if chosen.back:
+        raise UsageError("--back selects the results of a copied folder", "add --cwd copy")
     wanted = chosen.cwd or hello.environment.get("XOS_CWD", "")
     folder = working_folder(wanted, text_of(hello.cwd))
     env, named = environment(chosen.env, hello.environment)

@@ -1,0 +1,93 @@
+"""A foreground job in a copy, as its ghost sees it: it ends only when its results have been fetched."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+from xtreemos.aem.agent.ghost.ports import Ended, Message, Run, RunEvent
+from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS
+from xtreemos.errors import XosError
+from xtreemos.transfer.farend import Say
+
+STAYS: Final = "xos: some results may still be in the grid; `xos copies --fetch` or the next run fetches them"
+
+
+class CopiedRun:
+    """Wraps a run; see aem/agent/ghost/ports.py, Run."""
+
+    def __init__(
+        self,
+        run: Run,
+        *,
+        fetch: Callable[[Say], Coroutine[Any, Any, None]],
+        on_wait: Callable[[], None],
+        on_detach: Callable[[], None],
+        program_words: int = 0,
+    ) -> None:
+        """`on_wait` is called when the job finds no room."""
+        self.token, self.wants_tty, self.reads_input = run.token, run.wants_tty, run.reads_input
+        self.replay_bytes_max, self.program_words = run.replay_bytes_max, program_words
+        self._run = run
+        self._fetch = fetch
+        self._on_wait = on_wait
+        self._on_detach = on_detach
+        self._fetching: asyncio.Task[None] | None = None
+        self._lines = asyncio.Queue[str | None]()
+        self._exit: dict[str, Any] = {}
+        self._last = deque[RunEvent]()
+
+    async def read(self) -> RunEvent:
+        if self._fetching is None:
+            event = await self._run.read()
+            if getattr(self._run, "is_waiting", False):
+                self._on_wait()
+            if not isinstance(event, Ended):
+                return event
+            self._exit = event.exit
+            self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait), name=f"results of {self.token}")
+            self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
+        if not self._last:
+            if (line := await self._lines.get()) is not None:
+                return Message(f"xos: {line}")
+            self._last.extend(self._ending(self._fetching))
+        return self._last.popleft()
+
+    def _ending(self, fetched: asyncio.Task[None]) -> list[RunEvent]:
+        if fetched.cancelled():
+            return [Message(STAYS), Ended(self._exit)]
+        try:
+            fetched.result()
+        except XosError as error:
+            record = self._exit | {"code": error.exit_code} if self._exit.get("code") == 0 else self._exit
+            return [Message(f"xos: {error.line()}"), Message(STAYS), Ended(record)]
+        return [Ended(self._exit)]
+
+    async def signal(self, number: int, *, group: bool = False) -> None:
+        if self._fetching is None:
+            await self._run.signal(number, group=group)
+        elif number in ENDING_SIGNALS and self._fetching.cancel():
+            self._exit = {"code": None, "signal": number, "core": False}
+
+    def input_kept(self, is_kept: bool) -> None:
+        self._run.input_kept(is_kept)
+
+    async def winsize(self, rows: int, cols: int) -> None:
+        if self._fetching is None:
+            await self._run.winsize(rows, cols)
+
+    async def renice(self, nice: int) -> None:
+        if self._fetching is None:
+            await self._run.renice(nice)
+
+    async def output_broken(self, stream: int) -> None:
+        if self._fetching is None:
+            await self._run.output_broken(stream)
+
+    def detach(self) -> None:
+        if self._fetching is not None:
+            self._fetching.cancel()
+        self._run.detach()
+        self._on_detach()

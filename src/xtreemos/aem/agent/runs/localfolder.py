@@ -1,0 +1,33 @@
+"""What a user is told who starts a job in a folder that only this machine has."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+from xtreemos.aem.jobspec import JobSpec, is_everywhere
+from xtreemos.errors import UsageError
+from xtreemos.foundation.words import readable
+
+_NEVER_COPIED: Final = ("/tmp", "/var/tmp", "/private/tmp")  # noqa: S108  # other users and the session's sockets are there
+_ON_NODES: Final = ("/usr/", "/etc/", "/opt/", "/nix/", "/gnu/", "/xos/")
+
+
+def is_too_wide(folder: str) -> bool:
+    """Tell whether a folder holds so much more than a project that it is never copied."""
+    return folder in _NEVER_COPIED or Path.home().resolve().is_relative_to(folder)
+
+
+def folder_hint(folder: str) -> str:
+    """Return the advice for a folder that the nodes lack."""
+    home = "--cwd home to start in your grid home (for all programs: export XOS_CWD=home)"
+    return f"write {home}" if is_too_wide(folder) else f"write --cwd copy to send this folder along, or {home}"
+
+
+def check(spec: JobSpec, here: str) -> None:
+    """Refuse a detached job that would start in or below the caller's local folder, and so be lost. Raises UsageError."""
+    folder = spec.cwd or "/"
+    if not f"{folder}/".startswith(f"{here}/") or is_everywhere(folder, spec.user, spec.vo):
+        return
+    if folder not in ("/", *_NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES):
+        raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder))

@@ -1,0 +1,67 @@
+"""Rewrites a command line for the copy of its folder: the working directory, paths and variables. Pure."""
+
+from __future__ import annotations
+
+import dataclasses
+import posixpath
+import re
+from typing import Final
+
+from xtreemos.aem.agent.ghost.ports import Hello
+from xtreemos.aem.options import RunOptions
+from xtreemos.foundation.words import bytes_of, readable, text_of
+from xtreemos.images.model import LOCAL_PATHS
+
+_CARRIED: Final = re.compile(
+    r"LANG|LANGUAGE|TERM|COLORTERM|NO_COLOR|TZ|XOS_IMAGE|LC_(ALL|COLLATE|CTYPE|MESSAGES|MONETARY|NUMERIC|TIME)"
+)
+_OF_SOFTWARE: Final = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "PYTHONPATH")
+_XOS_FOLDER: Final = "/run/xos/app/bin"
+_LINK: Final = '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$1" && shift 2 && exec "$@"'
+_BEFORE: Final = r"""(^|[\s=:,;'"(<>@]|(?<![^\s'"=])-[A-Za-z])"""
+_AFTER: Final = r"""(?=$|[/\s:,;'")])"""
+
+
+def moved(word: str, root: str, copy: str) -> str:
+    """Replace the folder's absolute path wherever a word has it as the start of a path."""
+    return re.sub(_BEFORE + re.escape(root) + _AFTER, lambda found: found[1] + copy, word)
+
+
+def relocated(chosen: RunOptions, hello: Hello, root: str, copy: str, *, is_mine: bool) -> tuple[RunOptions, Hello]:
+    """Return the options and the caller of a job that runs in `copy`. `is_mine`: it has this machine's software."""
+    local = hello.environment
+    wanted = (*(_OF_SOFTWARE if is_mine else ()), *chosen.env)
+    values = local | ({"PATH": f"{local['PATH']}:{_XOS_FOLDER}"} if is_mine and "PATH" in local else {})
+    rows = [row if "=" in row else f"{row}={values[row]}" for row in wanted if "=" in row or row in values]
+    needed = {*(("DISPLAY", "XAUTHORITY", "HOME") if chosen.display else ()), *(("XOS_SMTP",) if chosen.notify else ())}
+    env = tuple(bytes_of(f"{name}={value}") for name, value in local.items() if _CARRIED.fullmatch(name) or name in needed)
+    argv = [moved(word, root, copy) for word in chosen.argv]
+    command = chosen.command
+    if len(argv) == 1 and argv[0].lower().endswith(".jsdl"):
+        argv = chosen.argv  # the agent reads it here
+    elif is_mine:  # for the paths inside files, such as the first lines of a virtual environment's scripts
+        argv, command = ["/bin/sh", "-c", _LINK, "xos", LOCAL_PATHS + root, copy, *argv], command or " ".join(chosen.argv)
+    chosen = dataclasses.replace(
+        chosen,
+        argv=argv,
+        command=command,
+        cwd=copy + text_of(hello.cwd).removeprefix(root),
+        env=[moved(row, root, copy) for row in rows],
+        output=chosen.output and moved(chosen.output, root, copy),
+        back=[],
+    )
+    return chosen, dataclasses.replace(hello, env=env)
+
+
+def warnings(chosen: RunOptions, hello: Hello, root: str, home: str, *, is_mine: bool) -> list[str]:
+    """Return a line for each thing that the command seems to expect and its copy lacks."""
+    paths = [word.rpartition("=")[2] for word in chosen.argv]
+    paths += [hello.environment.get(name, "") for name in ("VIRTUAL_ENV", "CONDA_PREFIX") if is_mine]
+    outside = [
+        path
+        for path in paths
+        if path.startswith((f"{home}/", "../"))
+        and not f"{posixpath.normpath(posixpath.join(text_of(hello.cwd), path))}/".startswith(f"{root}/")
+    ]
+    lines = [f"{readable(path)} is outside the copied folder, so the job does not find it" for path in outside[:1]]
+    return lines + ["this job has a copy of its own, without the results of the jobs that it waits for"] * bool(chosen.after)

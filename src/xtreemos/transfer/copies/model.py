@@ -1,0 +1,74 @@
+"""The limits of a copy, what becomes of each result, and the lines that tell the user. Pure."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from xtreemos.transfer.errors import CopyTooLarge
+from xtreemos.transfer.wire import shown
+
+LIMIT_VARIABLE: Final = "XOS_COPY_MAX"
+SENT_BYTES_MAX: Final = 1 << 30
+FILES_PER_GIB: Final = 10_000
+RESULTS_FACTOR: Final = 10
+NAMES_SHOWN: Final = 4
+_UNREMARKABLE: Final = frozenset({".xos", ".xosignore", "__pycache__", ".DS_Store"})
+
+
+class Fate(enum.Enum):
+    """What happens to the local entry when a job has changed or removed its copy."""
+
+    UNTOUCHED = enum.auto()
+    REPLACED = enum.auto()
+    BACKED_UP = enum.auto()
+    """It is replaced or removed, and the old version is kept."""
+    CONFLICT = enum.auto()
+    """It stays, and the result gets another name."""
+
+
+def fate(*, agreed: str, local: str, result: str, was_result: bool) -> Fate:
+    """Decide by three signatures, of which "" stands for no entry."""
+    if local == result:
+        return Fate.UNTOUCHED
+    if local and local != agreed:
+        return Fate.CONFLICT if result else Fate.UNTOUCHED
+    return Fate.BACKED_UP if local and not was_result else Fate.REPLACED
+
+
+def check_size(what: str, count: int, size_bytes: int, bytes_max: int) -> None:
+    """Raise CopyTooLarge beyond a limit. The number of files grows with the limit of bytes."""
+    count_max = max(FILES_PER_GIB, FILES_PER_GIB * bytes_max >> 30)
+    if count > count_max or size_bytes > bytes_max:
+        raise CopyTooLarge(
+            f"{what} exceed the limit of {count_max:,} files and {size_text(bytes_max)}",
+            f"leave some out in .xosignore, or raise both limits, as in {LIMIT_VARIABLE}=20G",
+        )
+
+
+def size_text(size_bytes: int) -> str:
+    """Return a size as `--memory` takes it."""
+    unit = min(4, max(1, (size_bytes.bit_length() - 1) // 10))
+    return f"{max(size_bytes / 1024**unit, 0.1 if size_bytes else 0):.1f}{' KMGT'[unit]}"
+
+
+def files_text(count: int, size_bytes: int) -> str:
+    """Return for example `2 files (1.5M)`."""
+    return f"{count:,} file{'s' * (count != 1)} ({size_text(size_bytes)})"
+
+
+def names_text(paths: Sequence[str]) -> str:
+    """Return the first few paths, safe for a terminal, and how many more there are."""
+    more = len(paths) - NAMES_SHOWN
+    return ", ".join(shown(path, 100) for path in paths[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
+
+
+def remarkable(left: Iterable[str]) -> list[str]:
+    """Return the paths that are left out and that somebody might miss."""
+    return [path for path in left if path.rpartition("/")[2] not in _UNREMARKABLE]
+
+
+def line(first: str, lists: dict[str, Sequence[str]]) -> str:
+    """Join a statement and the lists that are not empty."""
+    return "; ".join(filter(None, (first, *(f"{title} {names_text(paths)}" for title, paths in lists.items() if paths))))

@@ -1,0 +1,213 @@
+"""Puts the results of a job into the local folder. Every frame is untrusted, and taking one twice changes nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import itertools
+import os
+import shutil
+import stat
+import time
+import zlib
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from xtreemos.transfer import guard
+from xtreemos.transfer.copies import model, tree
+from xtreemos.transfer.copies.model import Fate
+from xtreemos.transfer.copies.records import KEPT_DAYS, Record, Row
+from xtreemos.transfer.errors import FarEndMisbehaves, PathRefused
+from xtreemos.transfer.wire import Frame
+
+OWN: Final = ".xos"
+OLD: Final = f"{OWN}/old"
+_Text = Annotated[str, msgspec.Meta(max_length=guard.PATH_BYTES_MAX)]
+
+
+class _Change(msgspec.Struct, frozen=True):
+    """A `file` consists of the chunks before it."""
+
+    kind: Literal["gone", "folder", "link", "chunk", "file", "left"]
+    path: _Text
+    target: _Text = ""
+    mode: int = 0
+    size: int = 0
+
+
+class Receiver:
+    """One pass; `close` it, and then store the record."""
+
+    def __init__(self, record: Record, rules: tree.Rules, *, bytes_max: int, removes: bool) -> None:
+        """Unless it `removes`, no job has run, and an entry that the copy has lost is sent again."""
+        self._rows = record.rows
+        self._rules = rules
+        self._bytes_max = bytes_max
+        self._removes = removes
+        # Results are dated just after the job's inputs, so a source that was edited meanwhile is newer, and make sees that.
+        self._times_ns = itertools.count(record.sent_ns or time.time_ns(), 1000)
+        self._folder = guard.Folder(record.root)
+        self._own = guard.Folder(record.root, ())
+        self._part = f"{OWN}/{record.name}.part"
+        self._old = f"{OLD}/{time.strftime('%Y%m%d-%H%M%S')}-{int.from_bytes(os.urandom(3)):08}"
+        self._hashed, self._part_bytes = hashlib.sha256(), 0
+        self._frames = self._read_bytes = self._taken_bytes = 0
+        self._lists = defaultdict[str, list[str]](list)
+
+    def close(self) -> None:
+        with contextlib.closing(self._folder), contextlib.closing(self._own):
+            self._own.remove(self._part)
+
+    def run(self, frames: Iterable[Frame]) -> bool:
+        """Take all changes, and tell whether no result is left in the copy. Raises FarEndMisbehaves, CopyTooLarge, OSError."""
+        self._own.remove(self._part)
+        for frame in frames:
+            try:
+                change = msgspec.convert(frame.head, _Change)
+                chunk = zlib.decompressobj().decompress(frame.data, tree.CHUNK_BYTES)
+            except (msgspec.ValidationError, UnicodeError, zlib.error) as error:
+                raise FarEndMisbehaves("the far end has sent a malformed result") from error
+            self._frames += change.kind != "chunk" or not chunk
+            self._read_bytes += len(chunk)
+            model.check_size("the results", self._frames, max(self._read_bytes, change.size), self._bytes_max)
+            if change.kind == "chunk":
+                self._append(chunk)
+            elif change.kind == "left":
+                self._lists["left"] += model.remarkable([change.path])
+            else:
+                self._try(change)
+        self._prune()
+        return not (self._lists["left"] or self._lists["refused"])
+
+    def lines(self) -> list[str]:
+        """Return the report of the changes so far."""
+        lists = self._lists
+        title = f"fetched {model.files_text(len(lists['taken']), self._taken_bytes)}:"
+        lines = [
+            model.line("", {title: lists["taken"], "removed": lists["removed"], "left in the grid:": lists["left"]}),
+            model.line("", {f"{self._old} has your earlier": lists["old"]}),
+            model.line("", {"your own version has changed too, so the result is in": lists["beside"]}),
+            model.line("", {"refused as unsafe or impossible here:": lists["refused"]}),
+        ]
+        return list(filter(None, lines))
+
+    def _prepare(self) -> None:
+        if self._own.stat(f"{OWN}/.gitignore") is None:
+            self._own.write(f"{OWN}/.gitignore", b"*\n")
+
+    def _append(self, chunk: bytes, mode: int | None = None) -> None:
+        """With a `mode`, the file is complete."""
+        self._prepare()
+        with open(self._own.open(self._part, os.O_WRONLY | os.O_CREAT | os.O_APPEND), "ab") as file:
+            file.write(chunk)
+            if mode is not None:
+                os.fchmod(file.fileno(), guard.safe_mode(mode))
+                os.utime(file.fileno(), ns=(next(self._times_ns),) * 2)
+                os.fsync(file.fileno())  # after a power cut, an empty file would count as the user's edit
+        self._hashed.update(chunk)
+        self._part_bytes += len(chunk)
+
+    def _try(self, change: _Change) -> None:
+        try:
+            self._take(change)
+        except (PathRefused, OSError) as error:
+            if isinstance(error, OSError) and error.errno not in (errno.ENAMETOOLONG, errno.EILSEQ, errno.EINVAL):
+                raise OSError(error.errno, error.strerror, change.path) from error
+            self._lists["refused"].append(change.path[:100])
+        self._own.remove(self._part)
+        self._hashed, self._part_bytes = hashlib.sha256(), 0
+
+    def _check(self, change: _Change) -> None:
+        guard.steps(change.path)
+        row = self._rows.get(change.path, Row(""))
+        is_folder = change.kind == "folder" or (change.kind == "gone" and row.signature == tree.FOLDER)
+        paths = tree.lineage(change.path)
+        is_left = any(self._rules.leaves_out(self._folder.root, one, is_folder=is_folder or one != change.path) for one in paths)
+        if (status := self._folder.stat(change.path)) is not None:
+            is_left |= self._rules.leaves_out(self._folder.root, change.path, is_folder=stat.S_ISDIR(status.st_mode))
+        if is_left or not self._rules.wants_back(change.path, is_folder=is_folder):
+            raise PathRefused("it was not asked for")
+        if change.kind == "link":
+            self._folder.check_link(change.path, change.target)
+        if change.kind != "gone":
+            self._frames += sum(self._folder.stat(one) is None for one in paths[:-1])  # folders on the way take space, too
+
+    def _local(self, path: str) -> str:
+        status, row = self._folder.stat(path), self._rows.get(path)
+        if status is None:
+            return ""
+        return row.signature if row and row.version == tree.version(status) else tree.signature(self._folder, path, status)
+
+    def _take(self, change: _Change) -> None:
+        self._check(change)
+        path, row = change.path, self._rows.get(change.path, Row(""))
+        if change.kind == "file":
+            self._append(b"", change.mode)
+        of_file = tree.file_signature(change.mode, self._hashed.hexdigest())
+        result = {"gone": "", "folder": tree.FOLDER, "link": tree.LINK + change.target}.get(change.kind, of_file)
+        local = self._local(path)
+        fate = model.fate(agreed=row.signature, local=local, result=result, was_result=row.is_result)
+        if not (result or self._removes):
+            fate = Fate.UNTOUCHED
+        if fate in (Fate.REPLACED, Fate.BACKED_UP) and local and not self._clear(path, local, result, fate):
+            fate = Fate.CONFLICT
+        if not result:
+            self._rows.pop(path, None)
+        elif fate is Fate.UNTOUCHED:
+            self._rows[path] = Row(result)
+        elif fate is Fate.CONFLICT:
+            self._put_beside(change, result)
+            self._rows[path] = Row(result)
+        else:
+            self._put(change, path)
+            status = self._folder.stat(path)
+            self._rows[path] = Row(result, tree.version(status), status.st_mtime_ns, is_result=True) if status else Row(result)
+
+    def _clear(self, path: str, local: str, result: str, fate: Fate) -> bool:
+        """Make way for a result; False if a folder still holds something."""
+        if local == tree.FOLDER:
+            if os.listdir(f"{self._folder.root}/{path}"):
+                return False
+            self._folder.remove(path)
+        elif fate is Fate.BACKED_UP and self._own.stat(f"{self._old}/{path}") is None:
+            self._prepare()
+            if local.startswith(tree.LINK):  # at another depth, it could lead elsewhere
+                self._own.write(f"{self._old}/{path}", os.fsencode(f"a link to {local[1:]}\n"))
+                self._folder.remove(path)
+            else:
+                self._own.rename(path, f"{self._old}/{path}")
+            self._lists["old"].append(path)
+        elif result in ("", tree.FOLDER):
+            self._folder.remove(path)
+        if not result:
+            self._lists["removed"].append(path)
+        return True
+
+    def _put_beside(self, change: _Change, result: str) -> None:
+        if result == tree.FOLDER:
+            raise FileExistsError(errno.EEXIST, "the job has made a folder of this name; move your file away")
+        names = (f"{change.path}.from-grid{f'-{number}' * (number > 1)}" for number in range(1, 10_000))
+        name = next((name for name in names if self._local(name) in ("", result)), "")
+        self._put(change, name)
+        self._lists["beside"].append(name)
+
+    def _put(self, change: _Change, path: str) -> None:
+        if change.kind == "folder":
+            self._folder.mkdir(path)
+            return
+        if change.kind == "link":
+            self._folder.symlink(path, change.target)
+        else:
+            self._folder.rename(self._part, path, self._own)
+        self._lists["taken"].append(path)
+        self._taken_bytes += self._part_bytes
+
+    def _prune(self) -> None:
+        if (status := self._own.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):
+            for entry in list(os.scandir(f"{self._own.root}/{OLD}")):
+                if entry.is_dir(follow_symlinks=False) and time.time() - entry.stat().st_mtime > KEPT_DAYS * 86400:
+                    shutil.rmtree(entry.path)

@@ -1,0 +1,174 @@
+"""What this machine remembers of its copies. It lies outside the folders, so neither a result nor a cloned project can change it.
+
+KEY.json, KEY.lock   a copy: `folder-HASH` is the one that a folder's foreground jobs share, any other that of one submission
+KEY.frozen/          the files of a submission that has not been sent
+ID.job               a link whose text is the key of a job's copy
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import json
+import os
+import re
+import shutil
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+
+from xtreemos.foundation import formats
+from xtreemos.foundation.files import write_atomically
+from xtreemos.transfer.errors import CopyFailed
+
+KEPT_DAYS: Final = 30
+UNFETCHED_DAYS: Final = 90
+SHARED: Final = "folder-"
+KEY: Final = re.compile(r"[a-z]+-[0-9a-f]{16}")
+
+
+class Row(NamedTuple):
+    """An entry as the copy has it. While the local entry has this `version`, it is the same."""
+
+    signature: str
+    version: str = ""
+    mtime_ns: int = 0
+    is_result: bool = False
+
+
+class Record(msgspec.Struct, kw_only=True):
+    """One copy of the folder `root`."""
+
+    key: str
+    root: str
+    name: str
+    with_software: bool = False
+    back: list[str] = []
+    tasks: int = 0
+    """How many detached jobs run in it."""
+    sent_ns: int = 0
+    """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
+    is_removed: bool = False
+    rows: dict[str, Row] = {}
+
+    @property
+    def place(self) -> str:
+        """The copy's path below `tree.TOP`."""
+        return f"{self.name}/{os.path.basename(self.root).lstrip('.') or 'folder'}"
+
+    def signatures(self) -> dict[str, str]:
+        """Return the listing on which both sides agree."""
+        return {path: row.signature for path, row in self.rows.items()}
+
+    def note_sent(self, at_ns: int) -> None:
+        """Note that results are to be expected."""
+        self.sent_ns = self.sent_ns or at_ns
+
+    def note_fetched(self) -> None:
+        """Note that all results are here."""
+        self.sent_ns = 0
+
+    def note_removed(self) -> None:
+        """Note that the copy is about to be removed."""
+        self.is_removed, self.rows = True, {}
+
+    def choose(self, *, with_software: bool, back: list[str]) -> None:
+        """Take the options of a new job. Software that was sent once stays, so that it is not sent again and again."""
+        self.with_software, self.back = self.with_software or with_software, back
+
+
+class Records:
+    """The records of one user in one VO. All methods block, and raise OSError."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+
+    def key_of(self, root: str) -> str:
+        """Return the key of a folder's shared copy."""
+        return SHARED + hashlib.sha256(os.fsencode(root)).hexdigest()[:16]
+
+    def remembered(self, here: str) -> str | None:
+        """Return the nearest folder, from `here` upwards, that has a shared copy."""
+        roots = map(str, (Path(here), *Path(here).parents))
+        return next((root for root in roots if os.path.exists(self.folder / f"{self.key_of(root)}.json")), None)
+
+    def shared(self, root: str) -> Record:
+        """Return an empty record of a folder's shared copy. Its name differs from that on any other machine."""
+        self.folder.mkdir(0o700, parents=True, exist_ok=True)
+        with contextlib.suppress(FileExistsError):
+            (self.folder / "machine").symlink_to(os.urandom(8).hex())
+        return Record(key=self.key_of(root), root=root, name=self.key_of(os.readlink(self.folder / "machine") + root))
+
+    def load(self, key: str) -> Record | None:
+        """Return a record if it exists. Raises NewerFormat, CopyFailed."""
+        path = self.folder / f"{key}.json"
+        if not KEY.fullmatch(key):
+            return None
+        try:
+            held = json.loads(path.read_bytes())  # unlike msgspec, it takes names that are not UTF-8
+            formats.refuse_newer(path, held[formats.FIELD], formats.FIRST)
+            rows = {name: Row(*row) for name, row in held["rows"].items()}
+            return Record(**{name: held[name] for name in Record.__struct_fields__ if name in held} | {"rows": rows})
+        except FileNotFoundError:
+            return None
+        except (ValueError, LookupError, TypeError, AttributeError) as error:
+            raise CopyFailed(f"{path} is damaged", "remove it, and use --cwd copy again") from error
+
+    def save(self, record: Record) -> None:
+        """Store a record durably."""
+        held = {formats.FIELD: formats.FIRST, **msgspec.structs.asdict(record)}
+        write_atomically(self.folder / f"{record.key}.json", json.dumps(held).encode())
+
+    def all(self) -> Iterator[Record]:
+        """Yield the records of the copies that have not been removed."""
+        found = (self.load(path.stem) for path in sorted(self.folder.glob("*.json")))
+        return (record for record in found if record is not None and not record.is_removed)
+
+    @contextlib.contextmanager
+    def locked(self, key: str) -> Iterator[None]:
+        """Exclude other threads and other agents of this account from a copy."""
+        with (self.folder / f"{key}.lock").open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+
+    def frozen(self, key: str) -> Path:
+        """Return the folder for the files of a submission that is sent later."""
+        return self.folder / f"{key}.frozen"
+
+    def remove(self, key: str) -> None:
+        """Forget a copy."""
+        for kind in ("json", "lock"):
+            (self.folder / f"{key}.{kind}").unlink(missing_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(self.frozen(key))
+
+    def note_job(self, job: str, key: str | None) -> None:
+        """Remember the copy of a job or an array, or forget it."""
+        (self.folder / f"{job}.job").unlink(missing_ok=True)
+        if key is not None:
+            (self.folder / f"{job}.job").symlink_to(key)
+
+    def jobs(self) -> dict[str, str]:
+        """Return the keys of copies by job."""
+        found = {}
+        for link in self.folder.glob("*.job"):
+            with contextlib.suppress(FileNotFoundError):
+                found[link.stem] = os.readlink(link)
+        return found
+
+    def old(self) -> list[str]:
+        """Return the keys of sent submissions whose copies have expired, and forget equally old jobs."""
+        keys = []
+        for path in self.folder.iterdir():
+            with contextlib.suppress(FileNotFoundError):
+                if time.time() - path.lstat().st_mtime < UNFETCHED_DAYS * 86400 or path.name.startswith(SHARED):
+                    continue
+                if path.suffix == ".job":
+                    path.unlink()
+                elif path.suffix in (".json", ".frozen") and len(list(self.folder.glob(f"{path.stem}.[jf]*"))) == 1:
+                    keys.append(path.stem)
+        return keys
