@@ -60,6 +60,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
+	@$(PYTHON) bench/laptop.py
 	@$(PYTHON) bench/console_pages.py
 
 soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds

@@ -13,6 +13,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.doctor import Check, ok
 from xtreemos.names import ENV_EXCLUDE
+from xtreemos.remotefs import doctor as of_files
 from xtreemos.vo.client import client_for
 from xtreemos.vo.grid import HOW_TO_KNOW, NoGrid, VoEntry, load_grid, split_endpoint
 
@@ -22,7 +23,7 @@ _NO_JOBS = "no job can be started from here"
 
 def examine() -> list[Check]:
     """Check what a client needs."""
-    return [*asyncio.run(_of_vos()), _of_variables()]
+    return [*asyncio.run(_of_vos()), _of_variables(), *of_files.examine()]
 
 
 def summary(checks: Sequence[Check]) -> str:

@@ -94,7 +94,7 @@ def sync(
     ignore: Annotated[
         list[str] | None, typer.Option(metavar="PATTERN", help="With GRID: leave these names out, from now on.")
     ] = None,
-    allow_empty: Annotated[bool, typer.Option("--allow-empty", help="If one side was emptied, empty the other side.")] = False,
+    quick: Annotated[bool, typer.Option("--quick", help="Read only files whose size or time has changed.")] = False,
     listing: Annotated[bool, typer.Option("--list", help="List the pairs.")] = False,
     forget: Annotated[bool, typer.Option("--forget", help="End the pair of LOCAL; all files stay.")] = False,
     node: Node = "",
@@ -104,12 +104,7 @@ def sync(
     """Merge a local folder and a folder of the grid, by Unison. Where both sides changed a file, both versions are kept."""
     from xtreemos.remotefs import sync as syncing
 
-    if (
-        (ignore and not grid)
-        or (as_json and not listing)
-        or ((forget or allow_empty) and not local)
-        or (grid and (forget or listing))
-    ):
+    if (ignore and not grid) or (as_json and not listing) or (forget and not local) or (grid and (forget or listing)):
         raise UsageError("these arguments do not go together", "see `xos fs sync --help`")
     if local is not None and grid is not None:
         place = model.parse(grid)
@@ -136,7 +131,7 @@ def sync(
     failures = []
     for pair in pairs:
         try:
-            syncing.merge(session_of(pair.vo), pair, lambda line: print(line, flush=True), allow_empty=allow_empty, node=node)
+            syncing.merge(session_of(pair.vo), pair, lambda line: print(line, flush=True), quick=quick, node=node)
             print(f"{pair.local} and {pair.path} are synchronized", flush=True)
         except XosError as error:  # the other pairs are still merged
             failures.append(error)

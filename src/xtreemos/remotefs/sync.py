@@ -39,7 +39,7 @@ ARCHIVES: Final = ".xos-sync"
 REFUSED: Final = tuple(sorted({*guard.REFUSED, ".env"}))
 _HOST: Final = "grid"
 _FATAL_EXIT: Final = 3
-_CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Unison .* (started|finished) propagating")
+_CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Shortcut: |Donations |http|Unison .* (started|finished) propagating")
 _CONFLICT: Final = "====>"
 
 
@@ -146,12 +146,12 @@ def _holders(local: str) -> set[str]:
     return found - {"."}
 
 
-def arguments(pair: Pair, *, allow_empty: bool) -> list[str]:
+def arguments(pair: Pair, *, quick: bool) -> list[str]:
     """Return Unison's arguments. It must run in the pair's state folder, where `sh grid` reaches the far end."""
     words = [pair.local, f"ssh://{_HOST}/{pair.path}", "-ui", "text", "-sshcmd", "sh", "-batch", "-terse", "-dumbtty", "-log=false"]
     words += ["-times", "-perms", "511", "-copyonconflict", "-prefer", pair.local, "-mountpoint", MARK]
     words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
-    words += ["-confirmbigdel=false"] * allow_empty
+    words += ["-fastcheck", str(quick).lower()]  # it compares whole seconds, and so misses an edit that keeps the size
     any_case = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
     for name in (*any_case, MARK, ARCHIVES, f"{guard.PART_PREFIX}*", *pair.ignore):
         words += ["-ignore", f"Path {name.strip('/')}" if "/" in name.rstrip("/") else f"Name {name.rstrip('/')}"]
@@ -161,7 +161,7 @@ def arguments(pair: Pair, *, allow_empty: bool) -> list[str]:
     return words
 
 
-def merge(session: Session, pair: Pair, show: Callable[[str], None], *, allow_empty: bool = False, node: str = "") -> None:
+def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: bool = False, node: str = "") -> None:
     """Merge the changes of both sides. `show` gets a line for each change.
 
     Raises:
@@ -178,7 +178,7 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, allow_em
         # Unison passes options of ssh, then `unison -server` and the version of its protocol.
         script = f'while [ $# -gt 0 ] && [ "$1" != -server ]; do shift; done\nexec {shlex.join(server)} "$@"\n'
         write_atomically(pair.state / _HOST, os.fsencode(script))
-        words = arguments(pair, allow_empty=allow_empty)
+        words = arguments(pair, quick=quick)
         code, said = _run(pair, words, show, lock)
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
             code, said = _run(pair, words, show, lock)
@@ -188,6 +188,7 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, allow_em
 
 def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:
     said = []
+    is_welcome = False  # twenty lines at the first merge
     with subprocess.Popen(
         [unison(), *words],
         cwd=pair.state,
@@ -201,8 +202,10 @@ def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -
     ) as process:
         assert process.stdout is not None
         for line in map(str.strip, process.stdout):
-            if not _CHATTER.match(line):
-                said.append(line)
+            said.append(line)
+            if is_welcome or line.startswith("Warning: No archive files were found"):
+                is_welcome = not line.startswith("environment variable for advice")
+            elif not _CHATTER.match(line):
                 show(shown(line, 2000))
     return process.returncode if process.returncode >= 0 else _FATAL_EXIT, "\n".join(said)
 
@@ -218,11 +221,6 @@ def _vanished(pair: Pair, root: str) -> SyncIncomplete:
 def _failure(pair: Pair, said: str) -> SyncIncomplete:
     if "designated as a mountpoint" in said or "Cannot find canonical name" in said:
         return _vanished(pair, pair.path)
-    if "completely emptied" in said:
-        return SyncIncomplete(
-            f"one side of {pair.local} is empty; nothing was changed",
-            f"--allow-empty empties the other side, too; or {_anew(pair)}",
-        )
     if "inconsistent state" in said or "archives are not identical" in said:
         return SyncIncomplete(f"the record of the last merge of {pair.local} is lost on one side", _anew(pair))
     if "nodeletion" in said:

@@ -33,6 +33,7 @@ from xtreemos.xtreemfs.copying.tally import PROBLEMS_MAX, Tally
 MODULES: Final = ("xtreemos.transfer.guard", *(f"xtreemos.remotefs.cp.{name}" for name in ("model", "reading", "writing")))
 COPIER_MODULES: Final = (
     "xtreemos.remotefs.cp.within",
+    "xtreemos.foundation.platform",
     "xtreemos.foundation.portable",
     "xtreemos.xtreemfs.fuse.acl",
     *(f"xtreemos.xtreemfs.copying.{name}" for name in ("attributes", "copier", "entry", "part", "tally")),

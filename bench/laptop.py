@@ -1,0 +1,76 @@
+"""`xos fs cp` beside scp and rsync, from the lab's laptop over a slow link.
+
+Every tool copies the same random data to or from the same grid home through node n2, with its default settings. A time is that of the
+whole command. The tools take turns, each copy goes to a new place and is compared with its source, and the table has the medians.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import statistics
+import sys
+from pathlib import Path
+
+sys.path[:0] = [str(Path(__file__).resolve().parents[1] / folder) for folder in ("src", "tests")]
+
+from kits.grid import own_lab
+from kits.laptop import Laptop, added
+
+LIMIT_S = 1800
+FILES_A_FOLDER, FILE_BYTES = 100, 4096
+OURS, SCP, RSYNC = "xos fs cp -q --node n2", "scp -q -F ssh.conf", "rsync -a -e 'ssh -F ssh.conf'"
+CASES = {  # name: ours, the peer's, the goal
+    "large-up": (f"{OURS} large home:copy", f"{SCP} large n2:copy", 3),
+    "large-down": (f"{OURS} home:large copy", f"{SCP} n2:large copy", 3),
+    "small-up": (f"{OURS} -r small home:copy", f"{RSYNC} small/ n2:copy", 1),
+    "small-down": (f"{OURS} -r home:small copy", f"{RSYNC} n2:small/ copy", 1),
+}
+
+
+def prepare(laptop: Laptop, *, mib: int, files: int) -> None:
+    laptop.out(
+        f"""set -e; xos ssh-config > ssh.conf; head -c {mib}M /dev/urandom > large
+        for n in $(seq {max(1, files // FILES_A_FOLDER)}); do
+            mkdir -p small/$n; head -c {FILES_A_FOLDER * FILE_BYTES} /dev/urandom | split -b {FILE_BYTES} - small/$n/
+        done
+        {OURS} -r large small home:""",
+        timeout_s=LIMIT_S,
+    )
+
+
+def took_s(laptop: Laptop, case: str, command: str) -> float:
+    source, direction = case.split("-")
+    seconds = float(laptop.out(f"TIMEFORMAT=%R; {{ time {command}; }} 2>&1", timeout_s=LIMIT_S).split()[-1])
+    check = f"diff -rq {source} copy && rm -r copy && sync ."
+    if direction == "up":
+        laptop.grid.out(f"xos run --node n2 -- sh -c '{check}'", timeout_s=LIMIT_S)
+    else:
+        laptop.out(check, timeout_s=LIMIT_S)
+    return seconds
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--mib", type=int, default=1024, help="size of the large file")
+    parser.add_argument("--files", type=int, default=10_000, help="number of small files")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--round-trip-ms", type=int, default=100)
+    parser.add_argument("--only", nargs="+", choices=CASES, default=list(CASES))
+    args = parser.parse_args()
+    with own_lab(f"bench-{os.getpid()}-laptop", "--nodes", "2", "--core", "1") as lab, added(lab) as laptop:
+        laptop.login()
+        prepare(laptop, mib=args.mib, files=args.files)
+        laptop.delay(round_trip_ms=args.round_trip_ms)
+        print(f"{args.mib} MiB, {args.files} small files, a round trip of {args.round_trip_ms} ms\n")
+        print("| case | `xos fs cp`, s | peer | its time, s | times as fast | goal | load |\n|---|---:|---|---:|---:|---|---:|")
+        for case in args.only:
+            *commands, goal = CASES[case]
+            rounds = [[took_s(laptop, case, command) for command in commands] for _ in range(args.rounds)]
+            ours, peer = map(statistics.median, zip(*rounds, strict=True))
+            verdict = f"{peer / ours:.2f} | {goal}: {'met' if peer / ours >= goal else 'missed'} | {os.getloadavg()[0]:.0f}"
+            print(f"| {case} | {ours:.1f} | {commands[1].split()[0]} | {peer:.1f} | {verdict} |", flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,113 @@
+"""`xos fs sync` with a real Unison at both ends. The far one is a local process, and a folder stands for the grid."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from xtreemos.errors import UsageError
+from xtreemos.remotefs import doctor, mounters, sync
+from xtreemos.remotefs.errors import SyncIncomplete
+from xtreemos.remotefs.model import GridPath
+from xtreemos.remotefs.session import Session
+
+
+class LocalSession(Session):
+    def path_of(self, place):
+        return os.path.abspath(place.inside)
+
+    def command(self, program, *, cwd="home", options=()):
+        return ["env", *options[1::2], *program]
+
+
+SESSION = LocalSession("demo", "alice")
+
+
+def sh(script: str) -> str:
+    return subprocess.run(["bash", "-ec", script], check=True, capture_output=True, text=True).stdout
+
+
+def merge(**how) -> None:
+    sync.merge(SESSION, sync.pair_of(Path("here")), print, **how)
+
+
+def pair() -> None:
+    sync.remember(SESSION, Path("here"), GridPath(inside="there"), ["*.o"])
+    merge()
+
+
+@pytest.fixture(autouse=True)
+def _paired(tmp_path, monkeypatch):
+    (place := tmp_path / "Zoë's files, [1]").mkdir()
+    monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))
+    monkeypatch.chdir(place)
+    sh("mkdir -p here/sub; echo old | tee here/{a,b,c,sub/d,x.o}")
+    pair()
+
+
+def test_no_edit_is_lost_in_a_conflict():
+    sh("echo 1 > here/a; echo 22 > there/a; echo 3 > here/b; echo 4 > there/c; echo 5 > there/sub/d; rm -r there/b here/{c,sub}")
+    merge()
+    assert sh("diff -r -x x.o here there; find there -type f -exec cat {} + | sort").split() == ["1", "22", "3", "4", "5"]
+    assert sh("cat there/a") == "1\n"
+
+
+def test_an_edit_in_the_grid_of_a_file_that_was_removed_here_comes_back():
+    sh("rm here/a; echo new > there/a")
+    merge()
+    assert sh("cat here/a*") == "new\n"
+
+
+def test_protected_names_and_set_id_bits_are_not_synchronized():
+    sh("mkdir -p there/{.GIT,new/.vscode}; touch there/{.GIT/config,sub/.envrc,.xosignore,run} here/.env; chmod 6755 there/run")
+    merge()
+    assert sh("find here -name '.*' -o -perm /6000 | sort").split() == ["here/.env", "here/.xos-synced"]
+    assert sh("test -x here/run; find there -name .env") == ""
+
+
+@pytest.mark.parametrize("then", ["true", "touch there/sub"])
+def test_a_folder_that_is_removed_in_the_grid_does_not_take_a_local_repository_along(then):
+    sh(f"mkdir here/sub/.git; rm -r there/sub; {then}")
+    with pytest.raises(SyncIncomplete, match="stays"):
+        merge()
+    assert Path("here/sub/.git").exists()
+
+
+@pytest.mark.parametrize(
+    ("accident", "says"),
+    [
+        ("rm -r there", "vanished"),
+        ("rm -r there; mkdir there; touch there/new", "vanished"),
+        ("rm -r here", "vanished"),
+        ("rm -r .xos-sync", "is lost"),
+    ],
+)
+def test_a_vanished_root_is_no_deletion(accident, says):
+    sh(accident)
+    with pytest.raises(SyncIncomplete, match=says):
+        pair()
+    sync.forget(sync.pair_of(Path("here")))
+    pair()
+    assert sh("cat {here,there}/sub/d") == "old\nold\n"
+
+
+def test_an_edit_that_keeps_size_and_time_is_noticed():
+    sh("echo new > there/a; touch -r here/a there/a")
+    merge()
+    assert sh("cat here/a") == "new\n"
+
+
+def test_the_home_and_overlapping_folders_are_not_paired(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    for local in (tmp_path / "home", ".", "here", "here/sub"):
+        with pytest.raises(UsageError):
+            sync.remember(SESSION, Path(local), GridPath(inside="other"))
+
+
+def test_the_doctor_names_missing_programs(monkeypatch):
+    monkeypatch.setenv("PATH", "here")
+    monkeypatch.setattr(mounters, "SYSTEM_PATH", "here")
+    assert [row.detail for row in doctor.examine()] == ["neither sshfs nor rclone is installed", "unison is not installed"]
