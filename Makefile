@@ -57,6 +57,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/images.py
 	@$(PYTHON) bench/shell.py
 	@$(PYTHON) bench/network.py
+	@$(PYTHON) bench/laptop_idle.py
 	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py

@@ -24,6 +24,7 @@ nav:
       - Running programs: use/programs.md
       - Files: use/files.md
       - The web console: use/console.md
+      - Sleep and bad networks: use/away.md
       - Software images: use/images.md
       - GPUs: use/gpus.md
       - The grid shell: use/shell.md

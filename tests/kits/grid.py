@@ -21,7 +21,9 @@ ROOT = Path(__file__).parents[2]
 PROMPT = "xos-t5> "
 WAIT_S = 40.0  # a bound for what hangs: a machine that stands still for some seconds is no finding
 USER = "alice"
-NOTE = re.compile(rb"xos: (?:[^\n]*; waiting |node \S+ is back|no answer from [^\n]*; the (?:list|job) may be )[^\n]*\n")
+NOTE = re.compile(
+    rb"xos: (?:[^\n]*; waiting |node \S+ is back|connected again|no answer from [^\n]*; the (?:list|job) may be )[^\n]*\n"
+)
 """What the grid tells a user who waits for longer than a second or two, or whose list lacks a slow node: how often that is depends on the machine."""
 
 WALL_UP = """nft -f - <<'E'

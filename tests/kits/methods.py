@@ -239,6 +239,7 @@ XOSD = (
 CDA = (
     Row("cda.trust",            "+ X + + + + + + +"),
     Row("cda.challenge",        "+ X + + F + F + +", lambda s: {"purpose": "login", "subject": s.member}),
+    Row("cda.renew_lapsed",     "+ X + + F + F + +", then=BAD),
     Row("cda.login",            "+ X + + F + F + +", then=BAD),
     Row("cda.begin_login",      "+ X + + F + F + +", then="not-found: no identity provider"),
     Row("cda.finish_login",     "+ X + + F + F + +", lambda s: {"flow": "guessed"}, then="replayed"),

@@ -24,6 +24,7 @@ from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 from xtreemos.node.jobs import orphans
 from xtreemos.node.jobs.refusals import OwnerRefuses
+from xtreemos.node.jobs.running import AwayBounds
 
 JOB = "jaaaaaaaaaaaa"
 KEY = f"{JOB}.1"
@@ -203,6 +204,31 @@ def test_a_program_that_may_run_elsewhere_is_killed_when_its_agent_has_left_and_
         return away_s > orphans.FENCE_S, told.value.exit_code, await again.call("job.attach", {"job": JOB})
 
     assert run(kit, work) == (True, 75, {"exit": {"code": None, "signal": 9, "reason": REASON_FENCED}})
+
+
+@pytest.mark.parametrize(("retry", "number"), [(0, 1), (1, 9)])
+def test_the_owner_bounds_the_wait_for_a_laptop_and_a_job_with_retry_gets_none(kit, monkeypatch, retry, number):
+    gone_s, looks = [0.0], []
+    monkeypatch.setattr(orphans, "LOOK_S", 0.01)
+    monkeypatch.setattr(orphans, "boot_clock_s", lambda: looks.append(1) or kit.jobs.live[KEY].left_s + gone_s[0])
+
+    async def work():
+        kit.jobs.away_bounds = lambda: AwayBounds(14 * 3600, 0)
+        agent = await kit.as_user()
+        agent.open("run.start", {"spec": to_wire(JobSpec(job=JOB, vo=VO, user=USER, argv=["true"], retry=retry, away_s=86400))})
+        await until(lambda: KEY in kit.jobs.live and kit.jobs.live[KEY].attached)
+        reaping = asyncio.create_task(orphans.reap(kit.jobs))
+        agent.close()
+        gone_s[0] = orphans.FENCE_S if retry else 14 * 3600
+        gone_s[0] -= 1
+        await until(lambda: len(looks) > 1)
+        assert not kit.jobd.signals
+        gone_s[0] += 2
+        await until(lambda: (KEY, number) in kit.jobd.signals)
+        reaping.cancel()
+        return kit.jobs.live[KEY].why
+
+    assert (REASON_FENCED if retry else "waits only 14 h") in run(kit, work)
 
 
 def test_a_program_that_was_started_again_is_listed_after_its_end_as_the_lost_one_is_elsewhere(kit):

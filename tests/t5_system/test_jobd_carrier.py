@@ -8,12 +8,14 @@ import random
 import select
 import signal
 import socket
+import subprocess
 import tempfile
 import threading
 from pathlib import Path
 
 import pytest
 
+from kits.grid import until
 from kits.jobd import JobKit, collect
 from xtreemos.errors import RemoteError
 from xtreemos.foundation import carrying
@@ -45,6 +47,24 @@ def signal_carrier(kit: JobKit, number: int) -> None:
                     os.kill(int(pid), number)
                     if number == signal.SIGKILL:  # it closes its links one by one: until it is gone it may be given another
                         select.select([process], [], [])
+
+
+def kept_mib(kit: JobKit) -> int:
+    """The memory that the largest of jobd's files of streams occupies."""
+    sizes = [0]
+    for fd in Path(f"/proc/{kit.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            sizes += [fd.stat().st_blocks >> 11] if "memfd:streams" in os.readlink(fd) else []
+    return max(sizes)
+
+
+def test_output_is_kept_up_to_the_backlog_while_nobody_is_attached_and_none_is_lost(kit, client):
+    job = kit.start(client, ["/usr/bin/seq", "4000000"], stdio="pipes", backlog_bytes_max=12 << 20)
+    until(lambda: kept_mib(kit) >= 12, "the backlog is full")
+    assert [row["state"] for row in client.call("list") if row["job"] == job] == ["running"]
+    outcome = collect(client, client.open("attach", {"job": job, "offsets": {}}))
+    assert outcome.out[1] == subprocess.check_output(["seq", "4000000"])
+    until(lambda: kept_mib(kit) < 12, "the memory is given back")
 
 
 @pytest.mark.parametrize("stdio", ["pipes", "pty"])

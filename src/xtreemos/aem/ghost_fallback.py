@@ -92,7 +92,7 @@ class Ghost:
         self.terminal = -1
         self.streams = Streams(self.on_failed)
         self.may_be_raw = self.accepted = False
-        self.raw_wanted = self.raw_on = False
+        self.raw_wanted = self.raw_on = self.is_away = False
         self.was_foreground = self.told_replay = True
         self.saved = self.raw = b""
         self.size = b"\0\0\0\0"
@@ -287,6 +287,8 @@ class Ghost:
                 early.replace(b"\0", self.saved[ttysettings.KEYS_AT + termios.VEOF :][:1]) + data[len(early) :]
             )  # ghost.c: mend_typed_ahead
             self.note_typed(data)
+            if self.is_away and self.typed == signal.SIGINT:  # the far terminal cannot turn the key into a signal now
+                self.tell(b"S" + bytes([signal.SIGINT]))
         self.streams.put(data)
 
     def on_failed(self, stream: int, error: OSError) -> None:
@@ -403,7 +405,7 @@ class Ghost:
         elif tag in b"GSZHD":
             self.on_streams(tag, body)
         elif tag == b"M":
-            self.raw_wanted = bool(first) and self.may_be_raw
+            self.raw_wanted, self.is_away = bool(first) and self.may_be_raw, first == 2
             if not self.raw_wanted:
                 self.leave_raw()
         elif tag == b"N" and platform.HAS_LINUX_CALLS:

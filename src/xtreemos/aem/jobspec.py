@@ -258,6 +258,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How many cards it books; read `gpu_count`. `where` asks for them, too, but a child inherits `where` and no card."""
     gpu_query: str = ""
     """What each card must match (`foundation.gpus`)."""
+    away_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = 0.0
+    """How long its node should keep a foreground job whose agent is away, if it `may_wait`. Nodes of earlier releases ignore it."""
 
     def __post_init__(self) -> None:
         check_job(self.job)
@@ -342,6 +344,11 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
             raise BadSpec(f"a job has at most {DEPTH_MAX} ancestors")
         if self.into and (self.detached or self.retry):
             raise BadSpec("a program beside a job runs in the foreground, and once")
+
+    @property
+    def may_wait(self) -> bool:
+        """Whether it may outlive the contact with its agent: nobody would start it a second time, and no other job depends on it."""
+        return not (self.retry or self.detached or self.part or self.ancestors)
 
     @property
     def parent(self) -> str:

@@ -15,7 +15,7 @@ import random
 import ssl
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -23,6 +23,7 @@ from xtreemos.errors import InternalError, RemoteError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadKey, FabricClosed, NoResponders, Unreachable
 from xtreemos.fabric.link import Credentials, Link, Message
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.cancelling import Tasks
 
 logger = logging.getLogger(__name__)
@@ -32,6 +33,7 @@ BACKOFF_S_MAX = 2.0
 OLD_LINK_S_MAX = 5.0
 SERVERS_MAX = 32
 AILMENT_S = 0.5
+REFUSED = "Authorization Violation"  # the server's own words
 
 Handler = Callable[[Message], Awaitable[bytes | None]]
 CredentialSource = Callable[[], Credentials]
@@ -53,6 +55,10 @@ class Settings:
     """Where to ask why the fabric stores nothing (`subjects.AILMENT`)."""
     renew_s: float | None = None
     """How long a link is used before one with fresh credentials replaces it. A server cuts a link whose token ends, and its answers are lost."""
+    idle_s: float | None = None
+    """After so long without a message of ours the connection *rests*: it has no link, and hears nothing, until the next one."""
+    prepare: Callable[[], Awaitable[None]] | None = None
+    """Awaited before each attempt to connect, which fails if this raises XosError."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +129,12 @@ class Fabric:
         self._subscriptions: list[Subscription] = []
         self._renew = asyncio.Event()
         self._closed = False
+        self._used_s = time.monotonic()
+        self._holders = 0
+        self._wanted = asyncio.Event()
+        self._wanted.set()
+        self.server_address = ""
+        """The numeric address of the latest link's server."""
         self._beside = Tasks()
 
     @classmethod
@@ -133,6 +145,8 @@ class Fabric:
         """
         fabric = cls(settings, credentials)
         fabric._beside.start(fabric._run(), f"fabric {settings.name}")
+        if settings.idle_s is not None:
+            fabric._beside.start(fabric._rest_when_idle(settings.idle_s), f"rest of fabric {settings.name}")
         if wait_s is not None:
             try:
                 await fabric.wait_connected(wait_s)
@@ -172,9 +186,49 @@ class Fabric:
 
     async def wait_connected(self, timeout_s: float) -> None:
         """Wait for a link; Unreachable (definite) if there is none in time."""
-        await self._wait_link(time.monotonic() + timeout_s)
+        await self._wait_link(self._deadline_s(timeout_s))
+
+    @property
+    def is_resting(self) -> bool:
+        """Whether it has no link because none is needed, see `Settings.idle_s`."""
+        return not self._wanted.is_set()
+
+    @contextlib.contextmanager
+    def held(self) -> Iterator[None]:
+        """Keep the connection from resting."""
+        self._holders += 1
+        self._wanted.set()
+        try:
+            yield
+        finally:
+            self._holders -= 1
+            self._used_s = time.monotonic()
+
+    async def confirm(self) -> None:
+        """Return when a server has answered just now, over a new link if the present one is silent. Raises Unreachable."""
+        with self.held():
+            if (link := self._link) is not None and not link.dead.is_set():
+                try:
+                    await link.round_trip(UPLINK.allow(self.settings.connect_s_max))
+                except Unreachable:
+                    link.abort("server does not answer")
+                else:
+                    return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS)), self._changed:
+                    await self._changed.wait_for(lambda: self._has_link or REFUSED in self._state.reason)
+            await self._wait_link(0.0)
+
+    @property
+    def _has_link(self) -> bool:
+        return self._link is not None and not self._link.dead.is_set()
+
+    def _deadline_s(self, timeout_s: float) -> float:
+        return time.monotonic() + (UPLINK.allow(timeout_s) if self._has_link else UPLINK.allow(timeout_s, CONNECT_TRIPS))
 
     async def _wait_link(self, deadline_s: float) -> Link:
+        self._used_s = time.monotonic()
+        self._wanted.set()
         while True:
             if self._closed:
                 raise FabricClosed("the connection to the fabric was closed", "")
@@ -199,7 +253,9 @@ class Fabric:
     async def _run(self) -> None:
         backoff_s = BACKOFF_S_MIN
         while not self._closed:
+            await self._wanted.wait()
             try:
+                await self._prepare()
                 link = await self._open_some()
             except (Unreachable, BadKey) as cause:
                 await self._note_dead(cause.message)
@@ -208,6 +264,26 @@ class Fabric:
                 continue
             backoff_s = BACKOFF_S_MIN
             await self._live(link)
+
+    async def _prepare(self) -> None:
+        try:
+            if self.settings.prepare is not None:
+                await self.settings.prepare()
+        except XosError as error:
+            raise Unreachable(error.message, definite=True) from error
+        self._renew.clear()  # the next link has the latest credentials
+
+    async def _rest_when_idle(self, idle_s: float) -> None:
+        while True:
+            await asyncio.sleep(idle_s / 4)
+            if not self._holders and (self._link is None or self._link.idle) and time.monotonic() - self._used_s >= idle_s:
+                self._wanted.clear()
+                self.drop_link("idle")
+
+    def drop_link(self, reason: str) -> None:
+        """End the present link. Another one follows, unless the connection rests."""
+        if self._link is not None:
+            self._link.abort(reason)
 
     async def _open_some(self) -> Link:
         """Try each server once, the one we just lost last."""
@@ -234,7 +310,7 @@ class Fabric:
             tls=self.settings.tls,
             tls_name=self.settings.tls_name,
             credentials=self._credentials(),
-            timeout_s=self.settings.connect_s_max,
+            timeout_s=UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS),
         )
         self._beside.start(link.ping_forever(self.settings.ping_s, self.settings.pings_missed_max), "pings of the fabric")
 
@@ -248,7 +324,7 @@ class Fabric:
     async def _subscribe_all(self, link: Link) -> None:
         for subscription in self._subscriptions:
             subscription.sids[link] = await link.listen(subscription.subject, subscription.push, subscription.queue)
-        await link.round_trip(self.settings.connect_s_max)
+        await link.round_trip(UPLINK.allow(self.settings.connect_s_max))
 
     async def _use(self, link: Link, server: str) -> None:
         # No await between taking the link and telling the subscriptions: none may slip in between unheard of.
@@ -258,6 +334,7 @@ class Fabric:
             if self._state.links:
                 subscription.push_break()
         old, self._link = self._link, link
+        self.server_address = link.server_address
         await self._set_state(ConnectionState(True, time.monotonic(), server, "", self._state.links + 1))
         if old is not None and not old.dead.is_set():
             self._beside.start(self._retire(old), "a former link of the fabric")
@@ -345,14 +422,14 @@ class Fabric:
         self, subject: str, data: bytes, *, reply: str = "", headers: dict[str, str] | None = None, timeout_s: float = 5
     ) -> None:
         """Send to whoever listens now; may be lost. Waits for a link if there is none; Unreachable (definite) after `timeout_s`."""
-        link = await self._wait_link(time.monotonic() + timeout_s)
+        link = await self._wait_link(self._deadline_s(timeout_s))
         await link.send(subject, data, reply=reply, headers=headers)
 
     async def request_message(
         self, subject: str, data: bytes, timeout_s: float = 5, *, headers: dict[str, str] | None = None
     ) -> Message:
         """As `request`, with the headers of the answer; error headers are not looked at."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = self._deadline_s(timeout_s)
         link = await self._wait_link(deadline_s)
         return await link.ask(subject, data, max(0.001, deadline_s - time.monotonic()), headers)
 

@@ -22,6 +22,7 @@ from urllib.parse import ParseResult
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
+from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.foundation.importing import hidden
 
 with hidden("aiohttp"):  # nats-py would load it into every daemon, for WebSockets that the fabric does not use
@@ -80,6 +81,11 @@ class _TlsTransport(TcpTransport):
     async def connect_tls(self, *_: object) -> None:
         """Nothing left to do."""
 
+    @property
+    def address(self) -> str:
+        name = self._io_writer.get_extra_info("peername") if self._io_writer is not None else None
+        return str(name[0]) if name else ""
+
     def abort(self) -> None:
         if self._io_writer is not None:
             self._io_writer.transport.abort()
@@ -106,6 +112,10 @@ class Link(Client):
     @property
     def server_name(self) -> str:
         return str(self._server_info.get("server_name", ""))
+
+    @property
+    def server_address(self) -> str:
+        return self._transport.address if isinstance(self._transport, _TlsTransport) else ""
 
     @property
     def payload_bytes_max(self) -> int:
@@ -183,7 +193,7 @@ class Link(Client):
                 continue
             pong: asyncio.Future[bool] = loop.create_future()
             await self._send_ping(pong)
-            done, _ = await asyncio.wait({pong}, timeout=interval_s)
+            done, _ = await asyncio.wait({pong}, timeout=UPLINK.allow(interval_s, 2))
             missed = 0 if done else missed + 1
             if missed >= missed_max:
                 self.abort("server does not answer")
@@ -195,6 +205,7 @@ class Link(Client):
     async def round_trip(self, timeout_s: float) -> None:
         """Wait until the server has taken all that was sent before."""
         pong: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        sent_s = asyncio.get_running_loop().time()
         await self._send_ping(pong)
         dead: asyncio.Future[bool] = asyncio.ensure_future(self.dead.wait())
         waited: set[asyncio.Future[bool]] = {pong, dead}
@@ -204,6 +215,7 @@ class Link(Client):
             dead.cancel()
         if pong not in done:
             raise Unreachable("the fabric does not answer")
+        UPLINK.note(asyncio.get_running_loop().time() - sent_s)
 
     # ---- messages
 

@@ -30,6 +30,7 @@ import msgspec
 from xtreemos.errors import ConnectionLost as ConnectionLost  # noqa: PLC0414  # callers find it here
 from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
 from xtreemos.fabric.rpcsockets import FDS_MAX, StreamLink, UnixLink, first_byte, reached
 from xtreemos.foundation import frames
@@ -422,11 +423,12 @@ class Peer:
             RemoteError: the peer refused or failed. Unreachable: no answer within `timeout_s` (it may have happened).
         """
         call = self.open(method, params, fds)
+        timeout_s = timeout_s and UPLINK.allow(timeout_s)
         try:
             async with asyncio.timeout(timeout_s):
                 return await call.result()
         except TimeoutError:
-            raise Unreachable(f"{self.label} did not answer {method} within {timeout_s:g} s", "try again; it may have been done") from None
+            raise Unreachable(f"{self.label} did not answer {method} within {timeout_s:.4g} s", "try again; it may have been done") from None
         finally:
             call.close()
 
@@ -444,6 +446,16 @@ class Peer:
     def unsent_bytes(self) -> int:
         """What waits here until the peer takes more."""
         return self._link.unsent_bytes if self._link is not None and not self.is_lost else 0
+
+    @property
+    def call_count(self) -> int:
+        """How many calls are open, in both directions."""
+        return len(self._calls)
+
+    def probe_seldom(self, seldom: bool) -> None:
+        """See `rpcsockets.keep_alive`."""
+        if isinstance(self._link, StreamLink):
+            self._link.probe_seldom(seldom)
 
     async def drain(self) -> None:
         """Wait until little is left to be written."""
@@ -895,8 +907,8 @@ async def connect_tls(
         return Peer(handlers or {}, caller=caller, ours_odd=True, label=f"{caller.name or where}")
 
     try:
-        async with asyncio.timeout(timeout_s):
-            sock = await (way() if way else reached(host, port, reach_s))
+        async with asyncio.timeout(UPLINK.allow(timeout_s, CONNECT_TRIPS)):
+            sock = await (way() if way else reached(host, port, UPLINK.allow(reach_s, 6)))
             _transport, protocol = await asyncio.get_running_loop().create_connection(
                 lambda: StreamLink(make_peer), sock=sock, ssl=context, server_hostname=server_hostname
             )

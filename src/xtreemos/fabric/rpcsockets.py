@@ -15,12 +15,15 @@ from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar, cast
 
 from xtreemos.errors import XosError
+from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
 from xtreemos.foundation import frames, platform
 
 log = logging.getLogger(__name__)
 
 FDS_MAX = 8
+SELDOM_S = 120
+"""Between two probes of a connection that may be silent: often enough for a router to keep its address translation."""
 WRITE_HIGH_BYTES = 4 * frames.WINDOW_BYTES
 TLS_WRITE_BYTES = 64 * 1024
 """Of a tail encrypted at a time: the other end decrypts the last while we encrypt the next (measured: twice the speed of all at once)."""
@@ -44,15 +47,15 @@ class Receiver(Protocol):
 P = TypeVar("P", bound=Receiver)
 
 
-def keep_alive(sock: socket.socket) -> None:
-    """Have a TCP connection send at once, and end when its other end has been silent for 10 s."""
+def keep_alive(sock: socket.socket, *, seldom: bool = False) -> None:
+    """Have a TCP connection send at once, and end when its other end has been silent for 10 s; with `seldom` an idle one after SELDOM_S."""
     with contextlib.suppress(OSError):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, _TCP_KEEPIDLE, 5)  # else who only listens hears after 2 hours that the other is gone
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_KEEPIDLE, SELDOM_S if seldom else 5)  # else who only listens hears after 2 hours that the other is gone
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10 if seldom else 1)
         if hasattr(socket, "TCP_USER_TIMEOUT"):
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 10_000)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1000 * UPLINK.allow(20 if seldom else 10)))
 
 
 async def first_byte(sock: socket.socket) -> bytes:
@@ -118,6 +121,10 @@ class StreamLink(asyncio.BufferedProtocol, Link, Generic[P]):
         peer._attached(self)
         if not self.ready.done():
             self.ready.set_result(peer)
+
+    def probe_seldom(self, seldom: bool) -> None:
+        if self._transport is not None and (sock := self._transport.get_extra_info("socket")) is not None:
+            keep_alive(sock, seldom=seldom)
 
     def get_buffer(self, _sizehint: int) -> memoryview:
         return self._peer._space() if self._peer is not None else memoryview(bytearray(SOCKET_BYTES))

@@ -76,7 +76,12 @@ class Keeper:
                 while True:
                     await _readable(listener.fileno())
                     since = time.monotonic()
-                    code = await self._open(listener)
+                    was_resting = self._fabric.is_resting
+                    with self._fabric.held():
+                        if was_resting:
+                            with contextlib.suppress(XosError):  # the door tells its programs
+                                await self._fabric.confirm()
+                        code = await self._open(listener)
                     if code and time.monotonic() - since < SHORT_S:
                         log.warning("the door to topics ended at once, with code %d", code)
                         await asyncio.sleep(SHORT_S)

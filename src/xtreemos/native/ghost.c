@@ -70,7 +70,7 @@ static int signals = -1;             /* signalfd */
 static sigset_t watched, inherited_mask;
 static int terminal = -1;            /* descriptor for window size and settings, or -1 */
 static char is_terminal[3], may_be_raw, accepted;
-static char gate_open, told_replay = 1, raw_wanted, raw_on, had_raw, was_foreground = 1;
+static char gate_open, told_replay = 1, raw_wanted, raw_on, had_raw, is_away, was_foreground = 1;
 static struct termios saved, raw_settings;
 static struct winsize last_size;
 static int typed_ahead;              /* bytes that were typed before the terminal became raw and are not read yet */
@@ -443,6 +443,8 @@ static void read_terminal(void)
         if (raw_on) {
             mend_typed_ahead(data, (size_t)n);
             note_typed(data, (size_t)n);
+            if (is_away && typed_signal == SIGINT) /* the far terminal cannot turn the key into a signal now */
+                tell('S', &(unsigned char){SIGINT}, 1);
         }
         keep_input(data, (size_t)n);
     } else if (n == 0 || (errno != EAGAIN && errno != EINTR && in_foreground())) {
@@ -731,6 +733,7 @@ static void on_message(size_t n)
     case 'H': close_port(0), close_port(1); break;
     case 'M':
         raw_wanted = n && data[0] && may_be_raw;
+        is_away = n && data[0] == 2;
         if (!raw_wanted)
             leave_raw();
         break;

@@ -18,6 +18,7 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import BadName, check_node
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import NoGrid
+from xtreemos.vo.model import AWAY_S_MAX
 
 OVERBOOK_MAX = 1000
 
@@ -103,6 +104,10 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Size of the disk that each user's programs have as /tmp and /var/tmp; 0: they have memory, -1: as `scratch` sees fit."""
     image_cache_bytes: int = -1
     """The bound of each VO's cache of software images; 0: no jobs with images run here, -1: as the image process sees fit."""
+    away_s: Annotated[int, msgspec.Meta(ge=0, le=AWAY_S_MAX)] = AWAY_S_MAX
+    """How long a foreground job waits at most for a machine that is no node; 0: no longer than any other job."""
+    away_output_bytes: Annotated[int, msgspec.Meta(ge=0, le=1 << 30)] = 16 << 20
+    """How much of each output of such a job is kept in memory meanwhile."""
     gpus: str = "auto"
     """The GPUs that guests get: all, none, auto (those without a display), or UUIDs with commas between them."""
     metrics: str = ""

@@ -52,6 +52,7 @@ from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.jobs.protection import Protection
 from xtreemos.node.jobs.reservations import Reservations
+from xtreemos.node.jobs.running import AwayBounds
 from xtreemos.node.jobs.samples import Samples
 from xtreemos.node.jobs.scratch import Scratch
 from xtreemos.node.jobs.service import JobService
@@ -248,6 +249,7 @@ class Features:
             adopt_net=self.networks.adopt,
             ranges=addresses.ranges,
             overbooking=lambda: node.config.overbook,
+            away_bounds=lambda: AwayBounds(node.config.away_s, node.config.away_output_bytes),
             reserve_bytes=self.machine.reserve_bytes,
         )
 

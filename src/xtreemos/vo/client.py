@@ -19,7 +19,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import moment
-from xtreemos.vo import obituary
+from xtreemos.vo import lapsed, obituary
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
 from xtreemos.vo.errors import VoDissolved
@@ -85,7 +85,16 @@ class Line(Protocol):
 class CdaClient:
     """Calls to the CDA of one VO, at whichever core node answers."""
 
-    def __init__(self, trust: Trust, endpoints: list[str], identity: Callable[[], Identity | None] = lambda: None) -> None:
+    def __init__(
+        self,
+        trust: Trust,
+        endpoints: list[str],
+        identity: Callable[[], Identity | None] = lambda: None,
+        *,
+        prepare: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
+        """`prepare` is awaited before each connection, and may renew the identity."""
+        self._prepare = prepare
         self.trust = trust
         self.endpoints = endpoints
         self._identity = identity
@@ -100,6 +109,8 @@ class CdaClient:
         Raises:
             Unreachable: none answers; definite, with the last reason. VoDissolved.
         """
+        if self._prepare is not None:
+            await self._prepare()
         try:
             return await self._connect(only)
         except Unreachable as error:
@@ -162,9 +173,9 @@ class CdaClient:
         finally:
             peer.close()
 
-    async def _prove(self, peer: Line, purpose: str, subject: str) -> tuple[SessionKeys, dict[str, Any]]:
+    async def _prove(self, peer: Line, purpose: str, subject: str, **more: bytes) -> tuple[SessionKeys, dict[str, Any]]:
         """Make fresh keys and prove them against a challenge; returns them and the params that carry the proof."""
-        found = await peer.call("cda.challenge", {"purpose": purpose, "subject": subject}, timeout_s=CALL_S)
+        found = await peer.call("cda.challenge", {"purpose": purpose, "subject": subject, **more}, timeout_s=CALL_S)
         keys = SessionKeys.fresh()
         public, proofs = keys.public(), keys.prove(self.trust.vo, found["sid"], found["challenge"])
         fields = {name: getattr(public, name) for name in ("ssh", "nats", "x509")}
@@ -190,6 +201,16 @@ class CdaClient:
     async def renew(self, password: str = "") -> Issued:
         """Get new credentials for the session that `identity` shows; with the user's password its time begins anew."""
         return await self._renew("renew", "", password)
+
+    async def renew_lapsed(self, old: Issued) -> Issued:
+        """Get new credentials for a session whose certificate has ended. This client must have no identity: TLS would refuse it."""
+        peer, signer = await self.connect(), (old.credentials.x509, old.keys.x509)
+        try:
+            keys, params = await self._prove(peer, "renew", "", lapsed=lapsed.sign(lapsed.FOR_CHALLENGE, *signer))
+            params["lapsed"] = lapsed.sign(lapsed.for_renewal(params["challenge"], keys.public()), *signer)
+            return self._issued(keys, await peer.call("cda.renew_lapsed", params, timeout_s=CALL_S))
+        finally:
+            peer.close()
 
     async def renew_node(self, node: str) -> Issued:
         """The same for a node."""

@@ -15,6 +15,7 @@ from xtreemos.vo.errors import ProviderFailed, TooManyAttempts
 from xtreemos.vo.founding import IssuingKeys
 from xtreemos.vo.mirror import Mirror
 from xtreemos.vo.model import (
+    AWAY_TICKET_S,
     CREDENTIAL_S_MAX,
     FOR_EVER,
     ISSUES_MAX,
@@ -154,11 +155,14 @@ class Desk:
         user = await self.logged_in(caller) if caller.has_role("admin") else None
         return user is not None and "admin" in user.roles
 
-    async def revoke(self, key: str, issues: tuple[Issue, ...], who: str, *, jobs: bool = False) -> None:
-        """Withdraw credentials by a registry key, and their NATS keys from the account; `jobs`: and what they signed for detached jobs."""
+    async def revoke(self, key: str, issues: tuple[Issue, ...], who: str, *, jobs: bool = False, tickets: bool = False) -> None:
+        """Withdraw credentials by a registry key, and their NATS keys from the account; `jobs`: and what they signed for detached jobs.
+
+        `tickets`: they are a login's, whose tickets may outlast them.
+        """
         now = self.now()
         live = [issue for issue in issues if now < issue.expires_at]
-        until = max([now + SKEW_S, *(issue.expires_at for issue in live)]) + jobs * JOB_S_MAX
+        until = max([now + SKEW_S, *(issue.expires_at for issue in live)]) + max(jobs * JOB_S_MAX, tickets * AWAY_TICKET_S)
         await self.registry.revoke(
             key,
             Revocation(

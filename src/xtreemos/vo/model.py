@@ -17,6 +17,10 @@ CREDENTIAL_S_MAX: Final = 12 * 3600
 """Life of a user's credentials; renewed by the agent without password."""
 SESSION_S_MAX: Final = 7 * 86400
 """A session ends after this even if always renewed."""
+AWAY_S_MAX: Final = 24 * 3600
+"""How long a foreground job waits for a machine that is no node."""
+AWAY_TICKET_S: Final = AWAY_S_MAX + 3600
+"""The life of such a job's ticket for files, which is renewed every hour and outlasts the certificate that has signed it."""
 JOB_S_MAX: Final = 30 * 86400
 """What a session has signed for a detached job is good for so long, also after it has ended."""
 FOR_EVER: Final = 1 << 52

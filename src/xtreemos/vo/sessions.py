@@ -18,7 +18,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.vo import children, overdue, pop, proving
+from xtreemos.vo import children, lapsed, overdue, pop, proving
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_issue, kinds
 from xtreemos.vo.errors import LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -41,10 +41,11 @@ class NoParams(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ChallengeParams(msgspec.Struct, forbid_unknown_fields=True):
-    """`subject` is the user (login) or node name (join); renewals know it from the caller."""
+    """`subject` is the user (login) or node name (join); renewals know it from the caller, or from `lapsed` (see that module)."""
 
     purpose: pop.Purpose
     subject: str = ""
+    lapsed: bytes = b""
 
 
 class LoginParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -66,6 +67,15 @@ class RenewParams(msgspec.Struct, forbid_unknown_fields=True):
     keys: PublicKeys
     proofs: Proofs
     password: str = ""
+
+
+class LapsedParams(msgspec.Struct, forbid_unknown_fields=True):
+    """As `RenewParams`; the session is proven by `lapsed`, a signature of its last key."""
+
+    challenge: str
+    keys: PublicKeys
+    proofs: Proofs
+    lapsed: bytes
 
 
 class SidParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -102,6 +112,8 @@ class Sessions:
             return names.check_user(params.subject), self.desk.rng(16).hex(), 0
         if params.purpose in ("join", "readmit"):
             return names.check_node(params.subject), self.desk.rng(16).hex(), 0
+        if params.purpose == "renew" and params.lapsed:
+            caller = lapsed.signer(params.lapsed, lapsed.FOR_CHALLENGE, self.desk.keys.trust, self.desk.now())
         if params.purpose == "renew" and caller.kind == "user":
             held = await self._own_session(caller)
             return caller.name, caller.sid, held.record.generation
@@ -161,6 +173,15 @@ class Sessions:
 
     async def renew(self, caller: Caller, params: RenewParams) -> dict[str, Any]:
         """Give the session new credentials on new keys; answers as `login`. With a password it lasts as long, and has the roles, as after a log-in now."""
+        return await self._renew(caller, params, is_lapsed=False)
+
+    async def renew_lapsed(self, _caller: Caller, params: LapsedParams) -> dict[str, Any]:
+        """As `renew`, for a session whose certificate has ended while its machine was away. The session's end stays as it is."""
+        text = lapsed.for_renewal(params.challenge, params.keys)
+        signer = lapsed.signer(params.lapsed, text, self.desk.keys.trust, self.desk.now())
+        return await self._renew(signer, RenewParams(params.challenge, params.keys, params.proofs), is_lapsed=True)
+
+    async def _renew(self, caller: Caller, params: RenewParams, *, is_lapsed: bool) -> dict[str, Any]:
         desk, now = self.desk, self.desk.now()
         key = desk.keys.secrets.challenge_key
         challenge = pop.open_challenge(params.challenge, key, purpose="renew", vo=desk.vo, subject=caller.name, now=now)
@@ -180,6 +201,8 @@ class Sessions:
             before = msgspec.structs.replace(before, ends_at=now + proof.session_s, roles=proof.roles)
         session, serial = self._renewed(before, user, now), desk.serial()
         session = _issued(session, serial, params.keys.nats, now)
+        if is_lapsed:
+            session = _keeping(session, before, caller.serial)
         try:
             await desk.registry.sessions(caller.name).replace(caller.sid, held, session, ttl_s=session.ends_at - now)
         except RevisionMismatch as error:
@@ -208,7 +231,7 @@ class Sessions:
         shelf, key = self.desk.registry.sessions(user), sid_key(sid)
         while True:
             held = await shelf.get(sid)
-            await self.desk.revoke(key, held.record.issues if held else (), who, jobs=jobs)
+            await self.desk.revoke(key, held.record.issues if held else (), who, jobs=jobs, tickets=True)
             if held is None:
                 break
             try:
@@ -293,6 +316,19 @@ def _issued(session: Session, serial: int, nats_key: str, now: int) -> Session:
     return msgspec.structs.replace(session, issues=add_issue(session.issues, issue, now))
 
 
+def _keeping(session: Session, before: Session, serial: int) -> Session:
+    """Keep the lapsed credentials on record until the next renewal, since this one's answer may be lost. Raises Revoked if they are not."""
+    shown = next((issue for issue in before.issues if issue.serial == serial), None)
+    if shown is None:
+        raise Revoked("the session has been renewed with other keys since")
+    return session if shown in session.issues else msgspec.structs.replace(session, issues=(shown, *session.issues))
+
+
+def _whose(_params: LapsedParams, answer: dict[str, Any]) -> dict[str, str]:
+    made = Credentials.from_bytes(answer["credentials"])
+    return {"subject": made.name, "sid": made.sid}
+
+
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
     sessions = Sessions(desk)
@@ -301,6 +337,7 @@ def table(desk: Desk) -> dict[str, Method]:
         "challenge": Method(anybody, ChallengeParams, sessions.challenge, audited=False),
         "login": Method(anybody, LoginParams, sessions.login),
         "renew": Method(user, RenewParams, sessions.renew),
+        "renew_lapsed": Method(anybody, LapsedParams, sessions.renew_lapsed, detail=_whose),
         "logout": Method(user, NoParams, sessions.logout),
         "whoami": Method(user, NoParams, sessions.whoami, audited=False),
         "sessions": Method(user, NoParams, sessions.sessions, audited=False),

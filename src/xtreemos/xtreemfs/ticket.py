@@ -24,8 +24,9 @@ from xtreemos.foundation.placed import Claim
 from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
+from xtreemos.vo.lapsed import last_valid_at
 from xtreemos.vo.limits import bounds_of, limits_of
-from xtreemos.vo.model import JOB_S_MAX, SKEW_S
+from xtreemos.vo.model import AWAY_TICKET_S, JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 from xtreemos.vo.x509 import roles_in, verify_user_x509
@@ -64,7 +65,8 @@ def chain_judge(trust: Callable[[], Trust], revoked: RevocationSet) -> VerifyCha
 
 
 class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What is signed. Times in seconds since 1970; `job` is empty for a session's ticket, which ends with its certificate.
+    """What is signed. Times in seconds since 1970; `job` is empty for a session's ticket, which ends with its certificate,
+    unless it `_outlasts` that.
 
     `volumes` limits the ticket to a file scope. It is encoded only if it is set, and older versions refuse a ticket that has it.
     `admin` makes it an administrator's ticket, which has the signer's roles for the one volume in `volumes`, or for none.
@@ -159,7 +161,9 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         TicketRefused, or what `verify_chain` raises; the line says what is wrong. Definite.
     """
     opened, ticket = _open(record)
-    caller, ends_at = verify_chain(opened.chain, ticket.issued_at if ticket.job else int(now_s), not ticket.job)
+    lasting = _outlasts(ticket, opened.chain[0])
+    signed_at = ticket.issued_at if ticket.job else last_valid_at(opened.chain[0], int(now_s)) if lasting else int(now_s)
+    caller, ends_at = verify_chain(opened.chain, signed_at, not ticket.job)
     check_signature(opened, DOMAIN, what="ticket", refuse=TicketRefused)
     if caller.kind != "user" or (caller.vo, caller.name) != (ticket.vo, ticket.user):
         raise TicketRefused(f"{caller} signed a ticket of {ticket.user[:40]}@{ticket.vo[:40]}")
@@ -171,7 +175,7 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         raise TicketRefused(f"the ticket of {caller} is for node {ticket.node[:64]}, not {node}", "the user must log in there")
     if ticket.admin and (caller.job or ticket.job or ticket.volumes is None or len(ticket.volumes) > 1):
         raise TicketRefused("an administrator's ticket is made by a log-in, for one node and one volume")
-    expires_at = min(ticket.expires_at, _latest_end(ticket, caller, ends_at))
+    expires_at = ticket.expires_at if lasting else min(ticket.expires_at, _latest_end(ticket, caller, ends_at))
     if now_s >= expires_at:
         raise TicketRefused(f"the ticket of {caller} has expired", "run the program again, or log in again")
     if ticket.admin:
@@ -182,6 +186,16 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
     return Holder(
         caller.name, caller.vo, MEMBER, expires_at, caller.sid, ticket.job, filescope.for_node(caller.name, ticket.volumes), claim
     )
+
+
+def _outlasts(ticket: Ticket, leaf_der: bytes) -> bool:
+    """Tell whether a login has signed a ticket to outlast its certificate, for the programs of a machine that may be away.
+
+    No field says so. Older versions therefore accept such a ticket, until the certificate ends.
+    """
+    if ticket.job or ticket.admin or ticket.expires_at - ticket.issued_at > AWAY_TICKET_S or _job_of(leaf_der):
+        return False
+    return ticket.issued_at <= last_valid_at(leaf_der, ticket.expires_at) < ticket.expires_at - 1
 
 
 def _claim(ticket: Ticket, signer: Caller, node: str) -> Claim:

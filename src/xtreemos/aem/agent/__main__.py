@@ -27,14 +27,16 @@ from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.hints.shipped import Catalogues
-from xtreemos.aem.agent.login import whereabouts
+from xtreemos.aem.agent.login import network, whereabouts
 from xtreemos.aem.agent.login.default import KINDS, default_vo, leave_default, logged_in, set_default
 from xtreemos.aem.agent.login.ending import Ending, relieve
 from xtreemos.aem.agent.login.leftovers import forget_dissolved
+from xtreemos.aem.agent.login.presence import Presence
 from xtreemos.aem.agent.login.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
+from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.copying import Copier
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
@@ -53,9 +55,10 @@ from xtreemos.aem.shell.view import View
 from xtreemos.aem.usage import asking
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric import rpc
-from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.connection import REFUSED, Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
@@ -80,7 +83,7 @@ SIT_S = 50.0
 SURVEYED_MAX = 256  # nodes that a grid shell knows
 HOME_AGAIN_S = 1.0
 HOME_AGAIN_S_MAX = 8.0
-REFUSED = "Authorization Violation"  # the server's own words
+OFFLINE_METHODS = frozenset({"whoami", "logout"})
 
 
 class Agent:
@@ -98,9 +101,14 @@ class Agent:
         self._resumed = resumed
         self.directory = directory
         self.fabric: Fabric
+        self.presence: Presence | None = None
         self.registry = RegistryView(session.cda, keeps_connection=True)
-        self.pool = NodePool(session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested)
-        self.tickets = Tickets(session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json")
+        self.pool = NodePool(
+            session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested, prepare=session.revive
+        )
+        self.tickets = Tickets(
+            session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json", roams=session.roams
+        )
         self.local = local
         catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.cda.call("settings", {}))
         self.learner = Learner(
@@ -110,7 +118,7 @@ class Agent:
         self.core = AgentCore(
             vo=session.entry.vo, user=session.credentials.name, grid=grid, pool=self.pool, local=local, vouch=functools.partial(vouch, session, self.pool),
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
-            locality=self.locality,
+            locality=self.locality, away=Away(self.pool, self._confirm) if session.roams else None,
         )  # fmt: skip
         if attached:
             self.core.imaging.forbid_imports()
@@ -125,7 +133,10 @@ class Agent:
 
     async def start(self) -> None:
         """Connect and listen."""
-        self.fabric = await self.session.fabric()
+        self.fabric = await self.session.fabric(waits=not (self._resumed and self.session.roams))
+        if self.session.roams:
+            self.presence = Presence(self.session, self.fabric, self.core, self.registry)
+            self._beside.start(self.presence.watch(), "presence")
         try:
             await self._serve()
         except BaseException:
@@ -161,6 +172,8 @@ class Agent:
         handlers |= {"shell": lambda call: self.shells.open(call.params.get("env")), "ssh": self._ssh_door}
         holder = Holder(self.api, self.pool, lambda method, params: self.session.cda.call(method, params), self._beside)  # noqa: PLW0108  # the client changes with each renewal
         handlers |= {"temporary": holder.create, "temporary.end": lambda call: holder.end(call.params)}
+        if self.presence is not None:
+            handlers |= {name: self.presence.as_command(one) for name, one in handlers.items() if name not in OFFLINE_METHODS}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")
@@ -178,7 +191,8 @@ class Agent:
             self.home_problem = await self._mount_home(self.local.name)
             self._beside.start(self._keep_home(self.local.name), "home")
             self._beside.start(self.tickets.serve_roots(), "mounts as root")
-        await self.learner.start(detached.statuses_of)  # the file may be in the home that has just been mounted
+        statuses_of = self.presence.when_in_use(detached.statuses_of) if self.presence else detached.statuses_of
+        await self.learner.start(statuses_of)  # the file may be in the home that has just been mounted
         self._beside.start(self.tickets.renew_for_ever(self.core.needs), "tickets")
         self._beside.start(self._warm(), "warm")
         self._beside.start(self.shells.take_over(), "open shells")
@@ -197,12 +211,10 @@ class Agent:
         folder, user = Folder(self.directory, self.core.vo), self.core.user
         learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.cda.call("settings", {}))
         view = View(folder.proc, self.pool, user, self.ghosts.pids, self.local.name)
-        return Desk(
-            self.core, self._launch, folder, learning, view, survey, lambda: self.fabric.state.connected and not self._is_void()
-        )
+        return Desk(self.core, self._launch, folder, learning, view, survey, lambda: not self._is_cut())
 
     async def _launch(self, hello: Hello) -> Run | Done:
-        return await dispatch.launch(self.api, hello)
+        return await dispatch.launch(self.api, hello, self.presence)
 
     def _choose(self, hello: Hello) -> GoTo | NotMine | Awaitable[NotMine | None] | None:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)
@@ -287,7 +299,7 @@ class Agent:
     async def _before_ssh(self, node: str | None, pid: int) -> None:
         """A log-in by ssh begins: the node must have the ticket for the user's files before the shell starts."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TICKET_S):
+            async with asyncio.timeout(UPLINK.allow(TICKET_S, CONNECT_TRIPS)):
                 try:
                     nodes = [node] if node else await self.ssh.reached_by(pid)
                     await asyncio.gather(*(self.tickets.before_ssh(one, pid) for one in nodes))
@@ -299,11 +311,14 @@ class Agent:
         for run in self.core.runs.values():
             run.say(line)
 
+    async def _confirm(self) -> None:
+        await self.fabric.confirm()
+
     def _is_refused(self) -> bool:
-        return not self.fabric.state.connected and REFUSED in self.fabric.state.reason
+        return self.session.refusal is not None or (not self.fabric.state.connected and REFUSED in self.fabric.state.reason)
 
     def _is_cut(self) -> bool:
-        return self.session.is_over or not self.fabric.state.connected
+        return self._is_void() or not (self.fabric.state.connected or self.fabric.is_resting)
 
     def _is_void(self) -> bool:
         """Whether the VO takes this session no more: it is over, or was revoked."""
@@ -313,6 +328,12 @@ class Agent:
         self, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None
     ) -> list[dict[str, Any]]:
         """Ask the nodes, if this session still may."""
+        if self.session.roams and not self.fabric.state.connected:
+            try:
+                await self.fabric.confirm()  # the nodes' time to answer begins with the link
+            except XosError:
+                if not self._is_void():
+                    raise
         if self._is_void():
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
@@ -445,12 +466,27 @@ def _forget(entry: VoEntry, grid: Path, directory: Path) -> None:
     forget_dissolved(entry, grid=grid, directory=directory, settings=Path.home() / ".config/xtreemos")
 
 
-async def _log_in(entry: VoEntry, args: argparse.Namespace, password: str, directory: Path) -> Session:
+async def _log_in(entry: VoEntry, args: argparse.Namespace, password: str, directory: Path, *, roams: bool) -> Session:
     try:
-        return Session(entry, await client_for(entry).login(args.user, password))
+        if roams:
+            await network.check(entry.vo, entry.endpoints)
+        return Session(entry, await client_for(entry).login(args.user, password), roams=roams)
     except VoDissolved:
         _forget(entry, args.grid, directory)
         raise
+
+
+async def _session(entry: VoEntry, args: argparse.Namespace, secret: str, directory: Path, *, roams: bool) -> Session:
+    if roams:
+        UPLINK.follow()
+    if args.attached:
+        (directory / ATTACHED_MARK).touch()
+    if args.resume:
+        session = None if (directory / ATTACHED_MARK).exists() else kept_session(entry, args.grid, roams=roams)
+        if session is None:
+            raise PermissionRefused("no session lies in the keyring", "log in: xos login USER@VO")
+        return session
+    return shared_session(entry, secret) if args.given else await _log_in(entry, args, secret, directory, roams=roams)
 
 
 def _answer(body: dict[str, Any]) -> None:
@@ -488,17 +524,8 @@ async def run(args: argparse.Namespace, secret: str) -> None:
         if prolonged is not None:
             _answer(prolonged)
             return
-        if args.attached:
-            (directory / ATTACHED_MARK).touch()
-        if args.resume:
-            session = None if (directory / ATTACHED_MARK).exists() else kept_session(entry, args.grid)
-            if session is None:
-                raise PermissionRefused("no session lies in the keyring", "log in: xos login USER@VO")
-        elif args.given:
-            session = shared_session(entry, secret)
-        else:
-            session = await _log_in(entry, args, password, directory)
         local = LocalNode(own_node(grid, args.grid), args.grid)
+        session = await _session(entry, args, secret, directory, roams=not (local.name or args.attached or args.given))
         agent = Agent(session, directory, args.grid.absolute(), local, resumed=args.resume, attached=args.attached)
         try:
             await agent.start()

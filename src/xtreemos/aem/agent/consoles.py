@@ -13,6 +13,7 @@ from typing import Final
 
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.vo.client import CdaClient
 
 log = logging.getLogger(__name__)
@@ -26,7 +27,7 @@ async def core_console(pool: NodePool, cda: CdaClient) -> str:
 
     async def ask(node: str) -> str:
         try:
-            async with asyncio.timeout(ASK_S):
+            async with asyncio.timeout(UPLINK.allow(ASK_S, CONNECT_TRIPS)):
                 return str((await pool.call(node, "node.console"))["origin"])
         except (XosError, TimeoutError) as error:
             log.info("core node %s has not named its console: %r", node, error)

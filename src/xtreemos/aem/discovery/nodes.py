@@ -39,6 +39,7 @@ from xtreemos.aem.scheduling.wire import Amount, Count, ReportedLedger
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.fabric.rpcsockets import keep_alive, reached
 from xtreemos.foundation import attested, attributes
@@ -63,6 +64,8 @@ EVERY_ANSWER = 1 << 62
 GATHER_S = 0.6
 PING_EVERY_S = 1.0
 PING_LOST_S = 3.0
+PING_SELDOM_S = 60.0
+REOPENED_MAX = 3
 CONNECT_S = 3.0
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 SCORERS: tuple[Scorer, ...] = (
@@ -189,7 +192,7 @@ async def gather(
     `attendance` is told who has answered, unless the call raises.
     """
     asked = parse(where)
-    end = time.monotonic() + wait_s
+    end = time.monotonic() + UPLINK.allow(wait_s, 2 if wanted == EVERY_ANSWER else 6)
     inbox = f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
     heard = await fabric.listen(inbox)
     found: list[dict[str, Any]] = []
@@ -267,8 +270,16 @@ class NodePool:
         *,
         tune: Tune | None = None,
         registry: Registry = _none_attested,
+        prepare: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values."""
+        """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
+
+        `prepare` is awaited before each connection, and may renew the identity.
+        """
+        self._prepare = prepare
+        self._pings_seldom = False
+        self._ping_due: dict[Peer, asyncio.Event] = {}
+        self._used_s: dict[str, float] = {}
         self._registry = registry
         self._tune = tune
         self._trust = trust
@@ -510,6 +521,7 @@ class NodePool:
         Raises:
             NoConnection: no connection. Definite: nothing was sent.
         """
+        self._used_s[node] = time.monotonic()
         peer = self._peers.get(node)
         if peer is not None and not peer.is_lost:
             return peer
@@ -520,6 +532,8 @@ class NodePool:
         return await asyncio.shield(task)
 
     async def _connect(self, node: str) -> Peer:
+        if self._prepare is not None:
+            await self._prepare()
         one = self._addresses.get(node)
         if one is None:
             await self.ask(f"node=='{node}'", 1, GATHER_S)
@@ -553,7 +567,7 @@ class NodePool:
             timeout_s=CONNECT_S,
             who=f"node {one.node}",
         )
-        direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, CONNECT_S)
+        direct: Callable[[], Awaitable[socket.socket]] = functools.partial(reached, one.address, one.port, UPLINK.allow(CONNECT_S))
         ways = [direct, *relayed.ways(one.relays, one.node, "rpc", self._trust, identity)]
 
         async def connect_by(way: Callable[[], Awaitable[socket.socket]]) -> Peer:
@@ -570,10 +584,10 @@ class NodePool:
             self._tune(sock)
         return sock
 
-    async def connect_again(self, node: str) -> socket.socket:
+    async def connect_again(self, node: str, *, seldom: bool = False) -> socket.socket:
         """Return a new, bare connection to a node that we are connected to, by the same way. Raises OSError, NoConnection."""
         sock = await self._ways[node]()
-        keep_alive(sock)
+        keep_alive(sock, seldom=seldom)
         return sock
 
     async def door(self, node: str, door: relayed.Door) -> socket.socket:
@@ -592,20 +606,63 @@ class NodePool:
 
     async def _watch(self, node: str, peer: Peer) -> None:
         """End a connection whose other end no longer answers: TCP alone would wait for minutes."""
+        due = self._ping_due[peer] = asyncio.Event()
+        peer.lost.add_done_callback(lambda _lost: due.set())
+        if self._pings_seldom:
+            peer.probe_seldom(True)
         while not peer.is_lost:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PING_EVERY_S):
-                    await asyncio.shield(peer.lost)
+                async with asyncio.timeout(PING_SELDOM_S if self._pings_seldom else PING_EVERY_S):
+                    await due.wait()
+            due.clear()
             try:
-                await peer.call("ping", timeout_s=PING_LOST_S)
+                sent_s = time.monotonic()
+                await peer.call("ping", timeout_s=UPLINK.allow(PING_LOST_S))
+                UPLINK.note(time.monotonic() - sent_s)
             except RemoteError:
                 continue
             except XosError as error:
                 log.info("node %s: %s", node, error)
                 peer.close()
+        del self._ping_due[peer]
         if self._peers.get(node) is peer:
             del self._peers[node]
         self.forget(node)
+
+    def ping_seldom(self, seldom: bool) -> None:
+        """Say whether a dead connection may go unnoticed for PING_SELDOM_S. Never while a job runs that its node would fence."""
+        if seldom != self._pings_seldom:
+            self._pings_seldom = seldom
+            for peer, due in self._ping_due.items():
+                peer.probe_seldom(seldom)
+                due.set()
+
+    def doubt(self, peer: Peer) -> None:
+        """Ping a connection now."""
+        if peer in self._ping_due:
+            self._ping_due[peer].set()
+
+    def close_unused(self, idle_s: float, standing: Callable[[Peer], int]) -> None:
+        """Close the connections that nobody has asked for in `idle_s`, unless more than their `standing` calls are open."""
+        asked_for = {self._peers.get(node) for node, used_s in self._used_s.items() if time.monotonic() - used_s < idle_s}
+        for peer in list(self._ping_due):
+            if peer not in asked_for and peer.call_count <= standing(peer):
+                peer.close()
+
+    async def reopen(self, connected: Connected) -> None:
+        """If all connections are closed, open those that were used last. Raises NoConnection."""
+
+        async def again(node: str) -> None:
+            await connected(node, await self.peer(node))
+
+        if not self._peers:
+            await asyncio.gather(*map(again, sorted(self._used_s, key=self._used_s.__getitem__)[-REOPENED_MAX:]))
+
+    def disconnect(self) -> None:
+        """Close every connection, and forget which nodes could not be reached: this machine's network has changed."""
+        self._failed.clear()
+        for peer in list(self._ping_due):
+            peer.close()
 
     async def open(self, node: str, method: str, params: dict[str, Any]) -> ClientCall:
         """Open a call to `node`."""

@@ -19,6 +19,7 @@ import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
+from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
@@ -97,7 +98,7 @@ class Cached(Generic[T]):
         """Return a current answer, or the last one if none comes soon."""
         task = self._asking()
         if not task.done():
-            await asyncio.wait([task], timeout=max(0.0, self._asked_s + WAIT_S - self._clock_s()))
+            await asyncio.wait([task], timeout=max(0.0, self._asked_s + UPLINK.allow(WAIT_S) - self._clock_s()))
         return task.result() if task.done() and not task.cancelled() and not task.exception() else self.last
 
 
@@ -112,6 +113,7 @@ class RegistryView:
         """The endpoint of the core node that has answered last, which is asked first."""
         self._line: Line | None = None
         self._turn = asyncio.Lock()
+        self._used_s = -math.inf
         self._nodes = Cached(self._fetch_nodes, clock_s)
         self._standing = Cached(self._fetch_standing, clock_s)
         self._images = Cached(self._fetch_images, clock_s)
@@ -221,6 +223,11 @@ class RegistryView:
             self._line.close()
             self._line = None
 
+    def close_unused(self, idle_s: float) -> None:
+        """End the connection if no question was asked for so long."""
+        if not self._turn.locked() and time.monotonic() - self._used_s >= idle_s:
+            self.close()
+
     async def _fetch_nodes(self) -> Mapping[str, Attested]:
         answer = await self._call("cda.node_list") or {"nodes": []}
         return {row["node"]: msgspec.convert(row, Attested) for row in answer["nodes"]}
@@ -244,6 +251,7 @@ class RegistryView:
     async def _call(self, method: str) -> Any:
         """Call the core nodes until one answers; None if all are of an earlier version, which does not offer the method to this caller."""
         async with self._turn:
+            self._used_s = time.monotonic()
             endpoints = random.sample(self._cda.endpoints, len(self._cda.endpoints))
             failure: XosError | None = None if endpoints else Unreachable("the VO names no core node")
             if self._answering not in endpoints:

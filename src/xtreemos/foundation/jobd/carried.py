@@ -1,6 +1,7 @@
 """The terminal or the pipes of one job. The carrier moves their bytes; jobd keeps what must outlive it: the descriptors, and a memory file with rings and offsets.
 
 The file: three `struct stream` (native/streams.h), which the carrier writes; jobd's wishes; from the second page on a ring for each stream.
+The rings of a job with a backlog are larger by that much. The carrier sees it by the file's size, and frees what was acknowledged.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ def _waiting(pipe: int) -> int:
 class Carried:
     """`fds`: jobd's ends by stream, which it takes over; a terminal's is that of 0 and 1. `saved`: where they go on. `changed` is called after news."""
 
-    def __init__(self, loop: Loop, carrier: Carrier, fds: Mapping[int, int], saved: Saved, changed: Callable[[], None]) -> None:
+    def __init__(self, loop: Loop, carrier: Carrier, fds: Mapping[int, int], saved: Saved, changed: Callable[[], None], backlog_bytes: int = 0) -> None:
+        self._ring_bytes = RING_BYTES + max(0, backlog_bytes) // WINDOW_BYTES * WINDOW_BYTES
         self.terminal = fds[STDOUT] if fds[STDIN] == fds[STDOUT] else -1
         self._loop = loop
         self._carrier = carrier
@@ -67,7 +69,7 @@ class Carried:
         self._is_terminal = self.terminal >= 0
         self._is_held = self._has_ended = self._was_routed = False
         self._memory = portable.memfd_create("streams")
-        os.ftruncate(self._memory, PAGE_BYTES + 3 * RING_BYTES)
+        os.ftruncate(self._memory, PAGE_BYTES + 3 * self._ring_bytes)
         self._put(STDIN, Stream(saved.written, saved.written))
         for number in OUTPUTS:
             first, kept = saved.outputs.get(number, (0, b""))
@@ -88,13 +90,15 @@ class Carried:
         os.pwrite(self._memory, _STREAM.pack(*stream), number * _STREAM.size)
 
     def _write_ring(self, number: int, offset: int, data: bytes) -> None:
-        for at, piece in ((offset % RING_BYTES, data[: -offset % RING_BYTES or RING_BYTES]), (0, data[-offset % RING_BYTES or RING_BYTES :])):
+        size = self._ring_bytes
+        for at, piece in ((offset % size, data[: -offset % size or size]), (0, data[-offset % size or size :])):
             if piece:
-                os.pwrite(self._memory, piece, PAGE_BYTES + number * RING_BYTES + at)
+                os.pwrite(self._memory, piece, PAGE_BYTES + number * size + at)
 
     def _kept(self, number: int, stream: Stream) -> bytes:
-        ring = os.pread(self._memory, RING_BYTES, PAGE_BYTES + number * RING_BYTES) if stream.base < stream.end else b""
-        return (ring[stream.base % RING_BYTES :] + ring)[: stream.end - stream.base]
+        ring, at, count = PAGE_BYTES + number * self._ring_bytes, stream.base % self._ring_bytes, stream.end - stream.base
+        first = os.pread(self._memory, min(count, self._ring_bytes - at), ring + at)
+        return first + os.pread(self._memory, count - len(first), ring)
 
     def _wish(self, wish: int, *, is_so: bool = True) -> None:
         os.pwrite(self._memory, bytes([is_so]), _WISHES + wish)

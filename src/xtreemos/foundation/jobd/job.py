@@ -310,7 +310,7 @@ class Job:
         elif fds:
             is_anew = self.request.seen is not None and self.request.seen.anew
             saved = msgspec.structs.replace(self._saved, outputs={}) if is_anew else self._saved
-            self._carried = Carried(self._loop, self._carrier, fds, saved, self._on_streams)
+            self._carried = Carried(self._loop, self._carrier, fds, saved, self._on_streams, self.request.backlog_bytes_max)
 
     # --- saving (see `hold`) -------------------------------------------------------------------------------------------------
 

@@ -174,6 +174,7 @@ class StartRequest:
     `merged`: with pipes, standard error goes into the pipe of standard output, so that their order is kept; there is no stream 2.
     `stderr_apart`: beside a terminal there is a stream 2 all the same: the caller's standard error is not the terminal.
     `spare`: it runs in that sandbox, whose init is sent `order`; there is no bundle then.
+    `backlog_bytes_max`: how much of each output is taken from a terminal or pipe while nobody is attached; a window at least.
     """
 
     job: str
@@ -193,6 +194,7 @@ class StartRequest:
     seen: Seen | None = None
     spare: str = ""
     order: bytes = field(default=b"", repr=False)
+    backlog_bytes_max: int = 0
 
     @property
     def container(self) -> str:
@@ -241,6 +243,7 @@ class StartRequest:
             seen=checked(params["seen"], Seen) if params.get("seen") is not None else None,
             spare=_take(params, "spare", str, ""),
             order=_take(params, "order", bytes, b""),
+            backlog_bytes_max=min(1 << 30, _take(params, "backlog_bytes_max", int, 0)),
         )
 
 

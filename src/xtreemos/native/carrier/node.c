@@ -10,10 +10,11 @@
  */
 #define _GNU_SOURCE
 #include <sys/mman.h>
+#include <sys/stat.h>
 
 #include "links.h"
 
-enum { STAGE_OUT = 3, STAGE_IN = 4, PAGE_BYTES = 4096, RING_BYTES = 2 * WINDOW_BYTES, SHARED_BYTES = PAGE_BYTES + 3 * RING_BYTES };
+enum { STAGE_OUT = 3, STAGE_IN = 4, PAGE_BYTES = 4096, RING_BYTES = 2 * WINDOW_BYTES };
 enum { BUCKETS = 1024, ANSWER_TURNS_MAX = 1024 };
 
 /* Only jobd writes these. `is_held`: the job stands still: it gets no input, and its output is taken beyond the window. `is_over`: an output ends when it is empty. */
@@ -27,6 +28,7 @@ struct job {
     struct link *link;
     struct shared *shared;
     struct end ends[3];
+    size_t backlog_bytes; /* how much of an output is taken while it has no link; its ring is larger by that. 0: a window */
     char is_due, owes_answer, is_forgotten;
     struct job *next, *next_routed, *next_due;
 };
@@ -112,7 +114,7 @@ static int serve_output(struct job *job, int number)
     struct end *end = &job->ends[number];
     struct stream *s = &job->shared->streams[number];
     const struct wishes *wishes = &job->shared->wishes;
-    size_t room = source_room(s, wishes->is_held ? RING_BYTES : WINDOW_BYTES);
+    size_t room = source_room(s, wishes->is_held ? RING_BYTES : !job->link && job->backlog_bytes ? job->backlog_bytes : WINDOW_BYTES);
     ssize_t n = 0;
     if (wishes->is_dropped[number])
         s->is_dropped = s->is_closed = 1;
@@ -146,7 +148,7 @@ static void forget(struct job *job)
     while (*place != job)
         place = &(*place)->next;
     *place = job->next;
-    munmap(job->shared, SHARED_BYTES);
+    munmap(job->shared, PAGE_BYTES + 3 * (RING_BYTES + job->backlog_bytes));
     free(job);
 }
 
@@ -195,6 +197,21 @@ static void route(struct job *job, struct link *link, uint32_t channel)
     job->state = 0;
 }
 
+/* A ring with a backlog gives back each window that is acknowledged whole. It is never so full that newer bytes lie there. */
+static int take_ack(struct job *job, int number, uint64_t offset)
+{
+    struct stream *s = job->shared->streams + number;
+    const struct ring *ring = &job->ends[number].ring;
+    uint64_t at = s->base - s->base % WINDOW_BYTES;
+    int is_good = source_hears(s, offset);
+    for (; job->backlog_bytes && at + WINDOW_BYTES <= s->base; at += WINDOW_BYTES) {
+        char *from = ring->bytes + at % ring->size;
+        size_t page = (size_t)getpagesize(), skipped = -(uintptr_t)from % page; /* pages may be larger than PAGE_BYTES */
+        madvise(from + skipped, (WINDOW_BYTES - skipped) / page * page, MADV_REMOVE);
+    }
+    return is_good;
+}
+
 static int take_frame(struct link *link, const struct frame *f)
 {
     struct job *job = job_on(link, f->head.channel);
@@ -203,7 +220,7 @@ static int take_frame(struct link *link, const struct frame *f)
     struct stream *s = job->shared->streams + f->head.stream;
     wake_job(job);
     if (f->head.kind == ACK)
-        return !f->head.stream || s->is_dropped || source_hears(s, f->head.offset);
+        return !f->head.stream || s->is_dropped || take_ack(job, f->head.stream, f->head.offset);
     s->is_dropped |= !f->head.stream && s->is_closed && f->head.offset + f->count > s->end; /* of a second caller, behind the first one's end */
     return f->head.stream || sink_takes(s, &job->ends[0].ring, f) > 0;
 }
@@ -226,12 +243,17 @@ static struct job *add_job(const struct order *order, const int *fds)
 {
     struct job *job = made(sizeof *job), **bucket = &jobs[order->job % BUCKETS];
     job->number = order->job, job->next = *bucket, *bucket = job;
-    if ((job->shared = mmap(NULL, SHARED_BYTES, PROT_READ | PROT_WRITE, MAP_SHARED, *fds, 0)) == MAP_FAILED)
+    struct stat file;
+    if (fstat(*fds, &file))
+        die("fstat");
+    size_t ring_bytes = ((size_t)file.st_size - PAGE_BYTES) / 3;
+    job->backlog_bytes = ring_bytes - RING_BYTES;
+    if ((job->shared = mmap(NULL, (size_t)file.st_size, PROT_READ | PROT_WRITE, MAP_SHARED, *fds, 0)) == MAP_FAILED)
         die("mmap");
     close(*fds++);
     for (int number = 0; number < 3; number++) {
         struct end *end = &job->ends[number];
-        *end = (struct end){{.fd = -1}, job, {(char *)job->shared + PAGE_BYTES + number * RING_BYTES, RING_BYTES}, CHUNK_BYTES};
+        *end = (struct end){{.fd = -1}, job, {(char *)job->shared + PAGE_BYTES + (size_t)number * ring_bytes, number ? ring_bytes : RING_BYTES}, CHUNK_BYTES};
         if (order->channel >> number & 1)
             watch(&end->watch, *fds++, number ? EPOLLIN : EPOLLOUT, wake);
         if (end->watch.fd >= 0 && isatty(end->watch.fd))

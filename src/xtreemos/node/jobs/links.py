@@ -35,7 +35,7 @@ class Links:
         self._calls: dict[rpc.ServerCall, int | None] = {}
 
     async def carry(self, call: rpc.ServerCall) -> Any:
-        """`run.carry` of a user: EVENT `{ticket, key}` for his carrier, which connects anew; then `{link}` when TLS is up, for `carry` of `run.start` and `job.attach`. Stays open as long as the link."""
+        """`run.carry {seldom?}` of a user: EVENT `{ticket, key}` for his carrier, which connects anew; then `{link}` when TLS is up, for `carry` of `run.start` and `job.attach`. Stays open as long as the link. With `seldom` an idle link is probed seldom."""
         if sum(other.peer is call.peer for other in self._calls) >= EACH_MAX:
             raise TryLater(f"a connection has {EACH_MAX} links at most")
         self._calls[call] = None
@@ -59,6 +59,7 @@ class Links:
         call.send_event({"ticket": ticket, "key": key})
         try:
             async with asyncio.timeout(COME_S):
+                keep_alive(await come, seldom=call.params.get("seldom") is True)
                 there = jobd.open("carry", {"key": key}, ((await come).fileno(),))
                 self._calls[call] = link = (await there.receive()).body.get("link")
         finally:
@@ -74,7 +75,6 @@ class Links:
         come = self._tickets.pop(await read_ticket(sock), None)
         if come is None or come.done():
             raise ConnectionRefusedError("it has no ticket for a carrier")
-        keep_alive(sock)
         come.set_result(sock)
 
     def way_of(self, call: rpc.ServerCall) -> tuple[int, int] | None:

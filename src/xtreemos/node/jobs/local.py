@@ -46,12 +46,13 @@ from xtreemos.node.jobs import folders as jobs_folders
 from xtreemos.node.jobs import notices
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.nodestore import AttemptState, NodeStore, Offer, plan_recovery
+from xtreemos.node.jobs.followers import Followers
 from xtreemos.node.jobs.hooks import HookChain, JobHook, Start
 from xtreemos.node.jobs.ledger import Ledger
 from xtreemos.node.jobs.line import Lines
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, JobdRestarted, NodeFull, NoSuchJob, StartUnknown
-from xtreemos.node.jobs.running import SANDBOX, Running, meta_of, running_of, split_key
+from xtreemos.node.jobs.running import SANDBOX, AwayBounds, Running, meta_of, running_of, split_key
 from xtreemos.node.jobs.sandbox import Sandboxes
 from xtreemos.node.jobs.spares import PIDS_MAX, Spares, kind_of
 from xtreemos.node.people.accounts import Guests
@@ -89,6 +90,7 @@ class LocalJobs:
         ranges: Ranges = DEFAULTS,
         overbooking: Callable[[], float] = lambda: 1.0,
         reserve_bytes: int = 0,
+        away_bounds: Callable[[], AwayBounds] = AwayBounds,
     ) -> None:
         self.paths = paths
         self.node = node
@@ -103,6 +105,8 @@ class LocalJobs:
         self.give_net = give_net
         self._adopt_net = adopt_net
         self.ranges = ranges
+        self.away_bounds = away_bounds
+        self._followers = Followers()
         self.live: dict[str, Running] = {}
         self.ledger = Ledger(node, slots, facts, self.live, overbooking=overbooking, reserve_bytes=reserve_bytes)
         self.life = ""
@@ -425,7 +429,7 @@ class LocalJobs:
             has_display=spec.display, volumes=spec.volumes, part=spec.part, service=spec.service, gpus=spec.gpu_count,
             ancestors=spec.ancestors, again=attempt > 1 and spec.retry > 0 and not arrives, into=spec.into, use=Use.of(spec, time.time()),
             expected=self.ledger.expected_of(spec), pipes=spec.pipes, cards=self.ledger.cards_for(spec, f"{spec.job}.{attempt}"),
-            within=spec.within,
+            within=spec.within, away_s=spec.away_s if spec.may_wait else 0.0,
         )  # fmt: skip
         self.live[running.key] = running
         self.ledger.note_start(running)
@@ -653,6 +657,7 @@ class LocalJobs:
             "rows": spec.tty.rows if spec.tty else 24,
             "cols": spec.tty.cols if spec.tty else 80,
             **spool,
+            "backlog_bytes_max": self.away_bounds().output_bytes if running.away_s else 0,
             "wall_s": spec.wall_s,
             "cgroup": {"cpus": spec.cpus, "memory_bytes": spec.memory_bytes, "pids_max": PIDS_MAX},
             "cores": running.cores,
@@ -710,8 +715,9 @@ class LocalJobs:
         wanted = {"offsets": params.get("offsets") or {}, "steal": bool(params.get("steal")), "carry": params.get("carry")}
         running.attach(call)
         try:
-            line = await self._lines.open(running, wanted, is_starter="steal" not in params)
-            result = running.told(await self._lines.join(call, line, running.key))
+            with self._followers.following(call.peer, waits=bool(running.away_s and self.away_bounds().wait_s)):
+                line = await self._lines.open(running, wanted, is_starter="steal" not in params)
+                result = running.told(await self._lines.join(call, line, running.key))
             # The caller is told first: should this daemon die now, jobd still has the end, and recovery records it.
             self._finish(running, result)
             return result

@@ -2,6 +2,7 @@
 
 An agent asks each second whether the node is there, and counts it as lost LOST_S after an answer failed to come. It has left when
 its connection has ended; the kernel ends one whose other end is silent (see fabric/rpcsockets.py).
+A program from a machine that is no node asks for a longer wait (`JobSpec.away_s`), and gets as much of it as the owner allows.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # a node without jobs wakes up less often; still twice before the first of them may be an orphan
 
 
-def signal_due(leased: bool, away_s: float) -> int:
+def signal_due(leased: bool, away_s: float, wait_s: float = ORPHAN_S) -> int:
     """Return the signal that is due to a program whose agent left so long ago, or 0. `leased`: it may be started elsewhere."""
     if leased:
         return signal.SIGKILL if away_s > FENCE_S else 0
-    return 0 if away_s <= ORPHAN_S else signal.SIGHUP if away_s <= 2 * ORPHAN_S else signal.SIGKILL
+    return 0 if away_s <= wait_s else signal.SIGHUP if away_s <= wait_s + ORPHAN_S else signal.SIGKILL
 
 
 async def reap(jobs: LocalJobs) -> None:
@@ -46,13 +47,14 @@ async def reap(jobs: LocalJobs) -> None:
             if running.key not in before:
                 continue  # who has waited for its start may be just about to join it
             away_s = boot_clock_s() - running.left_s
+            wait_s = max(ORPHAN_S, min(running.away_s, jobs.away_bounds().wait_s))
             try:
                 if running.exit is not None:
-                    if away_s > KEEP_ENDED_S:
+                    if away_s > max(KEEP_ENDED_S, wait_s):
                         await jobs.forget(running)
-                elif number := signal_due(running.leased, away_s):
+                elif number := signal_due(running.leased, away_s, wait_s):
                     log.info("%s: no agent for %.0f s; ending it", running.key, away_s)
-                    running.abandoned()
+                    running.abandoned(wait_s)
                     await jobs.signal(running, number, tree=True)
             except XosError as error:
                 log.warning("%s: %s", running.key, error)

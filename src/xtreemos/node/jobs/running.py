@@ -14,7 +14,7 @@ from xtreemos.aem.jobspec import Ancestor, Part, Pipes
 from xtreemos.aem.scheduling.family import ancestors_in
 from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
-from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.jobd.model import Suspension
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
@@ -24,6 +24,14 @@ if TYPE_CHECKING:
 
 SANDBOX = 0  # attempts of jobs count from 1
 IMAGE_FILE = "software-image"  # in the folder of an attempt that runs in an image; it names the slot
+
+
+@dataclass(frozen=True, slots=True)
+class AwayBounds:
+    """The owner's bounds for a job whose agent is away: `NodeConfig.away_s` and `away_output_bytes`."""
+
+    wait_s: float = 0.0
+    output_bytes: int = 0
 
 
 @dataclass(slots=True)
@@ -101,6 +109,8 @@ class Running:
     cards: tuple[str, ...] = ()
     """The UUIDs of the cards that it can open. A program beside a job has that job's cards, and books none."""
     suspension: Suspension = field(default_factory=Suspension)
+    away_s: float = 0.0
+    """How long it asks to be kept without its agent; 0: as `orphans` does by itself."""
 
     @property
     def is_frozen(self) -> bool:
@@ -173,9 +183,10 @@ class Running:
         """It has ended so."""
         self.exit, self.state, self.left_s = record, "exited", boot_clock_s()
 
-    def abandoned(self) -> None:
+    def abandoned(self, waited_s: float = 0.0) -> None:
         """It has to end because its agent stays away."""
-        self.why = self.why or (REASON_FENCED if self.leased else "")
+        told = f"hung up: its node waits only {span(waited_s)} for a machine that is away" if self.away_s else ""
+        self.why = self.why or (REASON_FENCED if self.leased else told)
 
     def swap_net(self, netns: str | None) -> str | None:
         """Give it a network, or none; return the one that it had."""
@@ -268,6 +279,7 @@ def meta_of(running: Running) -> dict[str, Any]:
         "ancestors": running.ancestors, "again": running.again, "into": running.into, "within": running.within, "spare": running.spare, "cpu_before_s": running.cpu_before_s,
         "use": msgspec.to_builtins(running.use), "volumes": running.volumes, "cores": running.cores, "gpus": running.gpus,
         "cards": running.cards, "expected": (running.expected.cpus, running.expected.memory_bytes), "pipes": msgspec.to_builtins(running.pipes),
+        "away_s": running.away_s,
     }  # fmt: skip
 
 
@@ -304,6 +316,7 @@ def running_of(row: dict[str, Any], job: str, attempt: int, adopt_net: Callable[
         within=str(meta.get("within", "")),
         spare=str(meta.get("spare", "")),
         cpu_before_s=float(meta.get("cpu_before_s", 0)),
+        away_s=float(meta.get("away_s", 0)),
         gpus=int(meta.get("gpus", 0)),
         cards=tuple(meta.get("cards") or ()),
         use=msgspec.convert(meta.get("use") or (), Use),

@@ -35,11 +35,11 @@ class Grid:
         monkeypatch.setattr(tickets, "time", SimpleNamespace(time=lambda: self.now, monotonic=lambda: self.now))
         self.log_in("n1")
 
-    def log_in(self, own_node):
-        made = SimpleNamespace(vo="demo", name="alice", expires_at=ENDS, x509=CHAIN, roles=("member",))
+    def log_in(self, own_node, **how):
+        made = SimpleNamespace(vo="demo", name="alice", expires_at=ENDS, ends_at=NOW + 2 * 86400, x509=CHAIN, roles=("member",))
         issued = SimpleNamespace(credentials=made, keys=SimpleNamespace(x509=KEY))
         session = SimpleNamespace(issued=issued, credentials=made, cda=SimpleNamespace(call=self.node_list))
-        self.tickets = Tickets(session, self, own_node=own_node, kept_at=self.folder / "tickets.json")
+        self.tickets = Tickets(session, self, own_node=own_node, kept_at=self.folder / "tickets.json", **how)
 
     async def node_list(self, _method, _params):
         return {"nodes": [{"node": "n3", "core": False}, {"node": "n2", "core": True}]}
@@ -73,6 +73,17 @@ def test_a_node_gets_a_short_ticket_once_for_many_starts_and_new_ones_only_while
     assert grid.given(grid.tickets.renew([("n3", None)]), 1) == ["n1", "n3"]
     assert grid.given(grid.tickets.renew([]), FRESH_S) == ["n1"]
     assert grid.got[0].expires_at == ENDS
+
+
+def test_a_laptop_gives_lasting_tickets_only_for_its_programs_and_not_beyond_the_session(grid):
+    grid.log_in("", roams=True)
+    grid.given(grid.tickets.give("n3"))
+    assert grid.got[0].expires_at == NOW + NODE_LIFE_S
+    grid.given(grid.tickets.give("n3", for_run=True))
+    assert grid.got[0].expires_at == NOW + 25 * 3600
+    assert grid.given(grid.tickets.renew([("n3", None)]), 3599) == []
+    assert grid.given(grid.tickets.renew([("n3", None)]), 86400) == ["n3"]
+    assert grid.got[0].expires_at == NOW + 2 * 86400
 
 
 def test_a_new_connection_and_other_volumes_need_a_ticket_of_their_own(grid):

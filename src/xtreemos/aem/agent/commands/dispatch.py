@@ -7,6 +7,7 @@ ends on Ctrl-C like any program.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import os
 import signal
@@ -18,6 +19,7 @@ from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import table
 from xtreemos.aem.agent.commands.invocation import Invocation, error_output
 from xtreemos.aem.agent.ghost.ports import Done, Ended, GoTo, Hello, NotMine, Owned, Run, RunEvent
+from xtreemos.aem.agent.login.presence import Presence
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.aem.options import HelpWanted
 from xtreemos.errors import EXIT_FAILURE, InternalError, UsageError, XosError
@@ -36,7 +38,7 @@ def load_commands(*, in_jobs: bool = False) -> None:
             command.module()
 
 
-async def launch(api: JobsApi, hello: Hello) -> Run | Done:
+async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None) -> Run | Done:
     """Carry out the command line of a ghost. An error becomes one line and an exit code."""
     try:
         command, words = table.split_command(hello.words)
@@ -46,11 +48,13 @@ async def launch(api: JobsApi, hello: Hello) -> Run | Done:
             check_same_grid(api.vo, api.grid, wanted)
         args, module = command.parse(words), command.module()
         if command.follows_job:
-            started: Run | Done = await module.start(api, args, hello)
+            async with presence.command(starts_job=True) if presence else contextlib.nullcontext():
+                started: Run | Done = await module.start(api, args, hello)
             return started
         # The ghost's side closes its descriptor when this function returns.
         stdin = Owned(os.dup(hello.stdin)) if command.reads_stdin and hello.stdin is not None else None
-        return CommandRun(command.name, lambda call: module.run(api, args, call), hello, stdin)
+        run = module.run if presence is None or command.is_local else presence.as_command(module.run)
+        return CommandRun(command.name, lambda call: run(api, args, call), hello, stdin)
     except HelpWanted as text:  # an abbreviation, such as --he
         return Done(0, str(text).encode())
     except XosError as error:

@@ -46,6 +46,8 @@ class Command(NamedTuple):
     """The caller becomes the ghost of a job. The module defines `async start(api, args, hello) -> Run | Done` in place of `run`."""
     reads_stdin: bool = False
     """`run` finds the caller's standard input in `call.stdin`."""
+    is_local: bool = False
+    """The agent answers it without the network."""
 
     def module(self) -> Any:
         """Import and return the module that implements the command."""
@@ -97,7 +99,7 @@ _ROWS = (
     Command("notebook", SERVICES, "Start JupyterLab on a node and open it in your browser."),
     Command("forward", SERVICES, "Forward a local port to a service."),
     Command("open", SERVICES, "Open a service in your browser."),
-    Command("whoami", ACCOUNT, "Show your user name, roles and session.", in_jobs=True),
+    Command("whoami", ACCOUNT, "Show your user name, roles and session.", in_jobs=True, is_local=True),
     Command("ssh-config", ACCOUNT, "Print the configuration for ssh, scp and sftp."),
 )
 COMMANDS: Final = {row.name: row for row in _ROWS}

@@ -34,6 +34,7 @@ from xtreemos.aem.agent.ghost.ports import (
     Message,
     Owned,
     Stopped,
+    TerminalAway,
 )
 from xtreemos.foundation import signals
 
@@ -98,7 +99,7 @@ class GhostGone:
 
 Event = (
     wire.FromGhost | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
-    | Launched | InputFree | Failed | Watched | Reniced | GhostGone
+    | TerminalAway | Launched | InputFree | Failed | Watched | Reniced | GhostGone
 )  # fmt: skip
 
 
@@ -273,6 +274,9 @@ class GhostMachine:
     def _on_message(self, event: Message) -> Effects:
         return (Say(event.text, event.for_person),)
 
+    def _on_terminal_away(self, event: TerminalAway) -> Effects:
+        return (Tell(wire.raw_and_away() if event.is_away else wire.raw_mode(True)),)
+
     def _on_line(self, event: Line) -> Effects:
         return (Tell(wire.begin_line(event), event.end),)
 
@@ -379,6 +383,7 @@ _HANDLERS: dict[type, Callable[..., Effects]] = {
     Ended: GhostMachine._on_ended,  # noqa: SLF001
     Ending: GhostMachine._on_ending,  # noqa: SLF001
     Message: GhostMachine._on_message,  # noqa: SLF001
+    TerminalAway: GhostMachine._on_terminal_away,  # noqa: SLF001
     Line: GhostMachine._on_line,  # noqa: SLF001
     Handed: GhostMachine._on_handed,  # noqa: SLF001
     InputEmptied: GhostMachine._on_input_emptied,  # noqa: SLF001

@@ -206,6 +206,11 @@ def output(stream: int, data: bytes) -> bytes:
     return (b"O" if stream == 1 else b"P") + data
 
 
+def raw_and_away() -> bytes:
+    """`M` 2: raw mode, in which the interrupt key is also reported as a signal."""
+    return b"M\2"
+
+
 def raw_mode(on: bool) -> bytes:
     """`M`: the far side has a terminal of its own, ours is to be raw (or no more)."""
     return b"M\1" if on else b"M\0"

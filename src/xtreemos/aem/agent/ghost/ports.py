@@ -172,7 +172,27 @@ class Message:
     for_person: bool = False
 
 
-RunEvent = Output | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
+@dataclass(frozen=True, slots=True)
+class TerminalAway:
+    """The program's terminal cannot be reached, or can be again."""
+
+    is_away: bool
+
+
+RunEvent = (
+    TerminalAway
+    | Output
+    | Line
+    | Handed
+    | InputEmptied
+    | InputSaved
+    | InputRefused
+    | Stopped
+    | Continued
+    | Ending
+    | Ended
+    | Message
+)
 
 
 class Run(Protocol):

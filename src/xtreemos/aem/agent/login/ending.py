@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from xtreemos.aem.agent.ghost.ghosts import AlreadyServed, GhostServer
 from xtreemos.aem.agent.login.session import Session
-from xtreemos.errors import XosError
+from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation.clocks import moment
 from xtreemos.vo.errors import Revoked, VoDissolved
@@ -102,6 +102,17 @@ class Ending:
         return ""
 
 
+async def _prolong(peer: rpc.Peer, password: str) -> dict[str, Any] | None:
+    """An idle agent may learn only by this call that its session is void. It is ended then."""
+    try:
+        return dict(await peer.call("prolong", {"password": password}, timeout_s=PROLONG_S))
+    except RemoteError:
+        if not (await peer.call("whoami", timeout_s=RELIEVE_S))["revoked"]:
+            raise
+    await peer.call("logout", timeout_s=RELIEVE_S)
+    return None
+
+
 async def relieve(path: Path, user: str = "", password: str = "") -> dict[str, Any] | None:
     """See to the agent that listens there when somebody logs in: one whose session is void ends, another one goes on with its session prolonged.
 
@@ -126,7 +137,7 @@ async def relieve(path: Path, user: str = "", password: str = "") -> dict[str, A
         if me["revoked"]:
             return None
         if me["user"] == user and password:
-            return dict(await peer.call("prolong", {"password": password}, timeout_s=PROLONG_S))
+            return await _prolong(peer, password)
     finally:
         peer.close()
     raise AlreadyServed(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import dataclasses
 import logging
 import random
 import ssl
@@ -23,11 +24,12 @@ from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import nkeys, subjects
 from xtreemos.fabric.connection import Fabric, Settings
 from xtreemos.fabric.link import Credentials as FabricCredentials
+from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import keyring
 from xtreemos.vo.client import CdaClient, Issued
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import open_document
-from xtreemos.vo.errors import Replayed
+from xtreemos.vo.errors import BadCredential, Replayed, Revoked
 from xtreemos.vo.founding import fabric_dns
 from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.model import SKEW_S, Credentials
@@ -36,6 +38,9 @@ from xtreemos.vo.tls import Identity
 log = logging.getLogger(__name__)
 
 RETRY_S = 30.0
+IDLE_S = 40.0
+"""A session that roams closes connections that it has not used for so long. Renewing a ticket counts as use (`tickets.LOOK_S`)."""
+ROAMING_PING_S = 5.0
 ZLIB = b"\x78"  # how what `zlib` makes begins, and nothing that `pack` does
 TRIES = 3
 """So often a renewal is tried that another one, of the same session, was faster than."""
@@ -62,12 +67,16 @@ def keyring_names(vo: str, grid: Path) -> tuple[str, str]:
 
 
 class Session:
-    """Credentials that renew themselves."""
+    """Credentials that renew themselves. A session `roams` on a machine that is no node, see `presence`."""
 
-    def __init__(self, entry: VoEntry, issued: Issued) -> None:
+    def __init__(self, entry: VoEntry, issued: Issued, *, roams: bool = False) -> None:
+        self.roams = roams
+        self.refusal: XosError | None = None
+        """Why the VO does not renew a session that roams."""
+        self._reviving = asyncio.Lock()
         self.entry = entry
         self.issued = issued
-        self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity)
+        self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity, prepare=self.revive)
         self._on_renewed: Callable[[], Awaitable[None]] | None = None
         self._key_names: tuple[str, ...] = ()
         self._renewing = asyncio.Lock()
@@ -111,20 +120,57 @@ class Session:
         """What we show to the fabric."""
         return FabricCredentials(self.credentials.nats, self.issued.keys.nats)
 
-    async def fabric(self) -> Fabric:
-        """Connect to the VO's fabric as this session."""
+    async def fabric(self, *, waits: bool = True) -> Fabric:
+        """Connect to the VO's fabric as this session; unless it `waits`, in the background."""
         settings = fabric_settings(
             self.entry, self.issued, subjects.user_inbox(self.credentials.sid), f"agent {self.credentials.name}"
         )
-        return await Fabric.connect(settings, self.fabric_credentials)
+        if self.roams:
+            settings = dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S, prepare=self.revive)
+        return await Fabric.connect(settings, self.fabric_credentials, wait_s=10 if waits else None)
+
+    @property
+    def usable_until(self) -> int:
+        """Until when the present keys are of use."""
+        return self.credentials.ends_at if self.roams else self.credentials.expires_at
+
+    @property
+    def _has_lapsed(self) -> bool:
+        """Whether the credentials have ended, for a server whose clock may be ahead, unless the session ends with them."""
+        made = self.credentials
+        return time.time() >= made.expires_at - (SKEW_S if made.expires_at < made.ends_at else 0)
+
+    async def revive(self) -> None:
+        """Renew credentials that have ended while this machine was away. Raises Unreachable, or the VO's refusal."""
+        if not (self.roams and self._has_lapsed):
+            return
+        async with self._reviving:
+            if self.is_over:
+                raise Revoked("the session is over")
+            if self.refusal is not None:
+                raise self.refusal.with_traceback(None)
+            if self._has_lapsed:
+                self.issued = await self._renew_lapsed()
+                if self._key_names:
+                    self._put_into_keyring()
+
+    async def _renew_lapsed(self) -> Issued:
+        try:
+            return await CdaClient(self.cda.trust, self.cda.endpoints).renew_lapsed(self.issued)
+        except RemoteError as error:
+            if error.retry or error.code == Replayed.code:
+                raise NoConnection(f"the login cannot be renewed now: {error.message}", "try again") from error
+            is_old = error.code == "bad-params"
+            self.refusal = BadCredential("expired", "a core node of an earlier version cannot renew it") if is_old else error
+            raise self.refusal from None
 
     def keep(self, grid: Path) -> None:
-        """Have the session in the kernel's keyring from here on, until the credentials expire. `grid`: the folder that its VO is known by."""
+        """Have the session in the kernel's keyring from here on, while its keys are of use. `grid`: the folder that its VO is known by."""
         self._key_names = keyring_names(self.entry.vo, grid)
         self._put_into_keyring()
 
     def _put_into_keyring(self) -> None:
-        left_s = max(1, self.credentials.expires_at - int(time.time()))
+        left_s = max(1, self.usable_until - int(time.time()))
         secret = zlib.compress(pack(self.issued))  # a user has 20,000 bytes for all keys: five sessions so, else three
         try:
             keyring.add(self._key_names[0], secret, keyring=keyring.USER_KEYRING, timeout_s=left_s)
@@ -178,6 +224,8 @@ class Session:
                 except RemoteError as error:
                     if not error.retry and error.code != Replayed.code:
                         log.warning("the session cannot be renewed: %s", error)
+                        if self.roams and error.code == Revoked.code:  # it may have no connection that would be cut
+                            self.refusal = error
                         return
                     await asyncio.sleep(RETRY_S * random.uniform(0.5, 1.5))
                 except XosError as error:
@@ -230,7 +278,7 @@ def _keys(names: Iterable[str]) -> list[int]:
     return [key for name in names if (key := keyring.find(name, keyring=keyring.USER_KEYRING)) is not None]
 
 
-def kept_session(entry: VoEntry, grid: Path) -> Session | None:
+def kept_session(entry: VoEntry, grid: Path, *, roams: bool = False) -> Session | None:
     """Return the session that an earlier agent left in the keyring, if it is still good."""
     keys = _keys(keyring_names(entry.vo, grid))
     if not keys:
@@ -240,4 +288,5 @@ def kept_session(entry: VoEntry, grid: Path) -> Session | None:
         issued = unpack(zlib.decompress(secret) if secret[:1] == ZLIB else secret)  # an older agent kept it as it was
     except keyring.KeyringFailed:
         return None
-    return Session(entry, issued) if issued.credentials.expires_at > time.time() else None
+    session = Session(entry, issued, roams=roams)
+    return session if session.usable_until > time.time() else None

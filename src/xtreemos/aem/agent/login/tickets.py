@@ -2,6 +2,7 @@
 
 The machine of the log-in gets one that lasts as long as the credentials. Another node gets a short one just before a program or an ssh session
 starts there, for that program's volumes, and new ones while it runs. A detached job carries its own, since the manager chooses its node.
+A machine that is no node cannot renew tickets while it sleeps, so the nodes of its programs get *lasting* ones.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from xtreemos.foundation import filescope
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.filescope import Scope
 from xtreemos.vo.client import Issued
+from xtreemos.vo.model import AWAY_S_MAX, AWAY_TICKET_S
 from xtreemos.xtreemfs.ticket import ADMIN_LIFE_S, ANY_NODE, JOB_LIFE_S, NODE_LIFE_S, Ticket, sign_ticket
 
 log = logging.getLogger(__name__)
@@ -59,20 +61,25 @@ class _Given:
     at: float
     signer: Issued
     taken: asyncio.Future[bool]
+    is_lasting: bool = False
 
     def serves(self, peer: Peer, signer: Issued, now: float) -> bool:
         """Tell whether the node needs no new ticket now, or would refuse it again."""
         is_refused = self.taken.done() and not self.taken.result()
-        return self.peer is peer and (is_refused or (self.signer is signer and 0 <= now - self.at < FRESH_S))
+        fresh_s = AWAY_TICKET_S - AWAY_S_MAX if self.is_lasting else FRESH_S
+        return self.peer is peer and (is_refused or (self.signer is signer and 0 <= now - self.at < fresh_s))
 
 
 class Tickets:
     """Makes the tickets of one session and brings them to nodes."""
 
-    def __init__(self, session: Session, pool: NodePool, *, own_node: str = "", kept_at: Path | None = None) -> None:
+    def __init__(
+        self, session: Session, pool: NodePool, *, own_node: str = "", kept_at: Path | None = None, roams: bool = False
+    ) -> None:
         """`own_node`: this machine's, if it is a log-in's. `kept_at`: a file in which the agent's successor finds what to renew."""
         self._session = session
         self._pool = pool
+        self._roams = roams
         self._own_node = own_node
         self._kept_at = kept_at
         self._kept = _Kept()
@@ -95,6 +102,12 @@ class Tickets:
         """Return a ticket for `node`."""
         return self._sign(node, None if node == self._own_node else NODE_LIFE_S, volumes=volumes)
 
+    def _lasting(self, node: str, volumes: Scope | None) -> bytes:
+        issued, now = self._session.issued, int(time.time())
+        made = issued.credentials
+        ticket = Ticket(made.vo, made.name, node, now, min(now + AWAY_TICKET_S, made.ends_at), volumes=volumes)
+        return sign_ticket(ticket, made.x509, issued.keys.x509)
+
     def for_job(self, job: str, volumes: Scope | None = None) -> bytes:
         """Return a ticket for one detached job, wherever it is placed."""
         return self._sign(ANY_NODE, JOB_LIFE_S, job=job, volumes=volumes)
@@ -113,8 +126,8 @@ class Tickets:
 
     # -- giving ----------------------------------------------------------------------------------------------------------
 
-    async def give(self, node: str, volumes: Scope | None = None) -> bool:
-        """See that a node has a fresh ticket for these volumes; tell whether it has taken it.
+    async def give(self, node: str, volumes: Scope | None = None, *, for_run: bool = False) -> bool:
+        """See that a node has a fresh ticket for these volumes; tell whether it has taken it. `for_run`: a foreground job needs it.
 
         A node that takes none says what is wrong with the files when the program is sent there.
 
@@ -124,16 +137,17 @@ class Tickets:
         peer, now = await self._pool.peer(node), time.time()
         volumes = None if node == self._own_node else volumes
         key = node, "" if volumes is None else filescope.text_of(volumes)
-        given = self._given.get(key)
-        if given is None or not given.serves(peer, self._session.issued, now):
+        given, lasting = self._given.get(key), for_run and self._roams
+        if given is None or not given.serves(peer, self._session.issued, now) or (lasting and not given.is_lasting):
+            ticket = self._lasting(node, volumes) if lasting else self.for_node(node, volumes)
             given = self._given[key] = _Given(
-                peer, now, self._session.issued, asyncio.ensure_future(self._delegate(key, peer, volumes))
+                peer, now, self._session.issued, asyncio.ensure_future(self._delegate(key, peer, ticket)), lasting
             )
         return given.taken.result() if given.taken.done() else await asyncio.shield(given.taken)
 
-    async def _delegate(self, key: tuple[str, str], peer: Peer, volumes: Scope | None) -> bool:
+    async def _delegate(self, key: tuple[str, str], peer: Peer, ticket: bytes) -> bool:
         try:
-            await peer.call("files.delegate", {"ticket": self.for_node(key[0], volumes)}, timeout_s=DELEGATE_S)
+            await peer.call("files.delegate", {"ticket": ticket}, timeout_s=DELEGATE_S)
         except XosError as error:
             if error.code == "not-for-you":  # an older node takes none from a job, and asking again changes nothing
                 return False
@@ -183,13 +197,13 @@ class Tickets:
     async def renew(self, runs: Iterable[Need]) -> None:
         """Renew the tickets that are due: of this machine, of `runs`, and of the nodes of ssh sessions."""
         others = {self._own_node, *(client.node for client in self._connected_ssh())} - {""}
-        needs = [*runs, *self._starting, *((node, None) for node in others)]
-        await asyncio.gather(*(self._renew(*need) for need in needs))
+        of_runs = (self._renew(*need, for_run=True) for need in (*runs, *self._starting))
+        await asyncio.gather(*of_runs, *(self._renew(node, None) for node in others))
         self._given = {key: given for key, given in self._given.items() if not given.peer.is_lost}
 
-    async def _renew(self, node: str, volumes: Scope | None) -> None:
+    async def _renew(self, node: str, volumes: Scope | None, *, for_run: bool = False) -> None:
         try:
-            await self.give(node, volumes)
+            await self.give(node, volumes, for_run=for_run)
         except XosError as error:
             log.log(
                 logging.INFO if isinstance(error, NoConnection) else logging.WARNING, "node %s gets no new ticket: %s", node, error

@@ -27,6 +27,7 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
 from xtreemos.aem.agent.runs import beside, executing, exposed, startable
+from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.description import describe, within_volumes
 from xtreemos.aem.agent.runs.display import Display, has_windows
 from xtreemos.aem.agent.runs.imaging import Imaging
@@ -50,9 +51,11 @@ from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, TryLater, Unreachable, UsageError, XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, ConnectionLost, NoSuchMethod
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.frames import Frame, Kind
+from xtreemos.vo.model import AWAY_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -107,13 +110,18 @@ class AgentCore:
         registry: RegistryView | None = None,
         learner: Learner | None = None,
         locality: Locality | None = None,
+        away: Away | None = None,
     ) -> None:
-        """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`."""
+        """`grid`: the folder of the grid that the session is of. `vouch(spec, placement)` tells a node that we follow that job there. `carrier`: see `Lines`.
+
+        `away`: given on a machine that is no node.
+        """
+        self._away = away
         self.vo = vo
         self.grid = grid
         self.user = user
         self.pool = pool
-        self.lines = Lines(pool, carrier)
+        self.lines = Lines(pool, carrier, seldom=away is not None)
         self.registry = registry
         self.reserving = Reserving(pool, vo, user, registry)
         self.queueing = Queueing()
@@ -257,10 +265,13 @@ class AgentCore:
         """Return the run of a job, see `RemoteRun`. It is known here until it is done; one that attached later takes its place and stays."""
         if joined and self.tickets is not None:
             spec = msgspec.structs.replace(spec, volumes=self.tickets.scope_of(spec.job, spec.volumes))
+        if self._away is not None and placement is None and spec.may_wait:
+            spec = msgspec.structs.replace(spec, away_s=AWAY_S_MAX)
         retryable = not joined or (spec.keep_s is not None and spec.tty is not None)  # else its input is not known here
         run = self.runs[spec.job] = RemoteRun(
             spec, placement, place=self.place, reattach=self.reattach, unwanted=self.unwanted, introduce=self._introduce, vouch=self._vouch_for,
             stranded=self._stranded, arrived=self._arrived, claim=self.lines.claim, retryable=retryable, joined=joined, resumed=resumed, no_stdin=no_stdin, times=times,
+            away=self._away if spec.away_s and spec.may_wait else None,
         )  # fmt: skip
         if joined and self.tickets is not None:
             self._beside.start(self.tickets.renew(self.needs()), f"ticket for {spec.job}")
@@ -292,7 +303,7 @@ class AgentCore:
     async def with_files(self, spec: JobSpec, node: str) -> JobSpec:
         """Give a node the ticket for a foreground job that is about to run there; return the job to send. Raises NoConnection."""
         if self.tickets is not None:
-            await self.tickets.give(node, spec.volumes)
+            await self.tickets.give(node, spec.volumes, for_run=True)
         return spec
 
     async def _stranded(self, node: str, lost: str) -> int:
@@ -394,7 +405,7 @@ class AgentCore:
     async def _search(
         self, spec: JobSpec, attempt: int, avoid: frozenset[str], say: Say, place: Place, *, wait_for_room: bool
     ) -> Placement:
-        patience = Patience(time.monotonic(), LOST_S, lost=avoid)
+        patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
         while True:
             if place.node and (placement := await self._take_turn(spec, attempt, say, place)) is not None:
@@ -570,7 +581,7 @@ class AgentCore:
         """
         params = {"job": spec.job, "attempt": attempt, "trial": trial}
         since = time.monotonic()
-        while time.monotonic() - since < LOST_S:
+        while time.monotonic() - since < UPLINK.allow(LOST_S, CONNECT_TRIPS):
             try:
                 answer = await self.pool.call(node, "run.void", params)
                 if not answer["here"]:
@@ -584,6 +595,11 @@ class AgentCore:
                     raise
                 log.info("node %s, is %s there? %s", node, spec.job, error)
                 await asyncio.sleep(LOOK_AGAIN_S)
+        if self._away is not None:
+            self._away.end_later(node, spec.job)
+            raise NodeDied(
+                f"the connection to node {node} broke during the start", "check the network; the program may have started"
+            )
         raise NodeDied(f"node {node} went away while it was being asked to start the program", "it may have started; see `xos ps`")
 
     async def reattach(self, node: str, params: dict[str, Any]) -> ClientCall:

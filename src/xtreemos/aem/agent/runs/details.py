@@ -13,6 +13,7 @@ from xtreemos.aem.scheduling.rank import most_free_cores, most_free_slots
 from xtreemos.aem.status import JobStatus
 from xtreemos.aem.trail import Notice, Trail
 from xtreemos.errors import XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 
 ASK_S: Final = 5.0
 _BY_ROOM: Final = ("", most_free_slots.__name__, most_free_cores.__name__)
@@ -44,7 +45,7 @@ async def details_of(pool: NodePool, status: JobStatus, *, trail: bool) -> JobDe
     if status.state == "away" or (status.outcome == "lost" and not status.parts):
         return JobDetails(unknown=f"it was lost with node {node}" if status.has_ended else f"node {node} does not answer")
     try:
-        async with asyncio.timeout(ASK_S):  # includes the time to connect
+        async with asyncio.timeout(UPLINK.allow(ASK_S, CONNECT_TRIPS)):  # includes the time to connect
             return msgspec.convert(await pool.call(node, "job.stat", {"job": status.job, "trail": trail}), JobDetails)
     except TimeoutError:
         return JobDetails(unknown=f"node {node} does not answer")

@@ -21,6 +21,7 @@ from typing import Any
 from xtreemos.aem.agent.ghost.ports import Owned
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.foundation import carrying
 from xtreemos.foundation.cancelling import Tasks
@@ -103,9 +104,10 @@ class _Link:
 
 
 class Lines:
-    """Of one log-in. `program`: the carrier, if there is one."""
+    """Of one log-in. `program`: the carrier, if there is one. `seldom`: both ends probe an idle link seldom."""
 
-    def __init__(self, pool: NodePool, program: Path | None = None) -> None:
+    def __init__(self, pool: NodePool, program: Path | None = None, *, seldom: bool = False) -> None:
+        self._seldom = seldom
         self._pool = pool
         self._program = program
         self._carrier: _Carrier | None = None
@@ -133,6 +135,11 @@ class Lines:
         """Return the ghost's end of a call's line; None: its frames come by the call."""
         return self._ends.pop(call, None)
 
+    def calls_on(self, peer: Peer) -> int:
+        """Return how many calls are open on a connection only to keep its link."""
+        made = self._links.get(peer)
+        return int(made is not None and made.done() and made.result() is not None)
+
     async def warm(self, node: str, peer: Peer) -> _Link | None:
         """Return the link beside a connection, made now if there is none."""
         if self._program is None:
@@ -147,8 +154,8 @@ class Lines:
         made = self._links[peer]
         try:
             with contextlib.ExitStack() as stack:
-                call = stack.enter_context(contextlib.closing(peer.open("run.carry")))
-                async with asyncio.timeout(LINK_S):
+                call = stack.enter_context(contextlib.closing(peer.open("run.carry", {"seldom": self._seldom})))
+                async with asyncio.timeout(UPLINK.allow(LINK_S, CONNECT_TRIPS)):
                     carrier, here = await self._connect(node, call, program)
                     stack.callback(carrier.order, carrying.order(carrying.DROP_LINK, link=here))
                     there = (await call.receive()).body.get("link")
@@ -157,6 +164,7 @@ class Lines:
                     await call.result()
         except (XosError, OSError) as error:
             log.info("no link to the carrier of node %s: %r", node, error)
+            self._pool.doubt(peer)
         try:
             if not made.done():
                 made.set_result(None)
@@ -166,7 +174,7 @@ class Lines:
 
     async def _connect(self, node: str, call: ClientCall, program: Path) -> tuple[_Carrier, int]:
         given = (await call.receive()).body
-        with await self._pool.connect_again(node) as sock:
+        with await self._pool.connect_again(node, seldom=self._seldom) as sock:
             await asyncio.get_running_loop().sock_sendall(sock, carrying.MARK + given["ticket"])
             if self._carrier is None or not self._carrier.lives:
                 self._carrier = _Carrier(program)

@@ -20,6 +20,7 @@ from xtreemos.aem.agent.runs.silence import Silence
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.window import ReceiveWindow
@@ -255,7 +256,7 @@ class Sources:
 
     async def _ping(self, node: str) -> bool:
         try:
-            async with asyncio.timeout(NODE_S):
+            async with asyncio.timeout(UPLINK.allow(NODE_S, CONNECT_TRIPS)):
                 await self.pool.call(node, "ping")
         except (XosError, TimeoutError):
             return False

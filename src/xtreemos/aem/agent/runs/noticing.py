@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.aem.trail import ADVICE_FOR, EVENTS_SOCKET, NOTICE_FOR
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.paths import NodePaths
 
 log = logging.getLogger(__name__)
@@ -24,7 +25,7 @@ async def record(grid: Path, vo: str, job: str, text: str, is_advice: bool) -> N
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as door:
             door.setblocking(False)
-            async with asyncio.timeout(WAIT_S):
+            async with asyncio.timeout(UPLINK.allow(WAIT_S, CONNECT_TRIPS)):
                 await loop.sock_connect(door, str(NodePaths(grid).run / "app" / vo / EVENTS_SOCKET))
                 await loop.sock_sendall(door, packet)
                 answer = await loop.sock_recv(door, TEXT_BYTES_MAX)

@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
-from signal import SIGKILL
+from signal import SIGINT, SIGKILL
 from typing import Any
 
 import msgspec
@@ -36,13 +36,16 @@ from xtreemos.aem.agent.ghost.ports import (
     Owned,
     RunEvent,
     Stopped,
+    TerminalAway,
 )
+from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.lines import STREAM_KINDS, LongWay
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.status import limit_code
 from xtreemos.errors import EXIT_TRY_LATER, RemoteError, TryLater, Unreachable, XosError
+from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import WINDOW_BYTES, Frame, Kind
 from xtreemos.foundation.jobd.model import Seen
@@ -128,8 +131,10 @@ class RemoteRun:
         resumed: bool = False,
         no_stdin: bool = False,
         times: bool = False,
+        away: Away | None = None,
     ) -> None:
-        """`arrived`: it runs on the node that it has moved to. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran."""
+        """`arrived`: it runs on the node that it has moved to. `claim`: see `Lines`. `joined`: attached to a job that ran before; with `resumed` by the ghost that it had. `no_stdin`: nothing is to be read for it. `times`: say how long it ran. `away`: its node waits for us."""
+        self._absence = away
         self.spec = spec
         self.placing = Placing()
         self.token = spec.job
@@ -220,6 +225,8 @@ class RemoteRun:
         if self._told_away and number in ENDING_SIGNALS:
             # The user does not want to wait for a node that does not answer; its own rule ends a job that nobody comes back to.
             text = f"xos: gave up waiting for node {self.node}; job {self.spec.job} may still run there until the node notices"
+            if self._absence is not None:
+                text = self._leave(self._absence, "gave up waiting", keeps_terminal=number == SIGINT)
             self._killed_by = number
             self._task.cancel()
             self._events.put_nowait(Message(text))
@@ -263,6 +270,8 @@ class RemoteRun:
         if self._placement is not None:
             if not ended and any(event["signal"] == SIGKILL for event in self._signals):
                 self._unwanted(self._placement.call, self.spec)
+                if self._absence is not None:
+                    self._absence.end_later(self.node, self.spec.job)
             else:
                 self._placement.call.close()
 
@@ -389,6 +398,10 @@ class RemoteRun:
         if (lost := record.get("reason")) in (REASON_JOBD, REASON_FENCED):
             await self._start_again(f"node {self.placement.node} lost the job ({lost})")
             return True
+        if self._absence is not None and self.placement.first is not None and self.placement.first.kind is Kind.RESULT:
+            await self._events.put(
+                Message(f"xos: job {self.spec.job} ended while this machine was away; its last output may be missing")
+            )
         self.exit = record
         for hook in self._exit_hooks:
             hook()
@@ -409,6 +422,8 @@ class RemoteRun:
 
     async def _recover(self) -> bool:
         """Find the job again on its node, or start it elsewhere, or end it; return whether to go on following."""
+        if self._absence is not None:
+            return await self._wait_out(self._absence)
         since = time.monotonic()
         self._away = True
         said, is_down, why = False, True, f"no contact with node {self.placement.node} for {LOST_S:g} s"
@@ -439,6 +454,42 @@ class RemoteRun:
             self._away = self._told_away = False
         return await self._start_again(why, is_down=is_down)
 
+    async def _wait_out(self, away: Away) -> bool:
+        """As `_recover`, for a job that its node keeps while this machine is away."""
+        self._away = True
+        telling = asyncio.create_task(self._tell_away(), name=f"tell that {self.spec.job} is away")
+        try:
+            why = await away.wait_for(self.node, self._attach_again)
+        except RemoteError as error:
+            if error.code != "job-not-here":
+                raise
+            await self._end_with(EXIT_TRY_LATER, f"xos: node {self.node} has restarted, and job {self.spec.job} is lost", lost=True)
+            return False
+        finally:
+            telling.cancel()
+            was_told, self._away, self._told_away = self._told_away, False, False
+        if why:
+            await self._end_with(EXIT_TRY_LATER, self._leave(away, why, keeps_terminal=True), lost=True)
+        elif was_told:
+            if self.wants_tty:
+                await self._events.put(TerminalAway(False))
+            await self._events.put(Message("xos: connected again"))
+        return not why
+
+    async def _tell_away(self) -> None:
+        await asyncio.sleep(SAY_AFTER_S)
+        self._told_away = True
+        if self.wants_tty:
+            await self._events.put(TerminalAway(True))
+        await self._events.put(Message(f"xos: the connection to node {self.node} is away; waiting (Ctrl-C gives up)"))
+
+    def _leave(self, away: Away, why: str, *, keeps_terminal: bool) -> str:
+        """Decide the fate of a job that is not waited for any longer; return the line that tells it."""
+        if keeps_terminal and self.wants_tty:
+            return f"xos: {why}; if the program still runs, return to it with: xos attach {self.spec.job}"
+        away.end_later(self.node, self.spec.job)
+        return f"xos: {why}; job {self.spec.job} will be ended when its node can be reached"
+
     async def _attach_again(self) -> None:
         """Open the streams again; only the node's first answer counts as contact, a connection alone may yet be refused."""
         params = {
@@ -450,7 +501,7 @@ class RemoteRun:
         }
         call = await self._reattach(self.placement.node, params)
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(UPLINK.allow(ANSWER_S, CONNECT_TRIPS)):
                 first = await call.receive()
         except TimeoutError:
             call.close()
