@@ -22,6 +22,7 @@ nav:
       - Three demos: use/demos.md
   - Use:
       - Running programs: use/programs.md
+      - Submitting without a network: use/outbox.md
       - Files: use/files.md
       - The web console: use/console.md
       - Sleep and bad networks: use/away.md

@@ -260,6 +260,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """What each card must match (`foundation.gpus`)."""
     away_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = 0.0
     """How long its node should keep a foreground job whose agent is away, if it `may_wait`. Nodes of earlier releases ignore it."""
+    outbox: Annotated[str, msgspec.Meta(max_length=32)] = ""
+    """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

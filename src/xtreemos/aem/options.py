@@ -183,6 +183,9 @@ class RunOptions:
     """What the agent has resolved that to."""
     back: list[str] = field(default_factory=list)
     """With `--cwd copy`: patterns of the only results to fetch."""
+    later: bool = False
+    job: str = ""
+    """The id that the outbox has given the job."""
 
 
 def _add_sweep(parser: argparse.ArgumentParser) -> None:
@@ -193,6 +196,7 @@ def _add_sweep(parser: argparse.ArgumentParser) -> None:
         metavar="FILE",
         help="write standard output and standard error to this file; %%j is the job's id, %%A its array, %%a its index, %%N its node",
     )
+    add("--later", action="store_true", help="keep the job in this machine's outbox, and submit it once when there is a network")
     add("--at-once", type=int, metavar="N", help="with --count: run at most N tasks at the same time")
     add("--label", metavar="NAME", help="a name of your choice, which `xos ps` shows and `xos ps --label` selects")
     add("--show-as", default="", metavar="TEXT", help="for programs that submit a wrapper: the command that listings show")
@@ -225,7 +229,7 @@ def _sweep(found: Any) -> dict[str, Any]:
     if not 0 <= found.requeue_signal <= signals.SIGNAL_MAX:
         raise UsageError(f"--requeue-signal {found.requeue_signal} is no signal")
     notes = dict(note.partition("=")[::2] for note in found.note)
-    later = {"begin_at": _begin_at(found.begin), "notes": notes, "requeue_signal": found.requeue_signal}
+    later = {"begin_at": _begin_at(found.begin), "notes": notes, "requeue_signal": found.requeue_signal, "later": found.later}
     is_array = (found.count or found.copies or 1) > 1
     output = None if found.output is None else redirect.check(found.output, is_array=is_array)
     return {"output": output, "at_once": found.at_once or 0, "label": label, "command": found.show_as, **later}

@@ -14,6 +14,7 @@ from xtreemos.aem.agent.commands import table
 from xtreemos.cli import context
 from xtreemos.errors import NotLoggedIn, TryLater, Unreachable, XosError
 from xtreemos.foundation.packets import packet_socket
+from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import native
 
 RESUME_TRIES = 3
@@ -46,7 +47,7 @@ def ensure_agent(argv: list[str]) -> bool:
     if _is_served(link):
         return False
     if not link.is_symlink():
-        context.fail(NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO"))
+        _without_session(argv, NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO"))
     vo = os.path.basename(os.readlink(link)).removeprefix("ghost-").removesuffix(".sock")
     from xtreemos.aem.agent.login import launcher
 
@@ -58,11 +59,22 @@ def ensure_agent(argv: list[str]) -> bool:
             continue
         except XosError:
             if not _is_served(link):  # else another command has started it meanwhile
-                context.fail(Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}"))
+                _without_session(
+                    argv, Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}")
+                )
         break
     else:
         context.fail(TryLater(f"the agent of your session in VO {vo} does not start", f"try again, or see {launcher.log_path(vo)}"))
     return True
+
+
+def _without_session(argv: list[str], error: XosError) -> NoReturn:
+    """Fail, unless the outbox can answer."""
+    if argv[1:] and os.path.isdir(user_state_dir() / "outbox") and table.split_command(argv)[0].name in ("sub", "ps", "kill"):
+        from xtreemos.cli import outbox
+
+        sys.exit(context.run(outbox.answer(argv, error)))
+    context.fail(error)
 
 
 def _is_served(ghosts: Path) -> bool:

@@ -168,7 +168,7 @@ def has_node(directory: Path) -> bool:
 
 def user_state_dir() -> Path:
     """Folder of the state that the calling user keeps on this machine."""
-    return Path.home() / ".local" / "state" / "xtreemos"
+    return Path(os.path.expanduser("~/.local/state/xtreemos"))
 
 
 def agent_dir() -> Path:

@@ -35,6 +35,9 @@ from xtreemos.aem.agent.login.presence import Presence
 from xtreemos.aem.agent.login.session import Session, kept_session, shared_session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
+from xtreemos.aem.agent.outbox.box import Outbox
+from xtreemos.aem.agent.outbox.sender import Sender
+from xtreemos.aem.agent.outbox.store import Store, folder_of
 from xtreemos.aem.agent.replaying import node_facts, replay_jobs
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.copying import Copier
@@ -67,7 +70,7 @@ from xtreemos.foundation.keyring import KeyringFailed, possess_user_keyring
 from xtreemos.foundation.paths import RPC_PORT, agent_dir
 from xtreemos.foundation.tools import native
 from xtreemos.infra.keeper import Keeper
-from xtreemos.names import ISOLATION_FACT
+from xtreemos.names import FIRST_GRID_UID, ISOLATION_FACT
 from xtreemos.vo.client import client_for
 from xtreemos.vo.errors import Revoked, VoDissolved
 from xtreemos.vo.grid import VoEntry, load_grid, own_node
@@ -175,6 +178,7 @@ class Agent:
         if self.presence is not None:
             handlers |= {name: self.presence.as_command(one) for name, one in handlers.items() if name not in OFFLINE_METHODS}
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
+        self._outbox = self._open_outbox(detached)
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
         self._beside.start(self._topics().run(), "topics")
         if not self._resumed or default_vo(self.directory) is None:
@@ -198,6 +202,21 @@ class Agent:
         self._beside.start(self.shells.take_over(), "open shells")
         self._beside.start(whereabouts.follow(self.session, self.fabric, self.core.grid), "where core nodes are")
 
+    def _open_outbox(self, detached: Detached) -> Outbox | None:
+        """Begin to send the outbox. An account of the grid has none, because its home needs the network."""
+        if self.api.copier is None or os.getuid() >= FIRST_GRID_UID:
+            return None
+        store = Store(folder_of(self.core.user, self.session.entry))
+        if not self._resumed and (not self.local.name or os.path.isdir(store.folder)):
+            try:
+                store.name(logs_in=True)
+            except XosError as error:  # `xos sub --later` reports it, and nothing else needs the outbox
+                log.info("%s", error)
+        connected = self.presence.command if self.presence else contextlib.nullcontext
+        sender = Sender(store, detached, prepare=self.api.prepare_later, connected=connected)
+        self._beside.start(sender.run(), "outbox")
+        return Outbox(store, self.core, self.api.copier, sender)
+
     async def _warm(self) -> None:
         with contextlib.suppress(XosError):  # the first program asks again, and reports the error
             await self.registry.standing_on()
@@ -214,7 +233,7 @@ class Agent:
         return Desk(self.core, self._launch, folder, learning, view, survey, lambda: not self._is_cut())
 
     async def _launch(self, hello: Hello) -> Run | Done:
-        return await dispatch.launch(self.api, hello, self.presence)
+        return await dispatch.launch(self.api, hello, self.presence, self._outbox)
 
     def _choose(self, hello: Hello) -> GoTo | NotMine | Awaitable[NotMine | None] | None:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)

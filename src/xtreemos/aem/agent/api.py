@@ -19,6 +19,7 @@ import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Owned, Run
 from xtreemos.aem.agent.hints.learner import Learner
+from xtreemos.aem.agent.outbox.model import Entry
 from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
 from xtreemos.aem.agent.runs.attaching import Attacher
 from xtreemos.aem.agent.runs.copying import Copier, Plan
@@ -136,6 +137,8 @@ class JobsApi:
 
         `stdin` is the job's standard input, or a descriptor from which to read it.
         """
+        if options.later:
+            raise UsageError("--later needs a log-in under a local account, which has a home without the grid", "leave it out here")
         if options.again:
             plan = await again.plan(self._detached, options, self.vo, self.own_job.job if self.own_job else None)
             if plan.note():
@@ -165,6 +168,18 @@ class JobsApi:
         ):
             await warn(line)
         return Submitted(spec.tasks(), (await self.submit_specs(notices)).errors)
+
+    async def prepare_later(self, entry: Entry) -> Sequence[JobSpec]:
+        """Do for a waiting entry of the outbox what `submit` does before it submits; return the job and its notices."""
+        request = entry.request
+        assert request is not None
+        options = await self.with_image(request.options, request.origin or request.caller)
+        spec = msgspec.structs.replace(await self.job_of(options, request.caller), input=request.stdin)
+        notices = await self.notices(options.notify, spec, spec.tasks())
+        await self.check(spec)
+        if self.copier and entry.copy:
+            await self.copier.send_frozen(entry.copy)
+        return [await self.services.claim(spec, options) if options.name else spec, *notices]
 
     async def _job_and_copy(self, options: RunOptions, caller: Hello) -> tuple[JobSpec, Plan | None]:
         copy = await self.copier.plan(options, caller, detached=True) if self.copier else None

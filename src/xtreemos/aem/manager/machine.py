@@ -73,6 +73,7 @@ from xtreemos.aem.manager.model import (
     TurnWish,
     has_failed,
 )
+from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.spreading import Spreading
@@ -186,9 +187,9 @@ class Machine:
         self._turns = Turns(self._queue, self._holding, self._starting)
         self._ended: deque[tuple[float, Job]] = deque()
         self._ended_steps: deque[tuple[float, Job]] = deque()
-        self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives
+        self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives or the latest of an outbox
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None, now_at)
-        self._steps = Steps()
+        self._steps, self._outboxes = Steps(), Outboxes()
         self._throttle, self._spreading = Throttle(), Spreading(self._choose)
         self._access = FileAccess(now_s, lambda name: job.row if (job := self._jobs.get(name)) else None)
         self._resting: dict[str, float] = {}  # jobs that are kept alive or whose parts found no room, and when they start again
@@ -222,6 +223,7 @@ class Machine:
     def _restore(self, job: Job, record: tuple[JobSpec, bytes] | None) -> None:
         row = job.row
         self._steps.add(job)
+        self._outboxes.add(row)
         if row.state is State.ENDED:
             (self._ended_steps if row.step else self._ended).append((self._now_s, job))
             return
@@ -311,6 +313,9 @@ class Machine:
                 row = self._revive(before, row)
             elif spec is not None and spec.course is not None and spec.course.replaces:
                 bad = "the job that it was to repeat is not known any more"
+            elif spec is not None and spec.outbox and job_id == spec.job and not spec.ancestors:
+                row = msgspec.structs.replace(row, outbox=spec.outbox)
+                self._outboxes.add(row)
             job = self._jobs[job_id] = Job(row)
             self._live_count += 1
             self._waiting[event.user] += 1
@@ -345,7 +350,7 @@ class Machine:
         self._gates.revived(old)
         what = verdict.judge(JobStatus(job=old.job, exit=model.checked_exit(old.exit), outcome=old.outcome, reason=old.reason))[0]
         past = _with(old, f"{what}; repeated by --again") if old.node else old.before
-        return msgspec.structs.replace(row, first_seq=old.rank, attempt=old.attempt, attempts_before=old.attempt, before=past)
+        return msgspec.structs.replace(row, first_seq=old.rank, attempt=old.attempt, attempts_before=old.attempt, before=past, outbox=old.outbox)
 
     def _why_rejected(self, spec: JobSpec | None) -> str:
         if self._live_count + (spec.count if spec else 1) > model.LIVE_JOBS_MAX:
@@ -756,7 +761,7 @@ class Machine:
             while ended and (len(ended) > count_max or self._now_s - ended[0][0] > keep_s):
                 old.append(ended.popleft()[1])
         for job in (job for job in old if self._jobs.get(job.row.job) is job):  # the others were revived, or are listed twice
-            if self._gates.needs(job.row.job):
+            if self._gates.needs(job.row.job) or (self._outboxes.needs(job.row) and job.row.user not in self._erased):
                 self._spared.append(job)
             else:
                 self._steps.forget(self._jobs.pop(job.row.job))

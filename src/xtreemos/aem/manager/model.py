@@ -96,7 +96,8 @@ FLOW_ROWS_MAX = 500
 
 AGAIN_IN_PLACE = "--again in place"
 PARTS = "queued parallel jobs"
-FEATURES = ("--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS)
+OUTBOXES = "outboxes"
+FEATURES = ("--begin", "--after JOB:started|failed|each", "--at-once", "--label", AGAIN_IN_PLACE, PARTS, OUTBOXES)
 """What this manager obeys and managers of earlier releases would ignore. Agents ask before they submit (`features_needed`)."""
 
 SYSTEM = "system"
@@ -230,6 +231,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     `parts`: how many a parallel job has; 0 for other jobs.
     `won_by`: if `among` is above 1, the scorer that put its node first ("" if none did), and the second node.
     `ended_by`: the administrator who has asked to end this job of another user.
+    `outbox`: of the first job of a submission, `JobSpec.outbox`.
     """
 
     job: str
@@ -264,6 +266,7 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     parts: int = 0
     won_by: tuple[str, str] | None = None
     ended_by: str = ""
+    outbox: str = ""
 
     @property
     def rank(self) -> int:

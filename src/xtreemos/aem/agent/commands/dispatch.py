@@ -16,10 +16,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from xtreemos.aem.agent.api import JobsApi
-from xtreemos.aem.agent.commands import table
+from xtreemos.aem.agent.commands import later, table
 from xtreemos.aem.agent.commands.invocation import Invocation, error_output
 from xtreemos.aem.agent.ghost.ports import Done, Ended, GoTo, Hello, NotMine, Owned, Run, RunEvent
 from xtreemos.aem.agent.login.presence import Presence
+from xtreemos.aem.agent.outbox.box import Outbox
 from xtreemos.aem.jobspec import Winsize
 from xtreemos.aem.options import HelpWanted
 from xtreemos.errors import EXIT_FAILURE, InternalError, UsageError, XosError
@@ -38,7 +39,7 @@ def load_commands(*, in_jobs: bool = False) -> None:
             command.module()
 
 
-async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None) -> Run | Done:
+async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None, outbox: Outbox | None = None) -> Run | Done:
     """Carry out the command line of a ghost. An error becomes one line and an exit code."""
     try:
         command, words = table.split_command(hello.words)
@@ -54,7 +55,11 @@ async def launch(api: JobsApi, hello: Hello, presence: Presence | None = None) -
         # The ghost's side closes its descriptor when this function returns.
         stdin = Owned(os.dup(hello.stdin)) if command.reads_stdin and hello.stdin is not None else None
         run = module.run if presence is None or command.is_local else presence.as_command(module.run)
-        return CommandRun(command.name, lambda call: run(api, args, call), hello, stdin)
+
+        async def work(call: Invocation) -> int:
+            return await later.run(outbox, command.name, args, call, lambda rest: run(api, rest, call))
+
+        return CommandRun(command.name, work, hello, stdin)
     except HelpWanted as text:  # an abbreviation, such as --he
         return Done(0, str(text).encode())
     except XosError as error:

@@ -51,6 +51,7 @@ def parser() -> options.Parser:
         metavar="JOB",
         help="show what this job needs, and why it has got its node, or why it waits and each node does not take it",
     )
+    made.set_defaults(unsent=())  # the jobs of the outbox, see `later.py`
     return made
 
 
@@ -60,26 +61,32 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         if args.jobs or args.all or args.tree or args.label or args.since is not None:
             parser().error("--why takes one job, and of the other options only --json")
         return await explain(api, args.why, call, as_json=args.json)
-    with_ended = args.all or args.since is not None
     by_name = bool(args.jobs) and not args.tree
     if args.jobs and args.label:
         parser().error("give either JOB or --label")
     found = await (_named(api, args.jobs, call) if by_name else _listing(api, args, call))
     found = [status for status in found if args.all or by_name or not is_far_end(status.command)]
+    if by_name and not args.json and any(status.parts for status in found):
+        others = [] if all(status.has_ended for status in found) else await api.list()
+        found = [listings.with_parts(status, others) if status.parts else status for status in found]
+    sent = {status.job for status in found}
+    await show([*found, *(one for one in args.unsent if one.job not in sent)], args, call, api.user, by_name=by_name)
+    return 0
+
+
+async def show(found: Sequence[JobStatus], args: Namespace, call: Invocation, user: str, *, by_name: bool) -> None:
+    """Print these jobs as the options say."""
+    with_ended = args.all or args.since is not None
     shown = [status for status in found if with_ended or by_name or not status.has_ended]
     if args.json:
         await call.write_json([listings.job_json(status) | {"elapsed_s": status.elapsed_s(time.time())} for status in shown])
-        return 0
+        return
     if args.tree or by_name:
-        if by_name and any(status.parts for status in shown):
-            others = [] if all(status.has_ended for status in shown) else await api.list()
-            shown = [listings.with_parts(status, others) if status.parts else status for status in shown]
         shown = listings.name_tasks(listings.as_tree(shown) if args.tree else shown)
     else:
         shown = listings.fold_arrays(listings.fold_parts(found), ended=with_ended)
-    of_others = any(status.user != api.user for status in shown)
+    of_others = any(status.user != user for status in shown)
     await call.write(listings.ps_table(shown, call.width, users=of_others, dates=args.since is not None))
-    return 0
 
 
 async def explain(api: JobsApi, job: str, call: Invocation, *, as_json: bool) -> int:

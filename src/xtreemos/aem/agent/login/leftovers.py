@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import logging
 import os
+import shutil
 from pathlib import Path
 
+from xtreemos.aem.agent.outbox.store import folder_of, users_of
 from xtreemos.errors import XosError
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.vo.grid import VoEntry, load_grid, save_grid, without_vo
@@ -14,7 +16,7 @@ log = logging.getLogger(__name__)
 
 
 def forget_dissolved(entry: VoEntry, *, grid: Path, directory: Path, settings: Path) -> None:
-    """Delete the VO's files in the agents' `directory` and the user's `settings`, and its entry in grid files that are the user's own.
+    """Delete the VO's files in the agents' `directory` and the user's `settings`, its outboxes, and its entry in grid files that are the user's own.
 
     A node's grid file is left to xosd, which needs the entry until its purge has finished.
     """
@@ -27,5 +29,7 @@ def forget_dissolved(entry: VoEntry, *, grid: Path, directory: Path, settings: P
                 known = load_grid(folder)
                 if vo in known.vos and known.vos[vo].root_sha256 == entry.root_sha256:
                     save_grid(folder, without_vo(known, vo))
+        for _at, user in users_of(entry):
+            shutil.rmtree(folder_of(user, entry))
     except (XosError, OSError) as error:
         log.warning("not all files of VO %s are removed: %s", vo, error)

@@ -34,7 +34,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         where = both(where, chosen.image_ref.query)
     kept = chosen.keep_s is not None
     spec = JobSpec(
-        job=array_id(os.urandom(8)) if chosen.array else job_id(os.urandom(8)),
+        job=chosen.job or (array_id if chosen.array else job_id)(os.urandom(8)),
         vo=vo,
         user=user,
         argv=chosen.argv,

@@ -52,6 +52,11 @@ class Detached:
 
     async def submit(self, spec: JobSpec) -> str:
         """Sign and submit; returns the job id when the VO's log has it. Raises OldManager: it would not follow the job's course."""
+        return await self.submit_from(spec, "")
+
+    async def submit_from(self, spec: JobSpec, outbox: str) -> str:
+        """As `submit`, in the name of an outbox. A job that is repeated or restored belongs to none."""
+        spec = msgspec.structs.replace(spec, outbox=outbox)
         if needed := features_needed(spec):
             await self._client.require(needed)
         elif spec.course is not None:

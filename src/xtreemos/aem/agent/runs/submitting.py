@@ -273,8 +273,7 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     Raises:
         UsageError: a target is no URL and no address, or there is no mail server.
     """
-    if len(targets) > NOTICES_MAX:
-        raise UsageError(f"--notify may be given {NOTICES_MAX} times")
+    check_targets(targets, like)
     specs = [
         JobSpec(
             job=job_id(os.urandom(8)), vo=like.vo, user=like.user, argv=NOTICE, command="notification of --notify", detached=True, retry=3, where=holds.outside(like).where, submitted_at=time.time(),
@@ -287,6 +286,14 @@ async def notices(pool: NodePool, targets: Sequence[str], like: JobSpec, jobs: I
     if specs and like.volumes is None and await _all_need_a_home(pool, specs[0].where):
         return specs
     return [within_volumes(spec, {}) for spec in specs]
+
+
+def check_targets(targets: Sequence[str], like: JobSpec) -> None:
+    """Raise the UsageError of `notices`, without asking the grid."""
+    if len(targets) > NOTICES_MAX:
+        raise UsageError(f"--notify may be given {NOTICES_MAX} times")
+    for target in targets:
+        _target(target, like.env.get("XOS_SMTP", ""))
 
 
 async def _all_need_a_home(pool: NodePool, where: str | None) -> bool:

@@ -1,0 +1,103 @@
+"""The outbox's part in `xos sub`, `ps`, `kill`, `wait`, `logs` and `stat`. It comes before a command asks for the network."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from argparse import Namespace
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from xtreemos.aem.agent.commands import ps
+from xtreemos.aem.agent.outbox.model import NotSentYet
+from xtreemos.aem.manager.model import ENDING_SIGNALS
+from xtreemos.errors import UsageError, XosError
+from xtreemos.names import array_of
+
+if TYPE_CHECKING:
+    from xtreemos.aem.agent.commands.invocation import Invocation
+    from xtreemos.aem.agent.commands.kill import Order
+    from xtreemos.aem.agent.outbox.box import Outbox
+
+POLL_S: Final = 0.5
+REFUSALS_SHOWN: Final = 10
+Proceed = Callable[[Any], Awaitable[int]]
+
+
+async def run(outbox: Outbox | None, command: str, args: Any, call: Invocation, proceed: Proceed) -> int:
+    """Carry out a command. `proceed(args)` does the part that concerns the grid."""
+    if outbox is not None and command == "sub" and args.later:
+        jobs = await outbox.add(args, call.hello, stdin=call.stdin, warn=call.warn)
+        await call.write("".join(f"{job}\n" for job in jobs))
+        return 0
+    if outbox is None or command not in ("sub", "ps", "kill", "wait", "logs", "stat") or outbox.is_empty():
+        return await proceed(args)
+    outbox.wake()
+    if command == "kill":
+        return await _kill(outbox, args, call, proceed)
+    if command == "ps" and args.why is None:
+        return await _ps(outbox, args, call, proceed)
+    await _require_sent(outbox, _names(command, args), call, waits=command == "wait" or getattr(args, "follow", False))
+    return await proceed(args)
+
+
+def _names(command: str, args: Any) -> Sequence[str]:
+    if command == "sub":
+        return [name for one in args.after for word in one.split(",") for name in (word, word.rpartition(":")[0])]
+    return [args.why] if command == "ps" else [args.job] if command == "stat" else list(args.jobs)
+
+
+async def _require_sent(outbox: Outbox, names: Sequence[str], call: Invocation, *, waits: bool) -> None:
+    is_told = False
+    while found := await outbox.find(names):
+        for one in found.values():
+            if one.entry.error:
+                raise one.entry.failure()
+        line = f"job {next(iter(found))} is still in the outbox"
+        if not waits:
+            raise NotSentYet(line, "see `xos ps`")
+        if call.interactive and not is_told:
+            is_told = True
+            await call.warn(f"{line}; waiting until it is sent")
+        await asyncio.sleep(POLL_S)
+
+
+async def _ps(outbox: Outbox, args: Namespace, call: Invocation, proceed: Proceed) -> int:
+    """List the outbox behind the grid's jobs. It is read first, so that a job which is sent meanwhile is not missed."""
+    found = await outbox.find(args.jobs)
+    entries = list({one.entry.job: one.entry for one in found.values()}.values()) if args.jobs else await outbox.entries()
+    named = {job for one in found.values() for job in one.jobs}
+    unsent = [one for one in outbox.statuses(entries) if (one.job in named or not args.jobs) and args.label in (None, one.label)]
+    for entry in [entry for entry in entries if entry.is_refused][:REFUSALS_SHOWN]:
+        name = array_of(entry.job) if entry.count > 1 else entry.job
+        await call.warn(f"{entry.failure().line()} (`xos kill {name}` dismisses this)")
+    by_name, rest = bool(args.jobs), [name for name in args.jobs if name not in found]
+    if by_name and not rest:
+        await ps.show(unsent, args, call, outbox.user, by_name=True)
+        return 0
+    try:
+        return await proceed(Namespace(**vars(args) | {"jobs": rest, "unsent": unsent}))
+    except UsageError:
+        raise
+    except XosError:
+        await ps.show(unsent, args, call, outbox.user, by_name=by_name)
+        raise
+
+
+async def _kill(outbox: Outbox, order: Order, call: Invocation, proceed: Proceed) -> int:
+    found, code = await outbox.find(order.jobs), 0
+    named, sent = defaultdict[str, set[str]](set), set()
+    for one in found.values():
+        named[one.entry.job].update(one.jobs)
+    for job, entry in {one.entry.job: one.entry for one in found.values()}.items():
+        if order.signal not in ENDING_SIGNALS:
+            code = await call.fail(NotSentYet(f"job {job} is in the outbox, so it cannot get this signal"))
+        elif len(named[job]) < entry.count:
+            code = await call.fail(NotSentYet("an array in the outbox is killed as a whole", f"write: xos kill {array_of(job)}"))
+        elif (before := await outbox.kill(job, order.signal)) is None:
+            sent.add(job)
+        elif before.specs:
+            await call.warn(f"job {job} may have been sent; it gets the signal as soon as the grid answers")
+    rest = tuple(name for name in order.jobs if name not in found or found[name].entry.job in sent)
+    return (await proceed(dataclasses.replace(order, jobs=rest)) or code) if rest or not found else code
