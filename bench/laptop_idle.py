@@ -1,6 +1,6 @@
 """The traffic of a laptop that does nothing: logged in, and with an open terminal.
 
-    .venv/bin/python bench/laptop_idle.py [--minutes 4] [--only login|terminal]
+    .venv/bin/python bench/laptop_idle.py [--minutes 6] [--only login|terminal]
 
 It counts all bytes on the laptop's interface, in both directions and with Ethernet headers. The hour begins when the last command
 has ended: its first minute, in which connections are still open, is measured, and the other 59 are projected from `--minutes`.
@@ -33,7 +33,7 @@ def measure(laptop: Laptop, state: str, minutes: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--minutes", type=float, default=4)
+    parser.add_argument("--minutes", type=float, default=6)
     parser.add_argument("--only", choices=("login", "terminal"))
     args = parser.parse_args()
     with own_lab(f"bench-{os.getpid()}-idle", "--nodes", "2", "--core", "1") as lab, added(lab) as laptop:

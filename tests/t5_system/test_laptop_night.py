@@ -23,15 +23,14 @@ LINES = 1_500_000
 
 @pytest.fixture(scope="module")
 def lab():
-    with own_lab(f"t5-{os.getpid()}-night", "--nodes", "2", "--core", "1") as grid:
+    with own_lab(f"t5-{os.getpid()}-night", "--nodes", "2", "--core", "1") as grid, added(grid) as laptop:
         years.switch_off(grid, *reversed(NODES))
         for node in NODES:
             years.switch_on(grid, node, 0, jumps=True)
-        with added(grid) as laptop:
-            years.let_jump(laptop.file("/etc"))
-            laptop.login()
-            until(lambda: laptop.sh("xos run --node n2 --cwd home -- touch up").returncode == 0, "the grid is up", 120)
-            yield grid, laptop
+        years.let_jump(laptop.file("/etc"))
+        laptop.login()
+        until(lambda: laptop.sh("xos run --node n2 --cwd home -- touch up").returncode == 0, "the grid is up", 120)
+        yield grid, laptop
 
 
 def programs_on(grid, node):

@@ -31,17 +31,17 @@ class Offline(NoConnection):
 async def check(vo: str, endpoints: Sequence[str]) -> None:
     """Return as soon as the machine of some core node answers, even with a refusal. Raises Offline."""
     loop = asyncio.get_running_loop()
-    end_s = loop.time() + UPLINK.allow(PROBE_S, 1)
+    within_s = UPLINK.allow(PROBE_S, 1)
     tries: set[asyncio.Task[bool]] = set()
     try:
-        while (left_s := end_s - loop.time()) > 0:
-            tries |= {asyncio.create_task(_answers(one, left_s), name=f"probe {one}") for one in endpoints}
+        for _ in range(round(within_s / PROBE_EVERY_S)):  # counted, since this process may stand still
+            tries |= {asyncio.create_task(_answers(one, within_s), name=f"probe {one}") for one in endpoints}
             next_s = loop.time() + PROBE_EVERY_S
             while tries and loop.time() < next_s:
                 done, tries = await asyncio.wait(tries, timeout=next_s - loop.time(), return_when=asyncio.FIRST_COMPLETED)
                 if any(one.result() for one in done):
                     return
-            if not tries:  # there is no route, or no name server
+            if not tries and loop.time() < next_s:  # all fail at once: there is no route, or no name server
                 break
     finally:
         await cancel_all(tries)

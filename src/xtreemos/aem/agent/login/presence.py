@@ -32,6 +32,8 @@ SLEPT_S: Final = 15.0
 FRESH_S: Final = 1.0
 """A command that comes so soon after a check of the network needs none."""
 PROBE_AFTER_S: Final = 0.5
+BACKGROUND_S: Final = 5.0
+"""Background questions may follow a command for so long. Each keeps the fabric connected for another IDLE_S."""
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -136,7 +138,7 @@ class Presence:
         pool.ping_seldom(not self._commands and all(run.spec.away_s and run.node for run in runs))
         pool.close_unused(IDLE_S, self._core.lines.calls_on)
         self._registry.close_unused(IDLE_S)
-        if self._commands or time.monotonic() - self._used_s < IDLE_S:
+        if self._commands or time.monotonic() - self._used_s < BACKGROUND_S:
             self._in_use.set()
         else:
             self._in_use.clear()
@@ -153,3 +155,11 @@ class Presence:
         self._fabric.drop_link("this machine has slept or changed its address")
         self._registry.close()
         self._core.pool.disconnect()
+        self._beside.start(self._revive(), "renew after sleep")
+
+    async def _revive(self) -> None:
+        """Ssh takes the certificate without a command of ours, so that is renewed as soon as there may be a network."""
+        try:
+            await self._session.revive()
+        except XosError as error:
+            log.info("the login is not renewed yet: %s", error)
