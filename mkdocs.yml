@@ -24,6 +24,7 @@ nav:
       - Running programs: use/programs.md
       - Submitting without a network: use/outbox.md
       - Files: use/files.md
+      - Copy, mount and synchronize: use/transfers.md
       - The web console: use/console.md
       - Sleep and bad networks: use/away.md
       - Software images: use/images.md

@@ -39,7 +39,7 @@ def place_of(vo: str | None, words: str, *, follow: bool = False) -> Path:
     if not place.is_mounted:
         raise PermissionRefused(
             f"the files of VO {place.vo} cannot be entered from this account",
-            "copy by scp or rsync to a node: see `xos ssh-config`",
+            "use `xos fs cp`, or copy by scp or rsync to a node: see `xos ssh-config`",
         )
     relative = os.path.normpath(inside.lstrip("/") or ".")
     if relative == ".." or relative.startswith("../"):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -18,6 +19,7 @@ Mounter = Literal["sshfs", "rclone", "rclone-nfs"]
 CONNECT: Final = "SFTP_CONNECT"
 """The variable with the shell command that reaches the server. sshfs cuts its own option at spaces, and has no quoting."""
 CACHE_S: Final = 5
+RCLONE_MINOR_MIN: Final = 65  # the first with both --sftp-ssh and nfsmount
 
 
 def find(name: str) -> str | None:
@@ -41,6 +43,10 @@ def choose(wanted: str = "") -> Mounter:
     if program is None:
         missing = f"{wanted} is not installed" if wanted else "neither sshfs nor rclone is installed"
         raise ToolMissing(missing, f"run `apt install {wanted or 'sshfs'}`, or on macOS `brew install rclone`")
+    if program == "rclone":
+        said = subprocess.run([find(program) or program, "version"], capture_output=True, text=True, check=False).stdout
+        if (version := re.match(r"rclone v1\.(\d+)", said)) and int(version[1]) < RCLONE_MINOR_MIN:
+            raise ToolMissing(f"{version[0]} is too old", f"install sshfs, or rclone 1.{RCLONE_MINOR_MIN} or later")
     if find("mount_nfs"):  # macOS: a user may mount NFS, and an sshfs brings its own kind of FUSE
         return "sshfs" if program == "sshfs" else "rclone-nfs"
     try:

@@ -165,7 +165,7 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     """Merge the changes of both sides. `show` gets a line for each change.
 
     Raises:
-        SyncIncomplete: a root has vanished or is emptied, or a file could not be transferred. TryLater: a merge is running.
+        SyncIncomplete: a root has vanished, or a file could not be transferred. TryLater: a merge is running.
     """
     if session.user != pair.user:
         raise UsageError(f"{pair.local} is synchronized as {pair.user}@{pair.vo}", f"log in as that user, or: {_forgetting(pair)}")
