@@ -23,7 +23,9 @@ CUTS = f"{PYTHON} -m instruments.fsjepsen append files register names locked rep
 INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
-WITH_RCLONE = "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
+WITH_RCLONE = (
+    "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
+)
 SHARING = f"{PYTEST} -rP tests/t4_simulation/test_shared_grid_sim.py"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 

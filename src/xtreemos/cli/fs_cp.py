@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import sys
 import time
@@ -11,6 +12,7 @@ from collections.abc import Callable, Iterator
 
 from xtreemos.cli import fs_text
 from xtreemos.errors import UsageError
+from xtreemos.foundation.carrying import LINK_NAMES, LINK_VARIABLE
 from xtreemos.remotefs import model
 from xtreemos.remotefs.cp import driver
 from xtreemos.remotefs.cp.streams import Streams
@@ -25,6 +27,8 @@ from xtreemos.xtreemfs.copying.tally import Tally
 LOOK_S = 0.2
 PROBLEMS_SHOWN = 20
 STOPPED_EXIT = 130
+KEEP_BUFFERS = (f"--env=MALLOC_MMAP_THRESHOLD_={16 << 20}", f"--env=MALLOC_TRIM_THRESHOLD_={64 << 20}")
+"""Otherwise glibc returns the memory of each piece to the kernel, and the far end pays for new pages."""
 RESUME = "the same command resumes the copy"
 
 
@@ -51,9 +55,11 @@ def order_of(session: Session, paths: list[str], *, recursive: bool, trust: bool
 def copy(session: Session, order: driver.Order, *, streams: int, node: str, quiet: bool) -> None:
     """Copy, and report the result. Raises TransferIncomplete if anything is missing."""
     tally, began_s = Tally(), time.monotonic()
+    links = itertools.cycle(LINK_NAMES)
 
     async def start(beside: str) -> FarEnd:
         options = [f"--node={node or beside}"] if node or beside else []
+        options += [f"--env={LINK_VARIABLE}={next(links)}", *KEEP_BUFFERS]
         return await launch.start(
             order.modules, vo=session.vo, options=options, say=(lambda _line: None) if beside else fs_text.note
         )

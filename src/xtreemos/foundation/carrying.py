@@ -8,6 +8,9 @@ from collections.abc import Iterator
 
 KEY_BYTES = 32
 NEWS_BYTES_MAX = 4096
+LINK_VARIABLE = "XOS_LINK"
+LINK_NAMES = ("0", "1", "2", "3")
+"""A job's variable chooses among a log-in's links to a node. Linux lets one TCP connection send 4 MiB in a round trip, too little for a copy."""
 MARK = b"C"
 """With this and a ticket a carrier's connection begins at a node's RPC port; TLS follows."""
 

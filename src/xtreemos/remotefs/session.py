@@ -40,18 +40,19 @@ class Session:
         xos = [str(front)] if front else [sys.executable, "-P", "-m", "xtreemos.cli"]
         return [*xos, "run", "--vo", self.vo, "-T", "-x", "--image", "node", "--cwd", cwd, *options, "--", *program]
 
-    def check(self, program: Sequence[str], *, package: str, cwd: str = "home") -> tuple[str, ...]:
+    def check(self, program: Sequence[str], *, package: str, cwd: str = "home", options: Sequence[str] = ()) -> tuple[str, ...]:
         """Run a program of the nodes without input, and return the limits that the rules demand of its job, as options.
 
         Raises:
             ToolMissing: no node has the program's Debian `package`. NotFound: there is no folder `cwd`. XosError: another failure.
         """
         for limits in LIMITS:
-            done = self._run(self.command(program, cwd=cwd, options=limits))
+            done = self._run(self.command(program, cwd=cwd, options=[*limits, *options]))
             if done.returncode != EXIT_PERMISSION:
                 break
         if done.returncode == _NOT_FOUND_EXIT:
-            raise ToolMissing(f"no node of VO {self.vo} has {program[0]}", f"ask the owner of a node to install {package}")
+            nodes = " ".join(["no node of VO", self.vo, *(["with", *options] if options else [])])
+            raise ToolMissing(f"{nodes} has {program[0]}", f"ask the owner of a node to install {package}")
         if done.returncode:
             failure = failure_of(done.stderr)
             if cwd != "home" and cwd in failure.message:

@@ -15,7 +15,9 @@ import re
 import secrets
 import shlex
 import shutil
+import stat
 import subprocess
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -38,6 +40,7 @@ MARK: Final = ".xos-synced"
 ARCHIVES: Final = ".xos-sync"
 REFUSED: Final = tuple(sorted({*guard.REFUSED, ".env"}))
 _HOST: Final = "grid"
+_CLOCK_STEP_S: Final = 2  # of the coarsest file systems
 _FATAL_EXIT: Final = 3
 _CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Shortcut: |Donations |http|Unison .* (started|finished) propagating")
 _CONFLICT: Final = "====>"
@@ -172,18 +175,40 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     if not os.path.exists(os.path.join(pair.local, MARK)):
         raise _vanished(pair, pair.local)
     options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
-    options += session.check(["unison", "-version"], package="unison")
-    server = session.command(["unison"], options=[*options, *(["--node", node] if node else [])])
+    pinned = ["--node", node] if node else []
+    options += session.check(["unison", "-version"], package="unison", options=pinned)
+    server = session.command(["unison"], options=[*options, *pinned])
     with _locked(pair) as lock:
         # Unison passes options of ssh, then `unison -server` and the version of its protocol.
         script = f'while [ $# -gt 0 ] && [ "$1" != -server ]; do shift; done\nexec {shlex.join(server)} "$@"\n'
         write_atomically(pair.state / _HOST, os.fsencode(script))
         words = arguments(pair, quick=quick)
+        began_s = time.time()
         code, said = _run(pair, words, show, lock)
+        has_written = code < _FATAL_EXIT and " transferred, " in said
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
             code, said = _run(pair, words, show, lock)
+        if has_written:
+            _make_durable(session, pair, pinned, began_s)
     if code:
         raise _failure(pair, said)
+
+
+def _make_durable(session: Session, pair: Pair, options: list[str], began_s: float) -> None:
+    """Sync the files that a merge has changed. Unison does not, and would take a file that a crash has cut short for an edit."""
+    for parent, _folders, names in os.walk(pair.local):
+        for path in (parent, *(os.path.join(parent, name) for name in names)):
+            with contextlib.suppress(FileNotFoundError, PermissionError):  # not Unison's work
+                status = os.lstat(path)
+                if status.st_ctime > began_s - _CLOCK_STEP_S and (stat.S_ISREG(status.st_mode) or path == parent):
+                    fd = os.open(path, os.O_RDONLY)
+                    try:
+                        os.fsync(fd)
+                    finally:
+                        os.close(fd)
+    recent = ["-cmin", f"-{int((time.time() - began_s) / 60) + 3}", "-type", "f,d"]
+    find = ["find", f"{pair.path}/", "-ignore_readdir_race", "!", "-readable", "-prune", "-o", *recent, "-exec", "sync", "{}", "+"]
+    session.check(find, package="findutils", options=options)
 
 
 def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:

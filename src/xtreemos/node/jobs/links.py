@@ -18,7 +18,7 @@ from xtreemos.foundation.carrying import KEY_BYTES
 from xtreemos.foundation.paths import NodePaths
 
 COME_S = 10.0
-EACH_MAX = 2  # of one connection: the end of one may be on its way
+EACH_MAX = 8  # of one connection: twice `carrying.LINK_NAMES`, since the end of each may be on its way
 
 
 async def _has_carrier(jobd: rpc.Peer) -> bool:

@@ -9,13 +9,17 @@ from __future__ import annotations
 import asyncio
 import itertools
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Final
 
 from xtreemos.remotefs.cp.model import FILE, FOLDER, LINK, PIECE_BYTES, Entry, batches, results_of
 from xtreemos.remotefs.cp.streams import Side, each
 from xtreemos.transfer.errors import FarEndMisbehaves
 from xtreemos.transfer.wire import Frame, shown
 from xtreemos.xtreemfs.copying.tally import Tally
+
+TINY_BYTES: Final = 8 << 10
+TINY_STREAMS: Final = 3
+"""For files of that mean size the node's mount process is the bound, and further streams would only cost their start."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +58,8 @@ class Mover:
         """Copy the files and links among the entries. Nothing is looked for in `new_folders`, where "" is the root."""
         entries = self._sound(entries)
         files = [entry for entry in entries if entry.kind == FILE]
-        self._tally.count(files_total=len(files), bytes_total=sum(entry.size for entry in files))
+        total_bytes = sum(entry.size for entry in files)
+        self._tally.count(files_total=len(files), bytes_total=total_bytes)
 
         async def move_batch(batch: list[Entry]) -> None:
             unknown = [entry for entry in batch if entry.path.rpartition("/")[0] not in new_folders]
@@ -63,7 +68,8 @@ class Mover:
             if batch := [entry for entry in self._sound(batch) if entry not in there]:
                 await (self._move_large(batch[0]) if batch[0].size > PIECE_BYTES else self._move_small(batch))
 
-        await each(batches(files, with_data=True), move_batch, self._route.streams)
+        streams = TINY_STREAMS if total_bytes < TINY_BYTES * len(files) else self._route.streams
+        await each(batches(files, with_data=True), move_batch, streams)
         for batch in batches(entry for entry in entries if entry.kind == LINK):  # in turn: each check relies on the earlier links
             await self._change("prepare", batch)
 

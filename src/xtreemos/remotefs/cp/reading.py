@@ -94,13 +94,21 @@ def walk(_data: bytes, root: str) -> Iterator[Frame]:
     return _listing(entries())
 
 
+def _open(path: str) -> int:
+    flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+    try:
+        return os.open(path, flags | getattr(os, "O_NOATIME", 0))  # saves a request in a volume
+    except PermissionError:  # that flag is for the file's owner
+        return os.open(path, flags)
+
+
 def read(_data: bytes, entries: Rows, *, offset: int = 0, length: int = 1 << 63, with_data: bool = True) -> Frame:
     """Answer with the checksum of a range of each file, and the ranges one after the other. A file that has changed fails."""
     pieces = []
 
     def one(entry: Entry) -> str:
         count = min(length, entry.size - offset)
-        fd = os.open(entry.source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        fd = _open(entry.source)
         try:
             data = os.pread(fd, count, offset) if with_data else b""
             digest = checksum(data) if with_data else checksum_at(fd, offset, count)

@@ -21,7 +21,7 @@ from xtreemos.transfer import guard
 from xtreemos.transfer.wire import Frame
 
 YES: Final = "yes"
-SYNCS_AT_ONCE: Final = 16
+SYNCS_AT_ONCE: Final = 125 if "XOS_JOB" in os.environ else 16  # a volume's servers need half the time for syncs that come together
 _NEW: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL
 _UMASK: Final = os.umask(0o077)
 os.umask(_UMASK)

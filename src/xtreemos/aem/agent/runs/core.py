@@ -520,7 +520,8 @@ class AgentCore:
             if spec.where:
                 await self.pool.verify(node, spec.where)
             params["spec"] = to_wire(await self.with_files(spec, node))
-            call = await (self.pool if ticket else self.lines).open(node, "run.start", {**params, "trial": trial})
+            asked = node, "run.start", {**params, "trial": trial}
+            call = await (self.pool.open(*asked) if ticket else self.lines.open(*asked, spec.env))
             self.pool.started(node)
             try:
                 frame = await self._first_frame(call, spec, node)
@@ -606,7 +607,7 @@ class AgentCore:
         """Open the streams of a running job on `node` again. A daemon that has started anew there needs the ticket again, for services."""
         if (run := self.runs.get(params["job"])) is not None and run.node == node and self._needs_files(run):
             await self.with_files(run.spec, node)
-        return await self.lines.open(node, "job.attach", params)
+        return await self.lines.open(node, "job.attach", params, {})
 
 
 def _no_node(refusals: Refusals, lost: list[str]) -> XosError:

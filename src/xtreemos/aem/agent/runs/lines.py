@@ -1,6 +1,6 @@
 """The way of a program's bytes from this machine: a socket for its ghost, whose frames the log-in's carrier (`native/carrier/session.c`) takes to the node's.
 
-There is one link to each node, which lives as long as the connection that asked for it. Where none comes about (an older node, a package without
+There is one link to each node (a few more for copies), which lives as long as the connection that asked for it. Where none comes about (an older node, a package without
 native programs), the frames take *the long way*, through this process and the job's call.
 """
 
@@ -13,7 +13,7 @@ import os
 import signal
 import socket
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -111,16 +111,18 @@ class Lines:
         self._pool = pool
         self._program = program
         self._carrier: _Carrier | None = None
-        self._links: dict[Peer, asyncio.Future[_Link | None]] = {}
+        self._links: dict[tuple[Peer, str], asyncio.Future[_Link | None]] = {}
         self._ends = weakref.WeakKeyDictionary[ClientCall, Owned]()
         self._beside = Tasks()
 
-    async def open(self, node: str, method: str, params: dict[str, Any]) -> ClientCall:
-        """Open a call that brings a job's streams; see `claim`. Raises NoConnection."""
+    async def open(self, node: str, method: str, params: dict[str, Any], env: Mapping[str, str]) -> ClientCall:
+        """Open a call that brings a job's streams; see `claim`. `env`: the job's variables. Raises NoConnection."""
         if self._program is None:
             return await self._pool.open(node, method, params)
         peer = await self._pool.peer(node)
         link = await self.warm(node, peer)
+        if link is not None and (name := env.get(carrying.LINK_VARIABLE, "")) in carrying.LINK_NAMES[1:]:
+            link = await self.warm(node, peer, name) or await self.warm(node, peer)  # an older node grants only two
         if link is None:
             return peer.open(method, params)
         ours, theirs = socket.socketpair()
@@ -136,22 +138,22 @@ class Lines:
         return self._ends.pop(call, None)
 
     def calls_on(self, peer: Peer) -> int:
-        """Return how many calls are open on a connection only to keep its link."""
-        made = self._links.get(peer)
-        return int(made is not None and made.done() and made.result() is not None)
+        """Return how many calls are open on a connection only to keep its links."""
+        links = (self._links.get((peer, name)) for name in carrying.LINK_NAMES)
+        return sum(made is not None and made.done() and made.result() is not None for made in links)
 
-    async def warm(self, node: str, peer: Peer) -> _Link | None:
+    async def warm(self, node: str, peer: Peer, name: str = carrying.LINK_NAMES[0]) -> _Link | None:
         """Return the link beside a connection, made now if there is none."""
         if self._program is None:
             return None
-        if peer not in self._links:
-            self._links[peer] = asyncio.get_running_loop().create_future()
-            self._beside.start(self._keep(node, peer, self._program), f"link to {node}")
-        made = self._links[peer]
+        if (peer, name) not in self._links:
+            self._links[peer, name] = asyncio.get_running_loop().create_future()
+            self._beside.start(self._keep(node, peer, name, self._program), f"link to {node}")
+        made = self._links[peer, name]
         return made.result() if made.done() else await asyncio.shield(made)
 
-    async def _keep(self, node: str, peer: Peer, program: Path) -> None:
-        made = self._links[peer]
+    async def _keep(self, node: str, peer: Peer, name: str, program: Path) -> None:
+        made = self._links[peer, name]
         try:
             with contextlib.ExitStack() as stack:
                 call = stack.enter_context(contextlib.closing(peer.open("run.carry", {"seldom": self._seldom})))
@@ -170,7 +172,7 @@ class Lines:
                 made.set_result(None)
                 await asyncio.wait([peer.lost], timeout=AGAIN_S)
         finally:
-            del self._links[peer]
+            del self._links[peer, name]
 
     async def _connect(self, node: str, call: ClientCall, program: Path) -> tuple[_Carrier, int]:
         given = (await call.receive()).body
