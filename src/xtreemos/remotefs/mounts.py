@@ -23,11 +23,11 @@ from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
 from xtreemos.foundation.doctor import one_line
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import agent_dir
+from xtreemos.foundation.paths import agent_dir, user_state_dir
 from xtreemos.remotefs import mounters
 from xtreemos.remotefs.errors import UserMountFailed
 from xtreemos.remotefs.model import GridPath
-from xtreemos.remotefs.session import Session, environment, state_dir
+from xtreemos.remotefs.session import Session, environment
 from xtreemos.transfer.wire import shown
 
 SFTP_SERVER: Final = "/usr/lib/openssh/sftp-server"
@@ -109,7 +109,7 @@ def mount(session: Session, place: GridPath, folder: Path, *, read_only: bool = 
         fcntl.flock(lock, fcntl.LOCK_EX)
         real = _prepare(folder)
         key = hashlib.sha256(os.fsencode(f"{session.user}\0{path}\0{real}")).hexdigest()[:16]
-        cache = str(state_dir() / "mount-cache" / key)
+        cache = str(user_state_dir() / "mount-cache" / key)
         made = Mount(secrets.token_hex(8), real, session.vo, session.user, path, mounter, read_only, cache, limits)
         write_atomically(made.record, formats.to_json(made))
         try:

@@ -8,7 +8,6 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Final
 
 from xtreemos.errors import EXIT_PERMISSION, JSON_ERRORS, NotFound, RemoteError, TryLater, Unreachable, XosError
@@ -85,8 +84,3 @@ def failure_of(stderr: bytes) -> XosError:
         return RemoteError({**wire, **texts, "exit_code": int(wire.get("exit_code", 1)) % 256 or 1})
     except (ValueError, KeyError, TypeError, AttributeError):
         return TryLater(shown(last[:400]) or "the job in the grid ended without a message")
-
-
-def state_dir() -> Path:
-    """Return the folder for state that outlives a log-in."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state") / "xtreemos"

@@ -27,11 +27,12 @@ import msgspec
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
 from xtreemos.remotefs import mounters
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
-from xtreemos.remotefs.session import Session, environment, state_dir
+from xtreemos.remotefs.session import Session, environment
 from xtreemos.transfer import guard
 from xtreemos.transfer.wire import shown
 
@@ -59,7 +60,7 @@ class Pair(msgspec.Struct, frozen=True):
     @property
     def state(self) -> Path:
         """The folder with this record and Unison's local archive."""
-        return state_dir() / "sync" / hashlib.sha256(os.fsencode(self.local)).hexdigest()[:16]
+        return user_state_dir() / "sync" / hashlib.sha256(os.fsencode(self.local)).hexdigest()[:16]
 
 
 def unison() -> str:
@@ -71,7 +72,9 @@ def unison() -> str:
 
 def pairs() -> list[Pair]:
     """Return the remembered pairs, sorted by local folder."""
-    return sorted((formats.read_edited(path, Pair) for path in state_dir().glob("sync/*/pair.json")), key=lambda one: one.local)
+    return sorted(
+        (formats.read_edited(path, Pair) for path in user_state_dir().glob("sync/*/pair.json")), key=lambda one: one.local
+    )
 
 
 def pair_of(local: Path) -> Pair:
@@ -91,7 +94,7 @@ def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[st
     unison()
     real = Path(os.path.realpath(local))
     pair = Pair(secrets.token_hex(8), str(real), session.vo, session.user, session.path_of(place), tuple(ignore))
-    if Path.home().resolve().is_relative_to(real) or state_dir().resolve().is_relative_to(real):
+    if Path.home().resolve().is_relative_to(real) or user_state_dir().resolve().is_relative_to(real):
         raise UsageError(f"{local} holds your home or its settings, which the grid must not change", "name a folder of a project")
     if not all(text.isprintable() and text == text.strip() and " -> " not in text for text in (pair.local, pair.path, *ignore)):
         raise UsageError("Unison cannot take this name as a root or pattern", "avoid control characters, ` -> ` and outer spaces")

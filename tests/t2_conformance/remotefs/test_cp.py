@@ -31,7 +31,7 @@ ALICE = Session("demo", "alice")
 
 @pytest.fixture(autouse=True)
 def _place(tmp_path, monkeypatch):
-    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
     monkeypatch.chdir(tmp_path)
     sh("mkdir -p src/sub src/empty; echo one > src/a; echo two > src/sub/b")
 

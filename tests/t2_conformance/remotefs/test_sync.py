@@ -42,7 +42,7 @@ def pair() -> None:
 @pytest.fixture(autouse=True)
 def _paired(tmp_path, monkeypatch):
     (place := tmp_path / "Zoë's files, [1]").mkdir()
-    monkeypatch.setenv("XDG_STATE_HOME", str(place / "state"))
+    monkeypatch.setenv("HOME", str(place / "home"))
     monkeypatch.chdir(place)
     sh("mkdir -p here/sub; echo old | tee here/{a,b,c,sub/d,x.o}")
     pair()
@@ -100,9 +100,8 @@ def test_an_edit_that_keeps_size_and_time_is_noticed():
     assert sh("cat here/a") == "new\n"
 
 
-def test_the_home_and_overlapping_folders_are_not_paired(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
-    for local in (tmp_path / "home", ".", "here", "here/sub"):
+def test_the_home_and_overlapping_folders_are_not_paired():
+    for local in ("home", ".", "here", "here/sub"):
         with pytest.raises(UsageError):
             sync.remember(SESSION, Path(local), GridPath(inside="other"))
 

@@ -19,12 +19,12 @@ from typing import Any, Final
 
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.paths import user_state_dir
 from xtreemos.remotefs.cp import model
 from xtreemos.remotefs.cp.model import ABSENT, FILE, FOLDER, LINK, Entry
 from xtreemos.remotefs.cp.moving import Mover, Route
 from xtreemos.remotefs.cp.reading import checksum
 from xtreemos.remotefs.cp.streams import Here, Side, Streams, each
-from xtreemos.remotefs.session import state_dir
 from xtreemos.transfer import guard
 from xtreemos.transfer.errors import FarEndMisbehaves
 from xtreemos.transfer.wire import Frame, shown
@@ -123,7 +123,7 @@ class _Copy:
             raise NotFound(f"there is no folder {shown(above.source)}")
         # `cp -r a b` creates b. Without this mark, the same command after a kill would find b, and start again in b/a.
         key = repr([os.path.normpath(path) for path in (*order.sources, order.target)])
-        mark = state_dir() / "unfinished-cp" / checksum(key.encode())[:32]
+        mark = user_state_dir() / "unfinished-cp" / checksum(key.encode())[:32]
         is_tree = [source.kind for source in sources] == [FOLDER]
         root, name = os.path.split(target.source)
         is_named = not model.goes_inside(sources, target, order.target) or (is_tree and mark.exists())
