@@ -42,6 +42,7 @@ nav:
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
       - Interactive login: use/sitting-down.md
+      - macOS, WSL, Termux and Raspberry Pi: use/platforms.md
       - Notebooks: use/notebooks.md
   - Program:
       - Python functions: use/python.md

@@ -19,7 +19,7 @@ from setuptools.command.build_py import build_py
 from setuptools.dist import Distribution
 
 SOURCES = Path(__file__).parent / "src/xtreemos/native"
-PYTHON_FRONT = "#!python\nfrom xtreemos.cli.__main__ import run\n\nrun()\n"  # the installer puts its Python there
+PYTHON_FRONT = "#!python\nfrom xtreemos.cli.front import run\n\nrun()\n"  # the installer puts its Python there
 LIBRARY = ("-shared", "-fPIC", "-fvisibility=hidden", "-Wl,-soname,libdrmaa.so.1.0")  # the C library is its program's own
 SHORT = {"xsub": "sub", "xps": "ps", "xkill": "kill", "xwait": "wait"}
 

@@ -21,6 +21,7 @@ FSDIFF = f"{PYTHON} -m instruments.fsdiff $truth {THREE} && rmdir $truth"
 JEPSEN = f"{PYTHON} -m instruments.fsjepsen register append names elect locked files --faults all --seconds <60|6> --every 2"
 CUTS = f"{PYTHON} -m instruments.fsjepsen append files register names locked replaced tail --faults power --copies 2"
 INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
+PLATFORMS = f"XOS_INSTALLS=1 {T5}/test_client_platforms.py -m soak"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
 WITH_RCLONE = (
@@ -55,6 +56,12 @@ CASES = (
     Case("install-conda", f"{INSTALLS} -k conda", 30),
     Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS} -k arm64", 20),
     Case("arm64-client", f"{INSTALLS_PACKAGES} && make package ARCH=arm64 && XOS_INSTALLS=1 {T5}/test_arm64_client.py", 40),
+    Case("client-macos", f"{PLATFORMS} -k macos_wheel", 20),
+    Case("client-termux", f"{PLATFORMS} -k termux", 20),
+    Case("client-conda", f"{PLATFORMS} -k conda", 30),
+    Case("client-aarch64", f"{INSTALLS_PACKAGES} && {PLATFORMS} -k aarch64", 60),
+    Case("client-wheels", f"{INSTALLS} -k has_wheels", 20),
+    Case("client-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t1_wire/foundation/test_other_systems.py", 10),
 
     # Jobs and services under faults.
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),

@@ -11,8 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from kits import foreign
 from kits.grid import ROOT
-from kits.wheel import build_wheel, environment_with
+from kits.wheel import PIP, build_wheel, environment_with
 
 pytestmark = pytest.mark.skipif(not os.environ.get("XOS_INSTALLS"), reason="part of `make soak`: set XOS_INSTALLS=1")
 
@@ -69,6 +70,15 @@ def test_jobs_run_with_conda_forges_python(wheel, place):
     run(place / "bin/python", "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", wheel)
     (place / "tools").symlink_to(ROOT / "build/tools")  # if this is missing, the system's crun is found
     check_jobs_run(place)
+
+
+@pytest.mark.parametrize("name", foreign.CLAIMED)
+def test_a_claimed_platform_has_wheels_of_all_but_the_packages_that_the_manual_names(name, tmp_path):
+    markers, tags, compiled = foreign.CLAIMED[name]
+    download = [*PIP, "download", "--no-deps", "-c", ROOT / "constraints.txt", "-d", tmp_path, *foreign.pip_target(tags)]
+    run(*download, *(foreign.with_dependencies(markers) - compiled))
+    page = (ROOT / "docs/use/platforms.md").read_text()
+    assert not [package for package in compiled if f"`{package}`" not in page]
 
 
 def test_the_wheel_builds_for_arm64_and_its_programs_start(tmp_path):

@@ -43,7 +43,7 @@ class Port:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTTOU})
         signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGPIPE, signal.SIGXFSZ})
         try:
-            return os.write(self.fd, data[: select.PIPE_BUF if self._may_wait else CHUNK_BYTES])
+            return self._write_pieces(data) if self._may_wait else os.write(self.fd, data[:CHUNK_BYTES])
         except BlockingIOError:
             return 0
         except OSError:
@@ -53,6 +53,14 @@ class Port:
         finally:
             signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPIPE, signal.SIGXFSZ})
+
+    def _write_pieces(self, data: bytes | bytearray) -> int:
+        """A writable pipe takes PIPE_BUF bytes without blocking, which is only 512 on macOS."""
+        done = os.write(self.fd, data[: select.PIPE_BUF])
+        with contextlib.suppress(BlockingIOError):
+            while done < len(data) and select.select([], [self.fd], [], 0)[1]:
+                done += os.write(self.fd, data[done : done + select.PIPE_BUF])
+        return done
 
     def give_up(self) -> None:
         """Nobody reads it any more."""

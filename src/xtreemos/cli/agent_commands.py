@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-from pathlib import Path
 from typing import NoReturn
 
 import typer
@@ -13,7 +12,7 @@ import typer
 from xtreemos.aem.agent.commands import table
 from xtreemos.cli import context
 from xtreemos.errors import NotLoggedIn, TryLater, Unreachable, XosError
-from xtreemos.foundation.packets import packet_socket
+from xtreemos.foundation.packets import is_served
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import native
 
@@ -44,7 +43,7 @@ def run(argv: list[str]) -> NoReturn:
 def ensure_agent(argv: list[str]) -> bool:
     """If the session's agent died, start it again from the keyring, and tell whether it had; say so if there is no session at all."""
     link = context.agent_socket().with_name("ghost.sock")
-    if _is_served(link):
+    if is_served(link):
         return False
     if not link.is_symlink():
         _without_session(argv, NotLoggedIn("you are not logged in here", "log in first: xos login USER@VO"))
@@ -58,7 +57,7 @@ def ensure_agent(argv: list[str]) -> bool:
         except TryLater:  # the new one was killed, too; the session is still in the keyring
             continue
         except XosError:
-            if not _is_served(link):  # else another command has started it meanwhile
+            if not is_served(link):  # else another command has started it meanwhile
                 _without_session(
                     argv, Unreachable(f"your session in VO {vo} ended with its agent", f"log in again: xos login USER@{vo}")
                 )
@@ -75,11 +74,6 @@ def _without_session(argv: list[str], error: XosError) -> NoReturn:
 
         sys.exit(context.run(outbox.answer(argv, error)))
     context.fail(error)
-
-
-def _is_served(ghosts: Path) -> bool:
-    with packet_socket() as probe:
-        return probe.connect_ex(str(ghosts)) == 0
 
 
 def register(app: typer.Typer) -> None:

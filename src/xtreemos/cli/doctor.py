@@ -20,6 +20,8 @@ from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.foundation.paths import has_node
+from xtreemos.foundation.platform import can_run_node
+from xtreemos.foundation.tools import need_node
 from xtreemos.node import ownerfiles
 from xtreemos.node.config import NodeConfig, complaints, load_node, private_networks
 from xtreemos.node.gpus import doctor as gpu_doctor
@@ -106,7 +108,9 @@ def _as_node() -> list[Check]:
 
 def doctor(json: bool = False, *, as_node: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    as_node = as_node or os.geteuid() == 0 or has_node(node_paths().dir)
+    if as_node:
+        need_node("--node")
+    as_node = can_run_node() and (as_node or os.geteuid() == 0 or has_node(node_paths().dir))
     checks = _as_node() if as_node else doctor_client.examine()
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))

@@ -12,6 +12,7 @@ from xtreemos.cli import context
 from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.platform import can_run_node
 from xtreemos.names import ENV_EXCLUDE
 from xtreemos.remotefs import doctor as of_files
 from xtreemos.vo.client import client_for
@@ -30,7 +31,7 @@ def summary(checks: Sequence[Check]) -> str:
     """Say in one line what the rows mean."""
     failed = ", ".join(dict.fromkeys(check.name for check in checks if check.state == "fail"))
     verdict = f"mend {failed}" if failed else "it needs neither a node nor root"
-    return f"This machine is a client: {verdict}. To check it as a node: xos doctor --node"
+    return f"This machine is a client: {verdict}." + (" To check it as a node: xos doctor --node" if can_run_node() else "")
 
 
 async def _of_vos() -> list[Check]:

@@ -28,6 +28,12 @@ def packet_socket() -> socket.socket:
     return socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
 
 
+def is_served(path: os.PathLike[str]) -> bool:
+    """Tell whether a process listens on such a socket."""
+    with packet_socket() as probe:
+        return probe.connect_ex(os.fspath(path)) == 0
+
+
 class Packets:
     """One end of a connection, blocking or not. The limits are those of a received message."""
 

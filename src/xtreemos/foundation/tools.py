@@ -37,7 +37,7 @@ class ClientOnly(XosError):
 def need_node(what: str = "this command") -> None:
     """Raise ClientOnly unless the software of a node can run here."""
     if not platform.can_run_node():
-        raise ClientOnly(f"this machine has only the client, and {what} needs more", _ON_LINUX)
+        raise ClientOnly(f"this machine has only the client, but {what} needs the software of a node", _ON_LINUX)
 
 
 def as_client_only(error: ModuleNotFoundError) -> ClientOnly:

@@ -63,7 +63,7 @@ def _look(fd: int, pid: int, user: str, vo: str, volumes: Scope | None) -> Input
     status = os.fstat(fd)
     if status.st_rdev == _NULL:
         return None
-    is_callers_own, is_held = (_is_callers_own(fd, pid), None) if platform.HAS_PROC else _holders_without_proc(pid)
+    is_callers_own, is_held = (_is_callers_own(fd, pid), None) if platform.HAS_PROC else _holders_without_proc(fd, pid)
     if is_callers_own:
         return None
     if not stat.S_ISREG(status.st_mode):
@@ -137,25 +137,26 @@ def _is_callers_own(fd: int, pid: int) -> bool:
         return caller != 1  # else who called us has ended
 
 
-def _holders_without_proc(pid: int) -> tuple[bool, bool]:
-    """Return the answers of `_is_callers_own` and `_is_held_by` for the standard input of the ghost `pid`."""
+def _holders_without_proc(fd: int, pid: int) -> tuple[bool, bool]:
+    """Return the answers of `_is_callers_own` and `_is_held_by`. The ghost `pid` may have closed its own copy of `fd`."""
     processes = noproc.processes()
     if (ghost := processes.pop(pid, None)) is None:
         raise OSError(errno.ESRCH, "ps does not list this command")
     caller = ghost.parent
     while caller > 1 and caller in processes and processes[caller].words.endswith(_as_typed(ghost.words)):
         caller = processes.pop(caller).parent
-    files = noproc.open_files("-p", f"{pid},{ghost.parent},{caller}")
+    files = noproc.open_files("-p", f"{os.getpid()},{ghost.parent},{caller}")
     inputs = {one.pid: one.identity for one in files if one.fd == "0"}
-    if (ours := inputs.get(pid)) is None:
-        raise OSError(errno.ESRCH, "lsof does not list this command")
+    if (ours := next((one.identity for one in files if (one.pid, one.fd) == (os.getpid(), str(fd))), None)) is None:
+        raise OSError(errno.ESRCH, "lsof does not list it")
     is_held = any(one.pid == ghost.parent and ours in (one.identity, one.name.removeprefix("->")) for one in files)
     return inputs[caller] == ours if caller in inputs else caller != 1, is_held
 
 
 def _as_typed(words: bytes) -> bytes:
     """Return a ghost's arguments without the interpreter and the folder, which the kernel adds where `xos` is a script."""
-    return re.sub(rb"\A[^\0]*?[Pp]ython[\d.]*[\0 ][^\0]*?/(?=xos[\0 ])", b"", words)
+    command = re.search(rb"(?:\A|/)(?=x(?:os|sub)[\0 ])", words)
+    return words[command.end() :] if command and b"python" in words[: command.end()].lower() else words
 
 
 def _is_held_by(pid: int, fd: int) -> bool:

@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 LINK_S = 5.0
 AGAIN_S = 60.0  # so long programs take the long way to a node to which no link came about
+LINE_BYTES_MIN = 128 << 10  # Linux gives a Unix socket a larger buffer, macOS 8 KiB
 GHOST = "G"
 STREAM_KINDS = (Kind.DATA, Kind.ACK, Kind.EOF)
 
@@ -194,6 +195,9 @@ class LongWay:
     async def open(cls, call: ClientCall) -> tuple[LongWay, Owned]:
         """Return it with the ghost's end."""
         ours, theirs = socket.socketpair()
+        for sock in (ours, theirs):
+            if sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) < LINE_BYTES_MIN:
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, LINE_BYTES_MIN)
         end = Owned(theirs.detach())
         return cls(call, *await asyncio.open_unix_connection(sock=ours, limit=CHUNK_BYTES)), end
 

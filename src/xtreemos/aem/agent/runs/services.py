@@ -127,7 +127,9 @@ class Services:
         """Forward a loopback port to a service, for this user's processes only, and yield the port. Raises NotFound, UsageError."""
         await self.record(name)
         if not loopback.shows_callers():
-            raise ClientOnly("this system does not tell who connects to a port, so any app could use it", "use `xos console`")
+            raise ClientOnly(
+                "this system does not tell who connects to a port, so any app could use it", "use `ssh -L` if you accept that"
+            )
         try:
             listener = socket.create_server(("127.0.0.1", wanted_port), backlog=CONNECTIONS_MAX)
         except (OSError, OverflowError) as error:
