@@ -282,6 +282,19 @@ def test_what_is_new_is_changed_renamed_linked_and_removed_like_anything(two):
     assert (look(there / "3")[1] & 0o777, look(there / "3")[6], os.getxattr(there / "3", "user.k")) == (0o600, 6, b"v")
 
 
+@pytest.mark.parametrize("remover", [0, 1])
+def test_an_open_fifo_outlives_its_name(two, remover):
+    here, there = two
+    os.mkfifo(here / "f")
+    with open(here / "f", "r+b", buffering=0) as fifo:
+        (two[remover] / "f").unlink()
+        assert os.listdir(there) == os.listdir(here) == []
+        os.fchmod(fifo.fileno(), 0o600)
+        fifo.write(b"x")
+        status = os.fstat(fifo.fileno())
+        assert (fifo.read(1), status.st_nlink, status.st_mode) == (b"x", 0, 0o10600)
+
+
 def test_an_mrc_that_is_killed_again_and_again_loses_no_change_and_makes_none_twice(grid, two):
     here, there = two
     for number in range(120):

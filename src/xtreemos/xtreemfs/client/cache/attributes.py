@@ -368,5 +368,5 @@ class Attributes:
         )
 
     def vanish(self) -> None:
-        """A directory was removed that programs here have open or work in: it is empty and nameless."""
+        """A directory or FIFO was removed that programs here still use: it is empty and nameless."""
         self.attr = msgspec.structs.replace(self.attr, nlink=0, bare=True)

@@ -379,7 +379,7 @@ class Attrs:
         return grant
 
     async def _set_removed(self, inode: Inode, q: m.SetAttr) -> None:
-        """Change a directory that only programs here still have."""
+        """Change a directory or FIFO that only programs here still have."""
         session = self.client.session_of(inode.ino)
         now = session.clock.now_ns(inode.ctime_ns)
         uid, gid = await self._number(session, "u", q.uid_new), await self._number(session, "g", q.gid_new)

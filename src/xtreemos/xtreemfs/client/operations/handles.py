@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import stat
 import os
 import stat
 from collections import Counter
@@ -214,8 +215,13 @@ class Handles:
 
 
 def as_removed(inode: Inode | None, error: FuseError) -> Inode:
-    """Return a directory of which the MRC has said that there is none: programs may have it open or work in it, and it is empty and nameless. Else raise `error`."""
-    if error.errno != errno.ESTALE or inode is None or inode.unborn is not None or not inode.attr.is_dir:
+    """Return a directory or FIFO that the MRC no longer has, now empty and nameless. For anything else, raise `error`.
+
+    Programs may still use either one, and the MRC cannot know: the kernel reports neither a working directory nor an open FIFO.
+    """
+    if error.errno != errno.ESTALE or inode is None or inode.unborn is not None:
+        raise error
+    if not (inode.attr.is_dir or stat.S_ISFIFO(inode.attr.mode)):
         raise error
     inode.vanish()
     return inode
