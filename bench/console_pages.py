@@ -71,8 +71,8 @@ async def measure() -> None:
                 await (await client.get(path)).read()
                 return 1000 * (time.perf_counter() - began_s)
 
-            await took_ms(url.path_qs)
-            print("| page | nothing cached, ms | median | slowest |\n|---|---:|---:|---:|")
+            print(f"The first page, with nothing cached: {await took_ms(url.path_qs) + await took_ms('/'):.0f} ms")
+            print("| page | after a change, ms | median | slowest |\n|---|---:|---:|---:|")
             for path in (
                 "/",
                 "/jobs",

@@ -19,7 +19,7 @@ from urllib.parse import urlencode, urlsplit
 
 import pytest
 from axe_playwright_python.base import AXE_SCRIPT
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from kits.grid import WAIT_S, Grid
 
@@ -81,12 +81,15 @@ class Console:
     def post(self, path: str, /, **fields: str) -> Answer:
         return self.request("POST", path, urlencode(fields).encode(), {"Content-Type": "application/x-www-form-urlencoded"})
 
+    def lend_cookie(self, page: Page) -> None:
+        name, _, value = self.cookie.partition("=")
+        page.context.add_cookies([{"name": name, "value": value, "url": self.origin}])
+
     @contextlib.contextmanager
     def opened(self, browser: Browser, path: str = "/") -> Iterator[Page]:
         """Yield a signed-in page."""
         with new_page(browser, self.origin) as page:
-            name, _, value = self.cookie.partition("=")
-            page.context.add_cookies([{"name": name, "value": value, "url": self.origin}])
+            self.lend_cookie(page)
             page.goto(path)
             yield page
 
@@ -110,15 +113,20 @@ def running(grid: Grid, user: str | None = "alice", node: str = "n1", *variables
         assert "Traceback" not in said
 
 
+def _wrapper(grid: Grid, node: str, folder: str) -> Path:
+    program = shutil.which("chromium") or pytest.skip("chromium is not installed: `make browser` installs it on Debian")
+    wrapper = Path(folder, "chromium")
+    wrapper.write_text(f'#!/bin/sh\nexec nsenter --net=/proc/{grid.init_pid(node)}/ns/net {program} "$@"\n')
+    wrapper.chmod(0o755)
+    return wrapper
+
+
 @contextlib.contextmanager
 def chromium(grid: Grid, node: str = "n1") -> Iterator[Browser]:
     """Yield the distribution's Chromium. Playwright occupies this thread's event loop, so never keep it beyond one module."""
-    program = shutil.which("chromium") or pytest.skip("chromium is not installed: `make browser` installs it on Debian")
     expect.set_options(timeout=WAIT_S * 1000)
     with tempfile.TemporaryDirectory() as folder, sync_playwright() as playwright:
-        wrapper = Path(folder, "chromium")
-        wrapper.write_text(f'#!/bin/sh\nexec nsenter --net=/proc/{grid.init_pid(node)}/ns/net {program} "$@"\n')
-        wrapper.chmod(0o755)
+        wrapper = _wrapper(grid, node, folder)
         with contextlib.closing(playwright.chromium.launch(executable_path=wrapper, args=QUIET)) as browser:
             yield browser
 
@@ -135,6 +143,23 @@ def new_page(browser: Browser, origin: str, **options) -> Iterator[Page]:
         page.on("console", lambda line: faults.append(line.text) if "Content Security Policy" in line.text else None)
         yield page
     assert not faults
+
+
+def press(page: Page | Locator, name: str, role="button") -> None:
+    (control := page.get_by_role(role, name=name, exact=True)).wait_for()
+    control.page.wait_for_load_state()  # the scripts of the page that has the control
+    control.click()
+
+
+def install_obstacles(browser: Browser, console: Console) -> list[str]:
+    """Return Chromium's reasons not to install the console as an app. It judges only a profile that is not incognito."""
+    with tempfile.TemporaryDirectory() as folder:
+        how: dict = {"executable_path": _wrapper(console.grid, console.node, folder), "args": QUIET}
+        with contextlib.closing(browser.browser_type.launch_persistent_context(Path(folder, "profile"), **how)) as context:
+            console.lend_cookie(page := context.new_page())
+            page.goto(console.origin)
+            found = context.new_cdp_session(page).send("Page.getInstallabilityErrors")
+    return [one["errorId"] for one in found["installabilityErrors"]]
 
 
 def inspect(page: Page, name: str) -> None:

@@ -9,7 +9,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from kits.console import chromium, inspect, running
+from kits.console import chromium, inspect, press, running
 from kits.grid import until
 
 pytestmark = pytest.mark.root
@@ -70,10 +70,6 @@ def token_in(text):
 def follow(page, name):
     with page.expect_navigation():
         page.get_by_role("link", name=name, exact=True).click()
-
-
-def press(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
 
 
 def submit(page, name):
@@ -276,6 +272,11 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
         "usage/budgets",
         "audit?node=n2&q=nobody",
         "machines/n2",
+        "machines?q=none",
+        "people?q=none",
+        "files/volumes?q=none",
+        "jobs",
+        "",
     ):
         page.goto(f"/{path}")
         inspect(page, re.sub(r"\W+", "-", f"more-{path}"))

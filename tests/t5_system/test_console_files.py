@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import html
 import json
@@ -14,7 +15,7 @@ from urllib.parse import urlencode
 import pytest
 from playwright.sync_api import expect
 
-from kits.console import chromium, inspect, running
+from kits.console import chromium, inspect, press, running
 from kits.grid import LABS, until
 from xtreemos.console import guards
 from xtreemos.console.files.uploads import PIECE_BYTES
@@ -26,9 +27,22 @@ TOP = f"/xos/demo/{VOLUME}"
 PLOT = '<svg xmlns="http://www.w3.org/2000/svg" width="400" height="200"><circle cx="200" cy="100" r="80" fill="teal"/></svg>'
 
 
-@pytest.fixture(scope="module")
-def console(grid):
-    with running(grid) as one:
+@contextlib.contextmanager
+def without_the_mount(grid):
+    """Root of n1 has no account of the grid, like the user of a laptop."""
+    own = f"XOS_AGENT_DIR=/tmp/console-{time.time_ns()}"
+    password = json.loads((LABS / grid.name / "users.json").read_text())["alice"]
+    grid.out(f"{own} xos login --password-stdin alice@demo", user=None, stdin=f"{password}\n".encode())
+    try:
+        with running(grid, None, "n1", own) as one:
+            yield one
+    finally:
+        grid.out(f"{own} xos logout", user=None)
+
+
+@pytest.fixture(scope="module", params=[running, pytest.param(without_the_mount, marks=pytest.mark.soak)])
+def console(grid, request):
+    with request.param(grid) as one:
         assert one.post("/files/volumes", name=VOLUME, quota="1").status == 303
         yield one
     grid.out(f"xos fs rmvol {VOLUME} --force --yes")
@@ -46,12 +60,6 @@ def at(path, action="", **more):
 
 def sh(console, script, **how):
     return console.grid.out(f"set -e; cd {TOP}; {script}", **how)
-
-
-def press(page, name, role="button"):
-    (control := page.get_by_role(role, name=name, exact=True)).wait_for()
-    page.wait_for_load_state()  # of the page that has the control
-    control.click()
 
 
 def digest(data):
@@ -222,18 +230,15 @@ def test_another_member_gets_only_what_the_console_has_shared(grid, console):
         assert bob.get(at("team/plan", "download")).status == 403
 
 
-def test_an_account_without_the_mount_opens_no_file_and_is_told_what_to_do(grid, console, browser):
-    """Root of n1 has no account of the grid, like the user of a laptop."""
-    own, password = "XOS_AGENT_DIR=/tmp/console-laptop", json.loads((LABS / grid.name / "users.json").read_text())["alice"]
-    grid.out(f"{own} xos login --password-stdin alice@demo", user=None, stdin=f"{password}\n".encode())
-    try:
-        with running(grid, None, "n1", own) as laptop, laptop.opened(browser, "/files") as page:
-            expect(page.get_by_text("not mounted for this account")).to_be_visible()
-            inspect(page, "volumes")
-            assert "not mounted" in laptop.post(at("", "new-file"), name="x").text
-            assert laptop.get(at("", "snapshots")).status == 200
-    finally:
-        grid.out(f"{own} xos logout", user=None)
+def test_an_account_without_the_mount_works_on_files_through_a_job(grid):
+    grid.out("echo first >~/from-afar")
+    with without_the_mount(grid) as laptop:
+        path = "?path=home-alice/from-afar"
+        assert "from-afar" in laptop.get("/files?q=afar").text
+        assert laptop.post(f"/files/edit{path}", text="second", digest=digest(b"first\n")).status == 303
+        assert laptop.get(f"/files/download{path}").text == grid.out("cat ~/from-afar") == "second"
+        assert laptop.post(f"/files/delete{path}").status == 303
+        assert laptop.get(f"/files{path}").status == 404
 
 
 @pytest.mark.soak

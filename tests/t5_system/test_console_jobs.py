@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from kits.console import chromium, inspect, running
+from kits.console import chromium, inspect, install_obstacles, press, running
 from kits.grid import until
 
 pytestmark = pytest.mark.root
@@ -46,10 +46,6 @@ def browser(grid):
 def page(console, browser):
     with console.opened(browser) as one:
         yield one
-
-
-def press(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
 
 
 def open_job(page, job):
@@ -167,6 +163,5 @@ def test_a_terminal_survives_a_reload_and_a_flood(grid, page):
     until(lambda: job not in grid.out("xos ps"), "the shell has ended")
 
 
-def test_the_browser_accepts_the_manifest_of_the_app(page):
-    found = page.context.new_cdp_session(page).send("Page.getAppManifest")
-    assert (found["errors"], found["manifest"]["name"]) == ([], "XtreemOS console")
+def test_the_browser_would_install_the_console_as_an_app(browser, console):
+    assert install_obstacles(browser, console) == []

@@ -18,7 +18,7 @@ import pytest
 from playwright.sync_api import expect
 
 from kits import provider
-from kits.console import WEBSOCKET, chromium, inspect, new_page, running
+from kits.console import WEBSOCKET, chromium, inspect, new_page, press, running
 from kits.grid import ROOT, WAIT_S, own_lab, until
 from kits.shared_console import (
     NODE,
@@ -91,10 +91,6 @@ def member(grid, prefix):
         yield name
     finally:
         grid.sh(f"xos vo remove {name}")
-
-
-def press(page, name):
-    page.get_by_role("button", name=name, exact=True).click()
 
 
 def sign_in(page, user, password):

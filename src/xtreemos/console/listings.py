@@ -15,8 +15,10 @@ from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.status import JobStatus
 from xtreemos.console import jobrows
 from xtreemos.console.session import Session
+from xtreemos.transfer.launch import is_far_end
 
 DAY_S: Final = 24 * 3600.0
+LARGE_LIST_JOBS: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +46,11 @@ async def jobs_of(session: Session, *, days: int = 7, all_users: bool = False) -
     async def fetch() -> JobList:
         asked = {"ended_since": time.time() - days * DAY_S, "all_users": all_users}
         statuses, absent = await session.agent.rows(JobStatus, "jobs.list", asked)
+        statuses = [one for one in statuses if all_users or not is_far_end(one.command)]
         rows = await asyncio.to_thread(jobrows.fold, statuses, session.who.user)
         return JobList(statuses, rows, counts_of(rows), msgspec.convert(absent, Absent))
 
-    return await session.snapshots.get(("jobs", days, all_users), fetch)
+    return await session.snapshots.get(("jobs", days, all_users), fetch, lambda jobs: len(jobs.statuses) > LARGE_LIST_JOBS)
 
 
 async def nodes_of(session: Session) -> tuple[list[Candidate], Absent]:

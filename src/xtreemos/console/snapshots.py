@@ -6,7 +6,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar, cast
 
 from xtreemos.foundation.cancelling import cancel_all
@@ -30,6 +30,7 @@ def rest_s(took_s: float) -> float:
 class _Answer:
     value: Any
     fresh_until_s: float
+    outlives_changes: bool
 
 
 class Snapshots:
@@ -40,17 +41,20 @@ class Snapshots:
         self._answers: dict[Hashable, _Answer] = {}
         self._fetching: dict[Hashable, asyncio.Task[Any]] = {}
 
-    async def get(self, key: Hashable, fetch: Callable[[], Awaitable[T]]) -> T:
-        """Return a recent answer. A failed fetch drops the old answer, so the next caller gets the error."""
+    async def get(self, key: Hashable, fetch: Callable[[], Awaitable[T]], is_large: Callable[[T], bool] = lambda _: False) -> T:
+        """Return a recent answer. A failed fetch drops the old answer, so the next caller gets the error.
+
+        A large answer is returned even after `forget`, until the next one is there. Only live pages can afford that.
+        """
         now_s = self._clock_s()
         self._answers = {one: held for one, held in self._answers.items() if now_s < held.fresh_until_s + STALE_S}
         known = self._answers.get(key)
         if (known is None or now_s >= known.fresh_until_s) and key not in self._fetching:
             self._fetching[key] = asyncio.ensure_future(fetch())
-            self._fetching[key].add_done_callback(lambda task: self._fetched(key, task, now_s))
+            self._fetching[key].add_done_callback(lambda task: self._fetched(key, task, now_s, is_large))
         return cast("T", known.value if known else await asyncio.shield(self._fetching[key]))
 
-    def _fetched(self, key: Hashable, task: asyncio.Task[Any], began_s: float) -> None:
+    def _fetched(self, key: Hashable, task: asyncio.Task[Any], began_s: float, is_large: Callable[[Any], bool]) -> None:
         failure = "cancelled" if task.cancelled() else task.exception()
         if self._fetching.get(key) is not task:
             return
@@ -59,11 +63,18 @@ class Snapshots:
             log.info("%s was not fetched: %s", key, failure)
             self._answers.pop(key, None)
         else:
-            self._answers[key] = _Answer(task.result(), self._clock_s() + rest_s(self._clock_s() - began_s))
+            self._answers[key] = _Answer(
+                task.result(), self._clock_s() + rest_s(self._clock_s() - began_s), is_large(task.result())
+            )
 
     def forget(self) -> None:
-        """Disregard all answers, also those on their way: the user has just changed something."""
-        self._answers, self._fetching = {}, {}
+        """Outdate all answers, also those on their way: the user has just changed something."""
+        now_s, self._fetching = self._clock_s(), {}
+        self._answers = {
+            key: replace(held, fresh_until_s=min(now_s, held.fresh_until_s))
+            for key, held in self._answers.items()
+            if held.outlives_changes
+        }
 
     async def close(self) -> None:
         """Cancel the fetches."""

@@ -124,7 +124,7 @@ def test_a_snapshot_hides_neither_a_change_of_the_user_nor_a_failure():
         async def get(*coming):
             for answer in coming:
                 answers.put_nowait(answer)
-            return await snapshots.get("key", fetch)
+            return await snapshots.get("key", fetch, lambda answer: answer == "large")
 
         assert await asyncio.gather(get(1), get()) == [1, 1]
         now_s += FRESH_S
@@ -134,5 +134,10 @@ def test_a_snapshot_hides_neither_a_change_of_the_user_nor_a_failure():
         now_s += FRESH_S + STALE_S
         with pytest.raises(Unreachable):
             await get(Unreachable("down"))
+        assert await get("large") == "large"
+        snapshots.forget()
+        assert await get(3) == "large"
+        while await get() != 3:
+            await asyncio.sleep(0)
 
     asyncio.run(main())

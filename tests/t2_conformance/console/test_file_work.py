@@ -7,13 +7,17 @@ import errno
 import hashlib
 import os
 import threading
+from functools import partial
 
 import pytest
 
 from xtreemos.console.files import changing, mount, reading, sharing, uploads
+from xtreemos.console.files.far import FarMount
 from xtreemos.console.files.places import Place
 from xtreemos.console.files.uploads import PIECE_BYTES
 from xtreemos.errors import PermissionRefused, Unreachable, UsageError, XosError
+from xtreemos.transfer import launch
+from xtreemos.transfer.errors import FarEndMisbehaves
 from xtreemos.xtreemfs.fuse import acl
 
 A, B = b"a" * PIECE_BYTES, b"b" * PIECE_BYTES
@@ -151,3 +155,54 @@ def test_no_link_is_followed_and_no_path_leads_up(place, file):
         reading.head_of(place.parent / b"link" / b"file")
     with pytest.raises(UsageError):
         Place.parse(place.root, "volume/%2e%2e/file")
+
+
+def through_far_end(story, lie=""):
+    """Run a story on a `FarMount` whose far ends are local processes without our packages. `lie` replaces each result."""
+
+    async def start(modules):
+        source = launch.program(modules)
+        if lie:
+            patch = f"from xtreemos.console.files import calls;calls.carry_out=lambda _:{lie};serving.main("
+            source = source.replace(b"serving.main(", patch.encode())
+        return await launch.spawn(launch.ARGV, source)
+
+    async def main():
+        files = FarMount(start)
+        try:
+            await story(files)
+        finally:
+            await files.close()
+
+    asyncio.run(main())
+
+
+def test_a_far_end_gives_the_results_and_errors_of_the_mount(tmp_path):
+    top = Place(bytes(tmp_path), (b"volume",))
+
+    async def story(files):
+        await files.run(partial(changing.make_folder, top))
+        await files.run(partial(changing.make_file, file := top / b"\xff\n", b"\0text"))
+        for work in (
+            partial(reading.details_of, file),
+            partial(reading.names_in, top, ""),
+            partial(reading.piece_of, file, reading.status_of(file), 0, 3),
+            partial(uploads.begin, file, 1, ""),
+            partial(sharing.share, file, sharing.Party(acl.USER, 5), 4, opens_way=True),
+            partial(sharing.grants_of, file),
+        ):
+            assert await files.run(work) == work()
+        with pytest.raises(XosError) as raised:
+            await files.run(partial(reading.head_of, top / b"missing"))
+        assert raised.value.code == "not-found"
+
+    through_far_end(story)
+
+
+@pytest.mark.parametrize("lie", ["{'data': 5}", "bytes(65 << 20)"])
+def test_a_far_end_gives_the_console_only_bounded_values_of_the_expected_type(lie):
+    async def story(files):
+        with pytest.raises(FarEndMisbehaves):
+            await files.run(partial(reading.head_of, Place(b"/", (b"volume",))))
+
+    through_far_end(story, lie)

@@ -13,7 +13,7 @@ import re
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes
 
 from xtreemos.errors import UsageError
@@ -138,6 +138,22 @@ def locked(entry: Entry) -> Iterator[int]:
             fcntl.flock(descriptor, fcntl.LOCK_UN)  # FUSE would release it only some time after `close`
 
 
-def version_of(status: os.stat_result | None) -> str:
+class Status(NamedTuple):
+    """The fields of an `os.stat_result` that pages need, in a form that a far end can send."""
+
+    st_mode: int
+    st_ino: int
+    st_size: int
+    st_mtime: float
+    st_mtime_ns: int
+    st_ctime_ns: int
+
+    @classmethod
+    def of(cls, status: os.stat_result) -> Status:
+        """Take those fields."""
+        return cls(*(getattr(status, name) for name in cls._fields))
+
+
+def version_of(status: os.stat_result | Status | None) -> str:
     """Return a text that changes when a file is written or replaced; "" for no file."""
     return f"{status.st_ino:x}-{status.st_size:x}-{status.st_mtime_ns:x}" if status else ""

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from xtreemos.console.files.places import Place, regular, version_of
+from xtreemos.console.files.places import Place, Status, regular, version_of
 from xtreemos.errors import XosError
 from xtreemos.xtreemfs.copying.entry import Entry, Folder
 
@@ -27,7 +27,7 @@ class Row:
     """An entry of a folder."""
 
     place: Place
-    status: os.stat_result
+    status: Status
 
     @property
     def kind(self) -> str:
@@ -64,7 +64,7 @@ def details_of(place: Place) -> Details:
         is_plain = stat.S_ISDIR(status.st_mode) or stat.S_ISREG(status.st_mode)
         return Details(
             place,
-            status,
+            Status.of(status),
             owner=user_name(status.st_uid),
             mode=stat.filemode(status.st_mode),
             link=entry.words() if stat.S_ISLNK(status.st_mode) else b"",
@@ -90,7 +90,7 @@ def names_in(place: Place, containing: str) -> list[bytes]:
 def rows_of(place: Place, names: Iterable[bytes]) -> list[Row]:
     """Return the entries of a folder that still exist."""
     folder, places = Folder(place.path), [place / name for name in names]
-    return [Row(one, status) for one in places if (status := Entry(folder, one.path).look_if_there())]
+    return [Row(one, Status.of(status)) for one in places if (status := Entry(folder, one.path).look_if_there())]
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,13 +137,13 @@ def head_of(place: Place) -> Head:
         return Head.read(descriptor)
 
 
-def status_of(place: Place) -> os.stat_result:
+def status_of(place: Place) -> Status:
     """Return the status of a file that the user can read."""
     with regular(place.entry()) as descriptor:
-        return os.fstat(descriptor)
+        return Status.of(os.fstat(descriptor))
 
 
-def piece_of(place: Place, began: os.stat_result, offset: int, count: int) -> bytes:
+def piece_of(place: Place, began: Status, offset: int, count: int) -> bytes:
     """Read a piece of a download. The file may have grown, as a log does; any other change raises XosError.
 
     Each piece opens the file anew, so that the event loop never has a descriptor to close: `close` can hang, too.

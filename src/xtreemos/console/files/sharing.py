@@ -15,7 +15,6 @@ from typing import Final, NamedTuple
 from xtreemos.console.files.places import Place
 from xtreemos.console.files.reading import details_of, user_name
 from xtreemos.console.files.uploads import PART_START
-from xtreemos.console.rendering import plural
 from xtreemos.errors import NotFound, PermissionRefused, UsageError, XosError
 from xtreemos.names import unix_name
 from xtreemos.xtreemfs.copying.entry import Folder, closing
@@ -176,7 +175,7 @@ def share(place: Place, party: Party, bits: int, *, opens_way: bool) -> list[str
                 rows = _access_of(handle)
                 os.setxattr(handle, acl.ACCESS, acl.encode(granting(rows, party, _effective(rows).get(party, 0) | os.X_OK)))
         os.fsync(descriptor)
-    warnings = [f"the permissions of {plural(foreign, 'item')} of other owners were not changed"] if foreign else []
+    warnings = [f"the permissions of other owners' items ({foreign:,}) were not changed"] if foreign else []
     if len(tree) > ENTRIES_MAX:
         warnings.append(f"only the first {len(tree):,} entries were changed; use setfacl -R for the rest")
     if not bits and _may(place, party, os.R_OK) and all(_may(folder, party, os.X_OK) for folder in place.above):

@@ -10,14 +10,14 @@ from __future__ import annotations
 import contextlib
 import errno
 import hashlib
+import json
 import os
 import re
 import secrets
 from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Final
-
-import msgspec
+from typing import Final, NamedTuple
 
 from xtreemos.console.files.changing import sync_folder, take_attributes, write_durably
 from xtreemos.console.files.places import Place, locked, regular, shown, version_of
@@ -32,7 +32,8 @@ _STATE: Final = "user.xos.upload"
 _SUPERSEDED: Final = "this upload was discarded, or another upload of that name has begun; choose the file again"
 
 
-class Upload(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Upload:
     """One attempt. The first `done` bytes are accounted for and durable; earlier attempts have left `found` bytes."""
 
     token: str
@@ -44,7 +45,7 @@ class Upload(msgspec.Struct, frozen=True):
     piece_bytes: int = PIECE_BYTES
 
 
-class Taken(msgspec.Struct, frozen=True):
+class Taken(NamedTuple):
     """The target exists. To replace it, begin again with this version."""
 
     existing: str
@@ -56,8 +57,11 @@ def _part_of(target: Entry) -> Entry:
 
 def _state_of(file: int | bytes) -> Upload | None:
     try:
-        return msgspec.json.decode(os.getxattr(file, _STATE), type=Upload)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+        found = Upload(**json.loads(os.getxattr(file, _STATE)))
+        is_text = all(isinstance(text, str) and text.isprintable() for text in (found.token, found.name, found.replaces))
+        counts = (found.size, found.found, found.done, found.piece_bytes)
+        return found if is_text and all(type(count) is int and 0 <= count < 1 << 63 for count in counts) else None
+    except (ValueError, TypeError, RecursionError):  # anybody can set such an attribute in a shared folder
         return None
     except OSError as error:
         if error.errno not in (errno.ENODATA, errno.EACCES):
@@ -99,7 +103,7 @@ def begin(place: Place, size: int, replaces: str) -> Upload | Taken:
     with _own_part(part) as descriptor:
         upload = Upload(secrets.token_hex(16), place.title, size, existing, found=os.fstat(descriptor).st_size)
         os.fchmod(descriptor, 0o600)
-        os.setxattr(descriptor, _STATE, msgspec.json.encode(upload))
+        os.setxattr(descriptor, _STATE, json.dumps(asdict(upload)).encode())
         os.fsync(descriptor)
     return upload
 
@@ -113,11 +117,11 @@ def add(place: Place, token: str, offset: int, data: bytes, digest: str = "") ->
         if len(data) != (0 if digest else count):
             raise UsageError(f"this piece must have {count} bytes")
         if digest and hashlib.sha256(os.pread(descriptor, count, offset)).hexdigest() != digest:
-            after = msgspec.structs.replace(upload, found=offset)
+            after = replace(upload, found=offset)
         else:
             write_durably(descriptor, data, offset)
-            after = msgspec.structs.replace(upload, done=offset + count)
-        os.setxattr(descriptor, _STATE, msgspec.json.encode(after))
+            after = replace(upload, done=offset + count)
+        os.setxattr(descriptor, _STATE, json.dumps(asdict(after)).encode())
         return after
 
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import os
 import shlex
 from collections import deque
 from collections.abc import AsyncIterator, Sequence
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 
@@ -17,20 +17,21 @@ from aiohttp import web
 from xtreemos.console import guards
 from xtreemos.console.agent import CALL_S
 from xtreemos.console.files import changing, reading, sharing, uploads
+from xtreemos.console.files.far import FarMount
 from xtreemos.console.files.mount import TREE_S, Mount
 from xtreemos.console.files.places import Place, shown, version_of
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.errors import UsageError
 from xtreemos.foundation.ownaccount import own_name
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.names import unix_name
+from xtreemos.transfer import launch
 from xtreemos.xtreemfs.volumeuse import with_use
 
 routes = web.RouteTableDef()
-MOUNT: Final = web.AppKey("mount", Mount)
-ACCOUNT: Final = web.AppKey("account", str)
+MOUNT: Final = web.AppKey[Mount | FarMount]("mount")
 FINISHED: Final = web.AppKey("finished", deque[str])
 """The tokens of the last uploads, for a browser that has missed the last answer."""
 FINISHED_MAX: Final = 64
@@ -42,26 +43,17 @@ IMAGES: Final = {"png": "png", "jpg": "jpeg", "jpeg": "jpeg", "gif": "gif", "web
 
 
 async def lifetime(app: web.Application) -> AsyncIterator[None]:
-    """Keep the threads that work on the mount."""
-    app[MOUNT], app[FINISHED], app[ACCOUNT] = Mount(), deque(maxlen=FINISHED_MAX), own_name() or ""
+    """Keep the threads or jobs that work on the files. A node's mount acts for the account, which must be the user's."""
+    who, app[FINISHED] = app[SESSION].who, deque(maxlen=FINISHED_MAX)
+    far = FarMount(partial(launch.start, vo=who.vo))
+    app[MOUNT] = Mount() if own_name() == unix_name(who.user, who.vo) else far
     yield
-
-
-def _is_mounted(request: web.Request) -> bool:
-    """The mount acts for the process's account, which must be that of the session's user."""
-    who = request.app[SESSION].who
-    return request.app[ACCOUNT] == unix_name(who.user, who.vo)
-
-
-def _named(request: web.Request) -> Place:
-    who = request.app[SESSION].who
-    return Place.parse(bytes(GRID_FILES / who.vo), request.query.get("path", f"home-{who.user}"))
+    await far.close()
 
 
 def _place(request: web.Request) -> Place:
-    if not _is_mounted(request):
-        raise PermissionRefused("the grid's files are not mounted for this account", "the page Files says what to do")
-    return _named(request)
+    who = request.app[SESSION].who
+    return Place.parse(bytes(GRID_FILES / who.vo), request.query.get("path", f"home-{who.user}"))
 
 
 def _bytes(text: str) -> bytes:
@@ -84,7 +76,7 @@ def _image_type(place: Place) -> str | None:
     return IMAGES.get(os.path.splitext(place.title)[1][1:].lower())
 
 
-# -- volumes and snapshots: through the agent, so they need no mount
+# -- volumes and snapshots: through the agent
 
 
 async def _ask(session: Session, method: str, params: dict[str, Any], timeout_s: float = CALL_S) -> Any:
@@ -106,16 +98,15 @@ async def _all_volumes(session: Session) -> list[dict[str, Any]]:
 
 async def _with_use(session: Session, rows: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
     key = ("files.use", *(row["name"] for row in rows))
-    return await session.snapshots.get(key, lambda: with_use(functools.partial(_ask, session), rows))
+    return await session.snapshots.get(key, lambda: with_use(partial(_ask, session), rows))
 
 
+@routes.get("/files/volumes")
+@page
 async def _volumes(request: web.Request, session: Session) -> View:
     wanted = request.query.get("q", "").lower()
     found = paged(request, [row for row in await _all_volumes(session) if wanted in row["name"]])
-    return View("volumes.html", shown=found, volumes=await _with_use(session, found.rows), is_mounted=_is_mounted(request))
-
-
-routes.get("/files/volumes")(page(_volumes))
+    return View("volumes.html", shown=found, volumes=await _with_use(session, found.rows))
 
 
 @routes.post("/files/volumes")
@@ -128,10 +119,10 @@ async def _make_volume(request: web.Request) -> web.Response:
 
 
 async def _snapshots(request: web.Request, session: Session) -> View:
-    place = _named(request).current
+    place = _place(request).current
     found = await _ask(session, "snapshots", {"name": place.volume})
     is_own = any(row["name"] == place.volume and row["owner"] == session.who.user for row in await _all_volumes(session))
-    return View("snapshots.html", place=place, may_manage=is_own or session.who.is_admin, is_mounted=_is_mounted(request), **found)
+    return View("snapshots.html", place=place, may_manage=is_own or session.who.is_admin, **found)
 
 
 routes.get("/files/snapshots")(page(_snapshots))
@@ -139,7 +130,7 @@ routes.get("/files/snapshots")(page(_snapshots))
 
 @routes.post("/files/snapshots")
 async def _take_snapshot(request: web.Request) -> web.Response:
-    place = _named(request)
+    place = _place(request)
     made = await _ask(request.app[SESSION], "snapshot", {"name": place.volume, "snapshot": (await form_of(request))["name"]})
     warning = f"it may lack the last writes to {plural(made['unheard'], 'file')}, from machines that do not answer"
     return done(request, place.url("snapshots"), f"Took the snapshot {made['name']}.", [warning] if made["unheard"] else [])
@@ -147,7 +138,7 @@ async def _take_snapshot(request: web.Request) -> web.Response:
 
 @routes.post("/files/remove-snapshot")
 async def _remove_snapshot(request: web.Request) -> web.Response:
-    place, name = _named(request), (await form_of(request))["name"]
+    place, name = _place(request), (await form_of(request))["name"]
     await _ask(request.app[SESSION], "rmsnapshot", {"name": place.volume, "snapshot": name})
     return done(request, place.url("snapshots"), f"Removed the snapshot {name}.")
 
@@ -158,18 +149,16 @@ async def _remove_snapshot(request: web.Request) -> web.Response:
 @routes.get("/files")
 @page
 async def _browse(request: web.Request, session: Session) -> View:
-    if not _is_mounted(request):
-        return await _volumes(request, session)
     place, mount = _place(request), request.app[MOUNT]
     if place != place.current and not place.snapshot:
         return await _snapshots(request, session)
-    item = await mount.run(lambda: reading.details_of(place))
-    grants = await mount.run(lambda: sharing.grants_of(place)) if item.may_share else []
+    item = await mount.run(partial(reading.details_of, place))
+    grants = await mount.run(partial(sharing.grants_of, place)) if item.may_share else []
     common = {"place": place, "item": item, "grants": grants, "word": _word(place)}
     if item.kind == "folder":
         return View("folder.html", **common, **await _contents(request, item))
     is_image = item.may_read and bool(_image_type(place)) and item.status.st_size <= IMAGE_BYTES_MAX
-    head = await mount.run(lambda: reading.head_of(place)) if item.may_read and not is_image else None
+    head = await mount.run(partial(reading.head_of, place)) if item.may_read and not is_image else None
     link, home = item.link + b"/", _bytes(session.who.home + "/")
     if link.startswith(home):
         link = place.root + _bytes(f"/home-{session.who.user}/") + link.removeprefix(home)
@@ -179,18 +168,18 @@ async def _browse(request: web.Request, session: Session) -> View:
 async def _contents(request: web.Request, item: reading.Details) -> dict[str, object]:
     session, mount, place, wanted = request.app[SESSION], request.app[MOUNT], item.place, request.query.get("q", "")
 
-    def scan() -> tuple[list[bytes], list[bytes]]:
-        names = reading.names_in(place, wanted)
+    async def scan() -> tuple[list[bytes], list[bytes]]:
+        names = await mount.run(partial(reading.names_in, place, wanted))
         return names, [name for name in names if item.may_write and name.startswith(uploads.PART_START)][:UNFINISHED_SHOWN]
 
     key = ("files.names", place, wanted, version_of(item.status), item.status.st_ctime_ns)
-    names, parts = await session.snapshots.get(key, lambda: mount.run(scan))
+    names, parts = await session.snapshots.get(key, scan)
     found = paged(request, names)
-    unfinished = await mount.run(lambda: {name: upload for name in parts if (upload := uploads.unfinished(place / name))})
+    unfinished = {name: upload for name in parts if (upload := await mount.run(partial(uploads.unfinished, place / name)))}
     near = [row for row in await _all_volumes(session) if row["kind"] != "home" or row["owner"] == session.who.user]
     return {
         "shown": found,
-        "rows": await mount.run(lambda: reading.rows_of(place, [name for name in found.rows if name not in unfinished])),
+        "rows": await mount.run(partial(reading.rows_of, place, [name for name in found.rows if name not in unfinished])),
         "is_cut": len(names) == reading.NAMES_MAX,
         "unfinished": unfinished,
         "volumes": await _with_use(session, near[:VOLUMES_BESIDE]),
@@ -211,7 +200,7 @@ def _range_of(request: web.Request, size: int, tag: str) -> range | None:
 @routes.get("/files/download")
 async def _download(request: web.Request) -> web.StreamResponse:
     place, mount = _place(request), request.app[MOUNT]
-    status = await mount.run(lambda: reading.status_of(place))
+    status = await mount.run(partial(reading.status_of, place))
     size, tag, image = status.st_size, f'"{version_of(status)}"', _image_type(place)
     headers = {
         "Content-Security-Policy": guards.CONTENT_POLICY,
@@ -228,7 +217,7 @@ async def _download(request: web.Request) -> web.StreamResponse:
     response = web.StreamResponse(status=206 if asked else 200, headers={**headers, "Content-Length": str(len(left))})
     with contextlib.suppress(ConnectionError):  # the download was cancelled
         while left and request.method == "GET":
-            data = await mount.run(functools.partial(reading.piece_of, place, status, left.start, min(len(left), READ_BYTES)))
+            data = await mount.run(partial(reading.piece_of, place, status, left.start, min(len(left), READ_BYTES)))
             await response.prepare(request)
             await response.write(data)
             if left := left[len(data) :]:
@@ -243,7 +232,7 @@ async def _download(request: web.Request) -> web.StreamResponse:
 @page
 async def _editor(request: web.Request, _session: Session) -> View:
     place = _place(request)
-    head = await request.app[MOUNT].run(lambda: reading.head_of(place))
+    head = await request.app[MOUNT].run(partial(reading.head_of, place))
     if head.obstacle:
         raise UsageError(head.obstacle)
     return View("editor.html", place=place, head=head, word=_word(place))
@@ -256,17 +245,17 @@ async def _save(request: web.Request) -> web.Response:
         raise UsageError("the form has no text")
     if form["copy"]:
         saved, data = place.parent / _bytes(form["copy"]), changing.encoded(form["text"], b"\r\n" if form["crlf"] else b"\n")
-        await request.app[MOUNT].run(lambda: changing.save_copy(place, saved, data))
+        await request.app[MOUNT].run(partial(changing.save_copy, place, saved, data))
     else:
         saved = place
-        await request.app[MOUNT].run(lambda: changing.save(place, form["text"], form["digest"]))
+        await request.app[MOUNT].run(partial(changing.save, place, form["text"], form["digest"]))
     return done(request, saved.url(), f"Saved {saved.title}.")
 
 
 @routes.post("/files/new-{kind:file|folder}")
 async def _create(request: web.Request) -> web.Response:
     place, is_file = _place(request) / _bytes((await form_of(request))["name"]), request.match_info["kind"] == "file"
-    await request.app[MOUNT].run(lambda: changing.make_file(place) if is_file else changing.make_folder(place))
+    await request.app[MOUNT].run(partial(changing.make_file, place) if is_file else partial(changing.make_folder, place))
     return done(request, place.url("edit" if is_file else ""), f"Created {place.title}.")
 
 
@@ -276,7 +265,7 @@ async def _rename(request: web.Request) -> web.Response:
     target = place.resolve(name + place.names[-1] if name.endswith(b"/") else name)
     if target is None or target.volume != place.volume:
         raise UsageError("the new name must be in the same volume")
-    await request.app[MOUNT].run(lambda: changing.rename(place, target))
+    await request.app[MOUNT].run(partial(changing.rename, place, target))
     return done(request, target.url(), f"Renamed {place.title}.")
 
 
@@ -284,7 +273,7 @@ async def _rename(request: web.Request) -> web.Response:
 async def _delete(request: web.Request) -> web.Response:
     place = _place(request)
     back = place.parent.url()  # refuses a whole volume
-    await request.app[MOUNT].run(lambda: changing.delete(place), TREE_S)
+    await request.app[MOUNT].run(partial(changing.delete, place), TREE_S)
     return done(
         request, back, f"Deleted {'the unfinished upload' if place.names[-1].startswith(uploads.PART_START) else place.title}."
     )
@@ -293,7 +282,7 @@ async def _delete(request: web.Request) -> web.Response:
 @routes.post("/files/restore")
 async def _restore(request: web.Request) -> web.Response:
     place = _place(request)
-    kept = await request.app[MOUNT].run(lambda: changing.restore(place), TREE_S)
+    kept = await request.app[MOUNT].run(partial(changing.restore, place), TREE_S)
     return done(
         request, place.current.url(), f"Restored from {place.snapshot}." + (kept and f" The later version is kept as {kept}.")
     )
@@ -304,8 +293,8 @@ async def _share(request: web.Request) -> web.Response:
     place, form, mount = _place(request), await form_of(request), request.app[MOUNT]
     if (bits := sharing.LEVELS.get(form["level"])) is None:
         raise UsageError("the access is read, write or none")
-    party = await mount.run(lambda: sharing.party_of(form["name"].strip(), request.app[SESSION].who.vo))
-    warnings = await mount.run(lambda: sharing.share(place, party, bits, opens_way=bool(form["way"])), TREE_S)
+    party = await mount.run(partial(sharing.party_of, form["name"].strip(), request.app[SESSION].who.vo))
+    warnings = await mount.run(partial(sharing.share, place, party, bits, opens_way=bool(form["way"])), TREE_S)
     return done(request, place.url(), f"Shared. They find it at {shown(place.path)}." if bits else "Removed the share.", warnings)
 
 
@@ -321,20 +310,17 @@ async def _upload(request: web.Request) -> web.Response:
         request.app[FINISHED],
     )
 
-    def finish() -> None:
-        uploads.finish(place, token)
-        finished.append(token)
-
     answer: object = {}
     if request.match_info["step"] == "begin":
-        answer = await mount.run(lambda: uploads.begin(place, _count(given("size"), "the size"), given("replaces")))
+        answer = await mount.run(partial(uploads.begin, place, _count(given("size"), "the size"), given("replaces")))
     elif request.match_info["step"] == "piece":
         try:
             data = await request.read()
         except (ConnectionError, web.RequestPayloadError) as error:
             raise UsageError("the piece did not arrive whole") from error
-        answer = await mount.run(lambda: uploads.add(place, token, _count(given("offset"), "the offset"), data, given("digest")))
+        answer = await mount.run(partial(uploads.add, place, token, _count(given("offset"), "the offset"), data, given("digest")))
     elif token not in finished:
-        await mount.run(finish)
+        await mount.run(partial(uploads.finish, place, token))
+        finished.append(token)
         request.app[SESSION].snapshots.forget()
-    return web.json_response(msgspec.to_builtins(answer))
+    return web.json_response(answer._asdict() if isinstance(answer, uploads.Taken) else msgspec.to_builtins(answer))

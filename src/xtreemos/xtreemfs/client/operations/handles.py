@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import stat
 import os
 import stat
 from collections import Counter
