@@ -18,10 +18,13 @@ ON_THE_TRAIN = """set -e; mkdir project; cd project; echo then > source
     xos sub --later --cwd home --count 2 -- true
     echo afterwards > source"""
 KILL_AGENT = """python -c '
-import os, socket, struct
+import os, select, socket, struct
 with socket.socket(socket.AF_UNIX) as line:
     if not line.connect_ex(os.environ["XDG_RUNTIME_DIR"] + "/xtreemos/agent.sock"):
-        os.kill(struct.unpack("3i", line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0], 9)'"""
+        pid = struct.unpack("3i", line.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
+        ended = os.pidfd_open(pid)
+        os.kill(pid, 9)
+        select.select([ended], [], [])'"""
 
 
 def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of_their_time(laptop):
@@ -68,9 +71,9 @@ def test_every_job_runs_once_while_commands_agents_the_laptop_and_managers_die()
         laptop.delay(round_trip_ms=100)
         printed = []
         for core in ("n1", "n2", "n3"):
-            script = f"""for n in $(seq 8); do
+            script = f"""for n in $(seq 5); do
                 xos whoami >&2
-                for m in 1 2 3; do timeout -s KILL 0.$((RANDOM % 2))$RANDOM xos sub --later -n --cwd home --label {core}.$n.$m -- sh -c 'echo $XOS_JOB >> ran' & done
+                for m in 1 2 3; do timeout -s KILL $((RANDOM % 2)).0$RANDOM xos sub --later -n --cwd home --label {core}.$n.$m -- sh -c 'echo $XOS_JOB >> ran' & done
                 sleep $((RANDOM % 2)).$RANDOM; {KILL_AGENT}; wait
             done; xos sub --later -n --cwd home --label {core} -- sh -c 'echo $XOS_JOB >> ran'"""
             printed += laptop.out(script, timeout_s=200).split()

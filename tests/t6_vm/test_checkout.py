@@ -12,7 +12,7 @@ GROUP_TESTS = {
     "test_jobd.py": "limit or fork_bomb or whole_tree or dead_jobd or leaves_nothing",
     "test_jobd_restore.py": "ids_mounts or device or kernel_objects or tcp_conn or terminal",
     "test_sandbox.py": "control_group",
-    "test_lab_machines.py": "machine_of_its_own or frozen or power_cut or crashed or died",
+    "test_lab_machines.py": "machine_of_its_own or frozen or power_cut or crashed or died or delay",
     "test_spares.py": "share_sandboxes or page_cache",
 }
 
