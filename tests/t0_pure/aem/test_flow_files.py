@@ -60,6 +60,9 @@ class Bench:
     async def job_of(self, chosen, hello):
         return self.describe(chosen, hello)
 
+    def secrets_warning(self, _spec, _hello):
+        return ""
+
     async def check(self, _spec):
         return
 
