@@ -76,7 +76,7 @@ def wait_silent(laptop):
     def is_silent():
         before = laptop.traffic_bytes()
         time.sleep(12)  # the length of the measurement: every open connection would send something
-        return laptop.traffic_bytes() == before
+        return laptop.traffic_bytes() - before < 200  # less than two probes, and room for ARP
 
     until(is_silent, "the laptop is silent", 180)
 
