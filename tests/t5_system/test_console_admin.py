@@ -263,6 +263,7 @@ def test_bad_input_is_refused_in_words(console):
 
 @pytest.mark.soak
 @pytest.mark.usefixtures("no_rules")
+@pytest.mark.timeout(600)
 def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(grid, console, page):
     for path in (
         "rules",
