@@ -29,11 +29,17 @@ Shared = Annotated[bool, typer.Option("--shared", help="The VO's images, which a
 _OFFERED = ("digest", "arch", "size_bytes", "added_at")
 
 
-def _store(vo: str | None) -> Store:
+def _store(ctx: typer.Context, vo: str | None) -> Store:
+    """Return the user's store. A machine without a node reaches it through a job, which ends with the command."""
     from xtreemos.cli import fs_desk
-    from xtreemos.images.store import Store
+    from xtreemos.images.store import Store, is_mounted
 
-    return Store.own(fs_desk.choose(vo).vo)
+    place = fs_desk.choose(vo)
+    if place.agent is None or is_mounted(place.vo) or context.node_paths().private.exists():
+        return Store.own(place.vo)
+    from xtreemos.images import remote
+
+    return ctx.with_resource(remote.store_of(context.run(context.agent_call("whoami", {}, vo=place.vo))["user"], place.vo))
 
 
 @contextlib.contextmanager
@@ -45,10 +51,13 @@ def _reading(store: Store) -> Iterator[None]:
 
 
 def _make_volume(store: Store, vo: str | None, mode: int = 0o700) -> None:
+    from xtreemos.images.store import Store
+
     try:
         context.run(_mkvol(vo, store.folder.name, mode))
     finally:
-        _store(vo)  # another member may have made it in this moment
+        if not store.is_far:
+            Store.own(store.folder.parent.name)  # another member may have made it in this moment
 
 
 async def _mkvol(vo: str | None, name: str, mode: int) -> None:
@@ -85,6 +94,8 @@ def _store_of_vo(own: Store) -> Store:
     vo = own.folder.parent.name
     if "admin" not in context.run(context.agent_call("whoami", {}, vo=vo))["roles"]:
         raise PermissionRefused(f"only administrators change the images of VO {vo}", "leave --shared away")
+    if own.is_far:
+        raise UsageError("the VO's images are changed on a node", "log in to one as your grid user")
     store = Store.of_vo(vo)
     os.umask(0o022)  # all members read these files
     with _reading(store):
@@ -105,16 +116,26 @@ def _row(store: Store, named: Named) -> dict[str, Any]:
 
 
 def _capture(store: Store, name: str, shared: Store | None, *, say: Say, if_missing: bool, repair: bool) -> Named:
-    from xtreemos.images import capture
+    from xtreemos.images import capture, remote
     from xtreemos.images.model import CAPTURE_SCANNED_S
 
     before = store.find(name) if if_missing else None
     if_changed = if_missing and (before is None or time.time() - before.added_at < CAPTURE_SCANNED_S)
-    return capture.capture(store, name, memory=capture.own_memory(), shared=shared, if_changed=if_changed, afresh=repair, say=say)
+    return capture.capture(
+        store,
+        name,
+        memory=capture.own_memory(),
+        shared=shared,
+        if_changed=if_changed,
+        afresh=repair,
+        links=remote.project_links() if store.is_far else None,
+        say=say,
+    )
 
 
 @app.command()
 def add(
+    ctx: typer.Context,
     reference: Annotated[str, typer.Argument(metavar="REF", help=f"{REF_HELP} `mine` is this machine's software.")],
     name: Annotated[str | None, typer.Argument(metavar="[NAME]", help="The name for --image; the default is REF.")] = None,
     arch: Annotated[str, typer.Option("--arch", metavar="ARCH", help="The variant to take; the default is this machine's.")] = "",
@@ -142,14 +163,14 @@ def add(
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, lambda number, _frame: sys.exit(128 + number))  # so that the temporary files go
-    own = _store(vo)
+    own = _store(ctx, vo)
     store = _store_of_vo(own) if shared else own
     say = fs_text.note if progress or sys.stderr.isatty() else lambda _line: None
     with _reading(store):
-        if not store.folder.exists():
+        if not store.exists():
             _make_volume(store, vo)
         if source is None:
-            of_vo = Store.of_vo(own.folder.parent.name) if not shared and _offered(own) else None
+            of_vo = Store.of_vo(own.folder.parent.name) if not (shared or own.is_far) and _offered(own) else None
             named = _capture(store, name, of_vo, say=say, if_missing=if_missing, repair=repair)
         else:
             named = importing.add(store, source, name, say=say, arch=arch, if_missing=if_missing)
@@ -165,11 +186,11 @@ def add(
 
 
 @app.command()
-def ls(vo: Vo = None, as_json: Json = False) -> None:
+def ls(ctx: typer.Context, vo: Vo = None, as_json: Json = False) -> None:
     """List your images, and those of the VO."""
     from xtreemos.cli import fs_text
 
-    store = _store(vo)
+    store = _store(ctx, vo)
     with _reading(store):
         rows = [_row(store, named) for named in store.names()]
     rows += [{"name": name, **{key: one[key] for key in _OFFERED}, "shared": True} for name, one in sorted(_offered(store).items())]
@@ -200,6 +221,7 @@ def _refuse_while_jobs_live(own: Store) -> None:
 
 @app.command()
 def rm(
+    ctx: typer.Context,
     names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Names or references, as `xos image ls` lists them.")],
     now: Annotated[bool, typer.Option("--now", help="Free the space at once; refused while you have jobs.")] = False,
     force: Annotated[bool, typer.Option("--force", help="With --now: even if you have jobs. Those in the image fail.")] = False,
@@ -208,7 +230,7 @@ def rm(
 ) -> None:
     """Remove the names of images. Their data stays for 30 days, for the jobs that have been submitted."""
     from xtreemos.cli import fs_text
-    from xtreemos.images import pins, sources
+    from xtreemos.images import sources
     from xtreemos.images.errors import ImageUnknown
     from xtreemos.images.store import unknown
 
@@ -216,7 +238,7 @@ def rm(
         raise UsageError(
             "members' captures may have pieces in an image of the VO, so its data stays for 30 days", "leave --now away"
         )
-    own = _store(vo)
+    own = _store(ctx, vo)
     store, offered = (_store_of_vo(own), _offered(own)) if shared else (own, {})
     wanted = list(
         dict.fromkeys(
@@ -237,5 +259,5 @@ def rm(
             _cda("offer_image", {"name": name, "image": None}, own)
         removed = [store.remove(name).digest for name in stored]
         store.collect(removed if now else (), wait=now, keeps_leftovers=not now)
-        if now and pins.pinned(store.folder).intersection(removed):
+        if now and store.pinned().intersection(removed):
             fs_text.note("the data stays while a checkpoint needs it; see `xos checkpoint`")

@@ -16,7 +16,7 @@ import os
 import platform
 import stat
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Final
@@ -70,6 +70,7 @@ def capture(
     shared: Store | None = None,
     if_changed: bool = False,
     afresh: bool = False,
+    links: Mapping[str, str] | None = None,
     say: Say = lambda _line: None,
 ) -> Named:
     """Store the software below `root` under a name, which gets the software's stamp. It blocks, for minutes the first time.
@@ -82,6 +83,7 @@ def capture(
         shared: the VO's store. The pieces of its named images are not uploaded.
         if_changed: keep a stored image of that name if it has the present stamp.
         afresh: read and upload everything, which repairs a damaged image.
+        links: further links of the image, as path and target.
         say: hears the progress.
 
     Raises:
@@ -97,6 +99,7 @@ def capture(
             if not afresh:
                 packer.places.update((shared.places(named_only=True) if shared else {}) | store.places())
             scan = _Reader(packer, None if afresh else memory, say).read(root)
+            _add_links(scan.root, links or {})
             config = Config(platform.machine(), has_sh=True, size_bytes=sum(one.node.size for one in scan.files), is_capture=True)
             data = catalog.encode(scan.root, config, packer.places)
             made = catalog.Catalog(data)
@@ -111,6 +114,14 @@ def capture(
             f"cannot store this machine's software in {store.folder}: {what}{error.strerror}",
             "see `xos fs quota` and `xos fs osds`",
         ) from error
+
+
+def _add_links(root: catalog.Node, links: Mapping[str, str]) -> None:
+    for path, target in links.items():
+        folder, (*above, name) = root, os.fsencode(path).split(b"/")[1:]
+        for step in above:
+            folder = folder.children.setdefault(step, catalog.Node(stat.S_IFDIR | 0o755))
+        folder.children.setdefault(name, catalog.Node(stat.S_IFLNK | 0o777, target=os.fsencode(target)))
 
 
 class _Reader:

@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Final
 
 from xtreemos.foundation import filescope
-from xtreemos.images.model import volume_of
 
 ATTRIBUTE: Final = "user.xos.image"
 _NO_PIN: Final = (errno.ENOENT, errno.ENODATA)
@@ -22,7 +21,7 @@ def pin(fd: int, digest: str) -> None:
 
 def pinned(store: Path) -> set[str]:
     """Return the digests that the checkpoints of a store's user name. Raises OSError: nothing may be deleted then."""
-    user, found = store.name.removeprefix(volume_of("")), set()
+    user, found = store.name.partition("-")[2], set()
     for name in os.listdir(store.parent):
         if filescope.is_checkpoints_of(user, name) and (store.parent / name).lstat().st_uid == os.getuid():
             for file in os.listdir(store.parent / name):

@@ -7,9 +7,6 @@
     locks/            an import holds its name's lock, and shares `store` with other imports; the collector takes `store` alone
 
 An import writes packs, then the catalog, then the name, so a name always has all that it needs.
-
-Jobs and their nodes may have written to the volume, and this code runs outside any sandbox. It therefore follows no link in the
-volume, and checks the volume's owner at every access: any member can create a volume of that name while there is none.
 """
 
 from __future__ import annotations
@@ -21,22 +18,21 @@ import hashlib
 import os
 import pwd
 import re
-import secrets
-import stat
 import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Final
+from typing import Final
 from urllib.parse import unquote
 
-from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.errors import UsageError
 from xtreemos.foundation.ownaccount import own_vo
 from xtreemos.foundation.paths import GRID_FILES
-from xtreemos.images import catalog, pins
+from xtreemos.images import catalog
 from xtreemos.images.errors import BadImage, ImageUnknown
 from xtreemos.images.model import ARCH, DIGEST, VO_VOLUME, Config, ImageRef, volume_of
 from xtreemos.images.sources import file_name
+from xtreemos.images.volume import Volume, check_owner
 
 PACKS: Final = "packs"
 CATALOGS: Final = "catalogs"
@@ -47,7 +43,6 @@ LEFTOVER_S: Final = 86400.0
 REUSED_MAX: Final = 8
 _RETIRED: Final = "retired"
 _FRESH: Final = re.compile(r"\.[0-9a-f]{16}")
-_NO_LINK: Final = os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +63,18 @@ class Named:
 class Store:
     """The images in one directory. OSError is the file system's own."""
 
-    def __init__(self, folder: Path, *, is_shared: bool = False) -> None:
+    def __init__(self, folder: Path, *, is_shared: bool = False, files: Volume | None = None) -> None:
         self.folder = folder
-        self._is_shared = is_shared
+        self._files = files or Volume(folder, is_shared=is_shared)
+        self.is_far = files is not None
+
+    def exists(self) -> bool:
+        """Tell whether the volume has been made."""
+        return self._files.exists()
+
+    def pinned(self) -> set[str]:
+        """Return the digests that the user's checkpoints need."""
+        return set(self._files.pinned())
 
     @classmethod
     def of_vo(cls, vo: str) -> Store:
@@ -91,36 +95,34 @@ class Store:
             )
         folder = GRID_FILES / vo / volume_of(pwd.getpwuid(os.geteuid()).pw_gecos.removesuffix(f".{vo}"))
         with contextlib.suppress(FileNotFoundError):
-            _check_owner(folder, folder.stat())
+            check_owner(folder, folder.stat())
         return cls(folder)
 
     def find(self, name: str) -> Named | None:
         """Return what a name means. Raises BadImage if its link is malformed."""
         link = file_name(name)
         try:
-            with self._entered(NAMES) as names:
-                return named_by(name, os.readlink(link, dir_fd=names), os.lstat(link, dir_fd=names).st_mtime)
+            return named_by(name, *self._files.link(NAMES, link))
         except FileNotFoundError:
             return None
 
     def names(self) -> list[Named]:
         """Return all images that have a name, sorted by it."""
-        found = (self.find(unquote(link)) for link in self._list(NAMES) if not link.startswith("."))
+        found = (self.find(unquote(link)) for link in self._files.times(NAMES) if not link.startswith("."))
         return [one for one in found if one is not None]
 
     def config(self, digest: str) -> Config:
         """Return the configuration of an image. Raises ImageUnknown, BadImage."""
         try:
-            with self._open(CATALOGS, digest, "rb") as file:
-                return catalog.read_config(file.read(catalog.HEAD.size + catalog.CONFIG_BYTES_MAX))
+            return catalog.read_config(self._files.read(CATALOGS, digest, catalog.HEAD.size + catalog.CONFIG_BYTES_MAX))
         except FileNotFoundError:
             raise ImageUnknown(f"image {digest[:12]} was removed from volume {self.folder.name}", "add it again") from None
 
     def places(self, *, named_only: bool = False) -> dict[bytes, catalog.Place]:
         """Return where this store has the pieces of its REUSED_MAX newest images, by hash. Damaged catalogs are passed over."""
-        written = self._list(CATALOGS)
+        written = self._files.times(CATALOGS)
         digests = {one.digest for one in self.names()} & set(written) if named_only else filter(DIGEST.fullmatch, written)
-        present = {bytes.fromhex(pack) for pack in self._list(PACKS) if DIGEST.fullmatch(pack)}
+        present = {bytes.fromhex(pack) for pack in self._files.times(PACKS) if DIGEST.fullmatch(pack)}
         found: dict[bytes, catalog.Place] = {}
         for digest in sorted(digests, key=written.__getitem__)[-REUSED_MAX:]:
             with contextlib.suppress(BadImage, FileNotFoundError):
@@ -132,35 +134,36 @@ class Store:
     @contextlib.contextmanager
     def importing(self, name: str, waiting: Callable[[], None]) -> Iterator[None]:
         """Exclude the collector, and other imports under this name; call `waiting` before waiting for one of those."""
-        with self._lock("store") as shared, self._lock(hashlib.sha256(name.encode()).hexdigest()) as own:
-            fcntl.flock(shared, fcntl.LOCK_SH)
+        key = hashlib.sha256(name.encode()).hexdigest()
+        with contextlib.ExitStack() as shared, contextlib.ExitStack() as own:
+            self._lock(shared, "store", fcntl.LOCK_SH)
             try:
-                fcntl.flock(own, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self._lock(own, key, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError:
                 waiting()
-                fcntl.flock(own, fcntl.LOCK_EX)
+                self._lock(own, key, fcntl.LOCK_EX)
             try:
                 yield
             except OSError as error:
                 if error.errno in (errno.ENOSPC, errno.EDQUOT):  # the packs of this import must not keep the disks full
-                    fcntl.flock(shared, fcntl.LOCK_UN)
+                    shared.close()
                     self.collect(keeps_leftovers=False)
                 raise
 
     def put_pack(self, key: bytes, data: bytes) -> None:
         """Store a pack durably."""
-        self._put(PACKS, key.hex(), data)
+        self._files.put(PACKS, key.hex(), data)
 
     def put_catalog(self, digest: str, data: bytes) -> None:
         """Store a catalog durably, after its packs."""
-        self._put(CATALOGS, digest, data)
+        self._files.put(CATALOGS, digest, data)
 
     def put_name(self, named: Named) -> None:
         """Let a name mean an image, whatever it meant before."""
         with contextlib.suppress(BadImage):  # a malformed link is replaced
             if (before := self.find(named.name)) is not None and before.digest != named.digest:
                 self._retire(before.digest)
-        self._put_link(NAMES, file_name(named.name), f"{named.arch}:{named.digest}:{named.stamp}")
+        self._files.put_link(NAMES, file_name(named.name), f"{named.arch}:{named.digest}:{named.stamp}")
 
     def remove(self, name: str) -> Named:
         """Remove a name. The image stays for RETIRED_S, since jobs may still use it. Raises ImageUnknown."""
@@ -168,7 +171,7 @@ class Store:
         if found is None:
             raise unknown(name)
         self._retire(found.digest)
-        self._unlink(NAMES, file_name(name))
+        self._files.unlink(NAMES, file_name(name))
         return found
 
     def collect(self, at_once: Collection[str] = (), *, wait: bool = False, keeps_leftovers: bool = True) -> None:
@@ -178,116 +181,44 @@ class Store:
 
         While an import runs, it waits for that with `wait`, and does nothing otherwise.
         """
-        with self._lock("store") as lock:
+        with contextlib.ExitStack() as held:
             try:
-                fcntl.flock(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+                self._lock(held, "store", fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
             except BlockingIOError:
                 return
-            now, named = time.time(), {one.digest for one in self.names()} | pins.pinned(self.folder)
+            now, named = time.time(), {one.digest for one in self.names()} | self.pinned()
             used, freed = set[str](), set[str]()
-            retired = self._list(_RETIRED)
+            retired = self._files.times(_RETIRED)
             for digest, written_at in self._written(CATALOGS).items():
                 since = max(written_at, retired.get(digest, 0.0))
                 if not DIGEST.fullmatch(digest):
-                    self._unlink(CATALOGS, digest)  # an import was killed
+                    self._files.unlink(CATALOGS, digest)  # an import was killed
                 elif digest in named or (digest not in at_once and now - since < RETIRED_S):
                     used.update(self._packs_of(digest))
                 else:
                     with contextlib.suppress(BadImage):  # the packs of a damaged catalog go as leftovers
                         freed.update(self._packs_of(digest))
-                    self._unlink(CATALOGS, digest)
-                    self._unlink(_RETIRED, digest)
+                    self._files.unlink(CATALOGS, digest)
+                    self._files.unlink(_RETIRED, digest)
             for pack, written_at in self._written(PACKS).items():
                 if pack not in used and (pack in freed or not keeps_leftovers or now - written_at > LEFTOVER_S):
-                    self._unlink(PACKS, pack)
+                    self._files.unlink(PACKS, pack)
+
+    def _lock(self, held: contextlib.ExitStack, name: str, operation: int) -> None:
+        held.callback(self._files.unlock, self._files.lock(name, operation))
 
     def _written(self, kind: str) -> dict[str, float]:
-        """As `_list`, but only the names that a store gives. The volume may be older than the store, and hold members' files."""
-        return {name: at for name, at in self._list(kind).items() if DIGEST.fullmatch(name) or _FRESH.fullmatch(name)}
+        """As `Volume.times`, but only the names that a store gives. The volume may be older than the store, and hold members' files."""
+        return {name: at for name, at in self._files.times(kind).items() if DIGEST.fullmatch(name) or _FRESH.fullmatch(name)}
 
     def _packs_of(self, digest: str) -> Iterator[str]:
         return (pack.hex() for pack in self._catalog(digest).packs())
 
     def _catalog(self, digest: str) -> catalog.Catalog:
-        with self._open(CATALOGS, digest, "rb") as file:
-            return catalog.Catalog(file.read(min(os.fstat(file.fileno()).st_size, catalog.CATALOG_BYTES_MAX)))
+        return catalog.Catalog(self._files.read(CATALOGS, digest, catalog.CATALOG_BYTES_MAX))
 
     def _retire(self, digest: str) -> None:
-        self._put_link(_RETIRED, digest, "retired")  # a link needs no space on the object servers, which may be full
-
-    def _put_link(self, kind: str, name: str, target: str) -> None:
-        with self._entered(kind, make=True) as folder:
-            os.symlink(target, fresh := _fresh(), dir_fd=folder)
-            os.replace(fresh, name, src_dir_fd=folder, dst_dir_fd=folder)
-            os.fsync(folder)
-
-    def _put(self, kind: str, name: str, data: bytes) -> None:
-        """Write a file unless it has this content. A damaged one is replaced, so adding an image again repairs it."""
-        with contextlib.suppress(FileNotFoundError, BadImage), self._open(kind, name, "rb") as file:
-            if file.read(len(data) + 1) == data:
-                return
-        with self._entered(kind, make=True) as folder:
-            fresh = _fresh()
-            try:
-                with self._open(kind, fresh, "xb") as file:
-                    file.write(data)
-                    file.flush()
-                    os.fsync(file.fileno())
-                os.replace(fresh, name, src_dir_fd=folder, dst_dir_fd=folder)
-            finally:
-                self._unlink(kind, fresh)
-            os.fsync(folder)
-
-    @contextlib.contextmanager
-    def _lock(self, name: str) -> Iterator[int]:
-        with self._open("locks", name, "ab+") as file:
-            yield file.fileno()
-
-    # -- access without links --------------------------------------------------------------------------------------------
-
-    @contextlib.contextmanager
-    def _entered(self, kind: str, *, make: bool = False) -> Iterator[int]:
-        """Yield a descriptor of a directory of the volume. Raises PermissionRefused, BadImage."""
-        with contextlib.ExitStack() as held:
-            held.callback(os.close, top := os.open(self.folder, os.O_RDONLY | os.O_DIRECTORY))
-            if not self._is_shared:
-                _check_owner(self.folder, os.fstat(top))
-            if make:
-                with contextlib.suppress(FileExistsError):
-                    os.mkdir(kind, dir_fd=top)
-            with self._refusing_links(kind):
-                held.callback(os.close, folder := os.open(kind, os.O_RDONLY | os.O_DIRECTORY | _NO_LINK, dir_fd=top))
-            yield folder
-
-    def _open(self, kind: str, name: str, mode: str) -> IO[bytes]:
-        with self._entered(kind, make=mode != "rb") as folder, self._refusing_links(f"{kind}/{name}"):
-            file = open(name, mode, opener=lambda path, flags: os.open(path, flags | _NO_LINK, 0o666, dir_fd=folder))  # noqa: SIM115  # the caller closes it
-        if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):
-            file.close()
-            raise BadImage(f"{kind}/{name} in volume {self.folder.name} is no regular file", "remove it")
-        return file
-
-    @contextlib.contextmanager
-    def _refusing_links(self, path: str) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            if error.errno not in (errno.ELOOP, errno.ENOTDIR):
-                raise
-            raise BadImage(f"{path} in volume {self.folder.name} is a symbolic link or of the wrong type", "remove it") from error
-
-    def _list(self, kind: str) -> dict[str, float]:
-        """Return the names in a directory, sorted, with their modification times."""
-        found: dict[str, float] = {}
-        with contextlib.suppress(FileNotFoundError), self._entered(kind) as folder:
-            for name in sorted(os.listdir(folder)):
-                with contextlib.suppress(FileNotFoundError):  # it was renamed or removed meanwhile
-                    found[name] = os.lstat(name, dir_fd=folder).st_mtime
-        return found
-
-    def _unlink(self, kind: str, name: str) -> None:
-        with contextlib.suppress(FileNotFoundError), self._entered(kind) as folder:
-            os.unlink(name, dir_fd=folder)
+        self._files.put_link(_RETIRED, digest, "retired")  # a link needs no space on the object servers, which may be full
 
 
 def is_mounted(vo: str) -> bool:
@@ -308,15 +239,3 @@ def unknown(name: str) -> ImageUnknown:
     return ImageUnknown(
         f"you have no image {name}", "`xos image ls` lists yours and the VO's; one in a registry is written HOST/REPOSITORY:TAG"
     )
-
-
-def _fresh() -> str:
-    return f".{secrets.token_hex(8)}"
-
-
-def _check_owner(folder: Path, status: os.stat_result) -> None:
-    if status.st_uid != os.getuid():
-        raise PermissionRefused(
-            f"volume {folder.name}, which would store your images, belongs to somebody else",
-            "its owner or an administrator of the VO can remove it",
-        )

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import threading
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import Future
 from typing import Any, TypeVar
@@ -49,3 +51,22 @@ class BlockingFarEnd:
 
         while (frame := self._wait(following())) is not None:
             yield frame
+
+
+@contextlib.contextmanager
+def started(starting: Coroutine[Any, Any, FarEnd]) -> Iterator[BlockingFarEnd]:
+    """Yield a far end to a command that has no event loop: one runs in another thread meanwhile."""
+
+    async def start() -> BlockingFarEnd:
+        return BlockingFarEnd(await starting)
+
+    with asyncio.Runner() as runner:
+        link, loop = runner.run(start()), runner.get_loop()
+        thread = threading.Thread(target=loop.run_forever, name="far end", daemon=True)
+        thread.start()
+        try:
+            yield link
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            runner.run(link.far.close())

@@ -125,6 +125,8 @@ class Agent:
         )  # fmt: skip
         if attached:
             self.core.imaging.forbid_imports()
+        elif not local.name:
+            self.core.imaging.work_without_node()
         self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self.shells = self._desk()
         self._named = True

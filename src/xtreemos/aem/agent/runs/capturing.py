@@ -13,8 +13,11 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+import msgspec
+
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.errors import TryLater, UsageError, XosError
+from xtreemos.foundation import platform
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.images.model import CAPTURE_SCANNED_S, Config, ImageRef, name_of_capture
 from xtreemos.images.stamps import stamp
@@ -41,12 +44,20 @@ class Capturing:
         self._turn = asyncio.Lock()
         self._beside = Tasks()
         self._failed_s = -math.inf
+        self._find_far: Callable[[str], Awaitable[Found | None]] | None = None
+        self._added_at = 0.0
         self.problem = ""
         """Why the latest capture in the background has failed."""
 
+    def look_up_by(self, find: Callable[[str], Awaitable[Found | None]]) -> None:
+        """On a machine without a node, take the function that asks a node for a stored image."""
+        self._find_far = find
+
     async def wait_current(self, hello: Hello, *, may_capture: bool) -> Found:
         """Return the capture of the present software, after making it if necessary. Raises UsageError, ImportFailed, TryLater."""
-        if not await asyncio.to_thread(is_mounted, self._vo):
+        if self._find_far is not None and not platform.can_run_node():
+            raise UsageError("--image mine needs software that nodes can run: 64-bit Linux", "name a stored image, or --image node")
+        if self._find_far is None and not await asyncio.to_thread(is_mounted, self._vo):
             raise UsageError(
                 f"--image mine needs the files of VO {self._vo}, which this account cannot enter",
                 "log in to a node as your grid user, or name a stored image, or --image node",
@@ -59,6 +70,7 @@ class Capturing:
             if (found := await self.current(refresh=False)) is not None:
                 return found
             await self._add(hello)
+            self._added_at = time.time()
             stored = await self._stored()  # even if an installer has changed the stamp again
         if stored is None:
             raise TryLater("the capture of this machine's software has just been removed", "try again")
@@ -84,13 +96,19 @@ class Capturing:
     async def _capture(self) -> None:
         try:
             await self._add(None)
-            self.problem = ""
+            self._added_at, self.problem = time.time(), ""
         except XosError as error:
             log.info("this machine's software is not captured: %s", error.line())
             self._failed_s, self.problem = time.monotonic(), error.line()
 
     async def _stored(self) -> tuple[Found, float, bool] | None:
         """Return the stored capture, its age, and whether the software has changed since."""
+        if self._find_far is not None:
+            if (found := await self._find_far(name_of_capture(os.uname().nodename))) is None:
+                return None
+            image = msgspec.structs.replace(found[0], stamp="")  # even a node with the same software lacks the capture's links
+            age_s = min(USABLE_S, time.time() - self._added_at)  # it uses no packs of the VO
+            return (image, found[1]), age_s, found[0].stamp != await asyncio.to_thread(stamp)
 
         def find() -> tuple[Found, float, bool] | None:
             store = Store.own(self._vo)

@@ -83,6 +83,10 @@ class Imaging:
         await self._check_architecture(found[0])
         return await self._checked(chosen, *found, wrapper)
 
+    def work_without_node(self) -> None:
+        """Let a machine that is no node capture its software, too."""
+        self.mine.look_up_by(self._ask_node)
+
     def forbid_imports(self) -> None:
         """Neither import nor capture: that reads the machine's files and runs programs from the caller's PATH, outside the sandbox."""
         self._may_import = False
