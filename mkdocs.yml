@@ -23,6 +23,7 @@ nav:
   - Use:
       - Running programs: use/programs.md
       - Submitting without a network: use/outbox.md
+      - Work from your laptop: use/laptop.md
       - Files: use/files.md
       - Copy, mount and synchronize: use/transfers.md
       - The web console: use/console.md

@@ -69,6 +69,7 @@ CASES = (
     Case("laptop-outbox", f"{T5}/test_laptop_outbox.py", 20),
     Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
     Case("service-faults", f"XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300> {T5}/test_service_faults.py", 90, 30),
+    Case("laptop-copy", f"{T5}/test_laptop_copy.py tests/t2_conformance/transfer/test_copies.py -m soak", 30),
     Case("run-kills", f"XOS_STARTS=<2000|120> {T5}/test_run_kills.py", 60, 15),
     Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
     Case("demos", f"XOS_DEMOS=1 {T5}/test_demos.py", 45),

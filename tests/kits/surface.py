@@ -54,6 +54,7 @@ xos kill jaaaaaaaaaaaa
 xos logs jaaaaaaaaaaaa
 xos ps -a --json
 xos ps --tree --json
+xos copies --json
 xos stat --json $(cat ended)
 xos stat --json $(cat live)
 xos nodes --json

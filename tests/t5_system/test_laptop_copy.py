@@ -1,9 +1,18 @@
 """`--cwd copy` on the lab's laptop. tests/t2_conformance/transfer has the rare cases and the hostile far end."""
 
 import json
+import os
+import shlex
+from pathlib import Path
 
 import pytest
 
+from kits.capturing import small_rules
+from kits.grid import own_lab
+from kits.laptop import added
+from xtreemos.images.selection import RULES_FILE
+
+ROOT = Path(__file__).parents[2]
 MAKE = r"printf 'out: in\n\ttr a-z A-Z <in >out\n' >Makefile; echo one >in"
 
 
@@ -20,6 +29,16 @@ def sh(laptop, _no_copies_stay, request):
     folder = request.node.name[5:30]
     laptop.out(f"mkdir {folder}; cd {folder}; {MAKE}")
     return lambda script: laptop.out(f"cd {folder}; exec 2>&1; {script}")
+
+
+@pytest.mark.usefixtures("_no_copies_stay")
+def test_the_page_can_be_followed_word_for_word(laptop, monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "tools")
+    import run_tutorial
+
+    laptop.out("rm -rf ~/.local/state/xtreemos/copies")  # the page lists all copies
+    _lab_up, *typed = run_tutorial.commands((ROOT / "docs/use/laptop.md").read_text())
+    assert run_tutorial.follow(run_tutorial.Reader(laptop.grid.name), typed, "docs/use/laptop.md")
 
 
 def test_a_project_is_refused_then_copied_remembered_and_forgotten(sh):
@@ -65,3 +84,31 @@ def test_a_job_cannot_have_its_agent_copy_a_folder_of_the_node(grid):
     done = grid.sh("xos run --cwd /etc -- sh -c 'xos run --cwd copy -- true; xos copies'")
     assert b"no folder /etc/copy" in done.stderr
     assert done.returncode == 77
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_project_runs_with_the_laptops_software_under_strict_rules_on_a_node_with_one_slot():
+    with own_lab(f"copy-{os.getpid()}", "--nodes", "1", timeout_s=300) as lab, added(lab) as laptop:
+        laptop.login()
+        rules = shlex.quote(small_rules("ln") + "+ /etc/only-here\n")
+        laptop.as_root(f"echo laptop >/etc/only-here; mkdir -p /etc/xtreemos; echo {rules} >{RULES_FILE}")
+        laptop.out(
+            r"""set -e; mkdir -p p/src; cd p; /usr/bin/python3 -m venv --without-pip .venv
+            echo $PWD/src >$(echo .venv/lib/*/site-packages)/editable.pth
+            echo "open('$PWD/out', 'a').write(open('/etc/only-here').read())" >src/mine.py
+            printf '#!%s\nimport mine\n' $PWD/.venv/bin/python >.venv/bin/tool; chmod +x .venv/bin/tool"""
+        )
+        mine = (
+            "xos run --cwd copy --image mine -- tool; xos wait $(xos sub --image mine --count 2 -o log.%a -- tool); cat out log.1"
+        )
+        assert laptop.out(f"set -e; cd p; . .venv/bin/activate; {mine}", timeout_s=300) == "laptop\n" * 3
+        assert laptop.out("set -e; xos image ls; xos image rm --now mine; xos image ls").count("mine:laptop") == 1
+
+        laptop.out("cd p; xos copies --forget")
+        lab.out(
+            """sed -i 's/"slots": 0/"slots": 1/' /var/lib/xtreemos/node/node.json; xos up --restart""", user=None, timeout_s=200
+        )
+        rule = 'forbid (principal, action == Action::"run", resource) when { context.unlimited.contains("time") || context.wall_s > 900 };'
+        lab.out(f"echo '{rule}' >rules; xos vo policy --set rules; until xos run -- true; [ $? = 77 ]; do sleep 0.2; done")
+        assert laptop.out("cd p; xos run --cwd copy --time 1m -- cp out again && cat again", timeout_s=90) == "laptop\n" * 3

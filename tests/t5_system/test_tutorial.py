@@ -23,7 +23,7 @@ ALICE_IN_A_LAB = "```console\nhost# xos lab up --nodes 3\n...\nhost# xos lab exe
 @pytest.mark.soak
 @pytest.mark.timeout(900)
 def test_the_shell_sessions_of_the_user_pages_print_what_the_pages_show(tmp_path):
-    pages = [page.read_text() for page in sorted((ROOT / "docs" / "use").glob("*.md"))]
+    pages = [page.read_text() for page in sorted((ROOT / "docs" / "use").glob("*.md")) if page.name != "laptop.md"]
     joined = tmp_path / "use.md"
     joined.write_text("\n".join([ALICE_IN_A_LAB, *pages]))
     typist = [sys.executable, str(ROOT / "tools/run_tutorial.py"), "--name", f"use-{os.getpid()}", str(joined)]

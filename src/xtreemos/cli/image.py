@@ -16,6 +16,7 @@ import typer
 from xtreemos.cli import context, vo_members
 from xtreemos.cli.fs_options import Json, Vo, ask
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
+from xtreemos.foundation.paths import has_node
 from xtreemos.images.model import MACHINES, MINE, VO_VOLUME, name_of_capture
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ def _store(ctx: typer.Context, vo: str | None) -> Store:
     from xtreemos.images.store import Store, is_mounted
 
     place = fs_desk.choose(vo)
-    if place.agent is None or is_mounted(place.vo) or context.node_paths().private.exists():
+    if place.agent is None or is_mounted(place.vo) or has_node(context.grid_dir()):
         return Store.own(place.vo)
     from xtreemos.images import remote
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
+import re
 import stat
 import unicodedata
 from collections.abc import Collection, Iterator
@@ -126,7 +127,7 @@ class Folder:
         """Create or replace a link that passes `check_link`."""
         self.check_link(path, target)
         with self._replacing(path) as (fd, part):
-            os.symlink(target, part, dir_fd=fd)
+            os.symlink(re.sub("/+", "/", target), part, dir_fd=fd)  # Python's realpath takes the loop a -> a//etc for /etc
 
     def check_link(self, path: str, target: str) -> None:
         """Refuse a link that leads out of the folder, or could do so together with other links.

@@ -1,4 +1,4 @@
-"""The far end's main loop. It runs in a job with the node's own Python, 3.9 or later, and only the standard library.
+"""The far end's main loop. It runs in a job with the node's own Python, 3.10 or later, and only the standard library.
 
 A module adds operations by a table `OPERATIONS: dict[str, Operation]`. An operation is called as `function(data, **args)`. It
 returns a `Frame` or None, or is a generator of `Frame`s, the parts of a long answer. OSError and XosError fail only that request.
