@@ -1,10 +1,13 @@
 """`--cwd copy` on the lab's laptop. tests/t2_conformance/transfer has the rare cases and the hostile far end."""
 
+import contextlib
+import fcntl
 import json
 import os
 import shlex
 from pathlib import Path
 
+import pexpect
 import pytest
 
 from kits.capturing import small_rules
@@ -78,6 +81,28 @@ def test_results_outlive_an_interrupt_and_a_kill(sh):
     script = "mkfifo ready; xos run --cwd copy -- sh -c 'echo {0} >{0}; echo; exec sleep 600' >ready & read <ready; kill -{0} $!; wait; rm ready"
     assert sh(script.format("TERM") + "; cat TERM").endswith("TERM\nTERM\n")
     assert sh(script.format("KILL") + "; xos run -- true; cat KILL").endswith("\nKILL\n")
+
+
+def test_ctrl_c_at_a_terminal_reaches_the_program_and_ends_the_copying(sh, laptop):
+    def at_terminal(script):
+        words = laptop.inside("bash", "-c", f"cd ctrl_c*; {script}")
+        return contextlib.closing(pexpect.spawn(words[0], words[1:], env=laptop.grid.env, timeout=60))
+
+    with at_terminal("exec xos run --cwd copy -- sh -c 'read word; touch $word; echo up-$word; exec sleep 600'") as terminal:
+        terminal.expect("sent 2 files")
+        terminal.sendline("typed")
+        terminal.expect("up-typed")
+        terminal.sendintr()
+        terminal.expect("fetched 1 file")
+        terminal.expect(pexpect.EOF)
+    with contextlib.ExitStack() as held:  # the copy's lock keeps the sending from ending
+        for path in laptop.file(".local/state/xtreemos/copies").glob("*/*.lock"):
+            fcntl.flock(held.enter_context(path.open()), fcntl.LOCK_EX)
+        with at_terminal("exec xos run -- cat ~/elsewhere") as terminal:
+            terminal.expect("outside the copied folder")
+            terminal.sendintr()
+            terminal.expect(pexpect.EOF)
+    sh("xos run -- test -e typed")
 
 
 def test_a_job_cannot_have_its_agent_copy_a_folder_of_the_node(grid):

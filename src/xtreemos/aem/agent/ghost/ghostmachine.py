@@ -33,6 +33,7 @@ from xtreemos.aem.agent.ghost.ports import (
     Line,
     Message,
     Owned,
+    RawMode,
     Stopped,
     TerminalAway,
 )
@@ -99,7 +100,7 @@ class GhostGone:
 
 Event = (
     wire.FromGhost | Line | Handed | InputEmptied | InputSaved | InputRefused | Stopped | Continued | Ending | Ended | Message
-    | TerminalAway | Launched | InputFree | Failed | Watched | Reniced | GhostGone
+    | TerminalAway | RawMode | Launched | InputFree | Failed | Watched | Reniced | GhostGone
 )  # fmt: skip
 
 
@@ -277,6 +278,9 @@ class GhostMachine:
     def _on_terminal_away(self, event: TerminalAway) -> Effects:
         return (Tell(wire.raw_and_away() if event.is_away else wire.raw_mode(True)),)
 
+    def _on_raw_mode(self, event: RawMode) -> Effects:
+        return (Tell(wire.raw_mode(event.is_on)),)
+
     def _on_line(self, event: Line) -> Effects:
         return (Tell(wire.begin_line(event), event.end),)
 
@@ -384,6 +388,7 @@ _HANDLERS: dict[type, Callable[..., Effects]] = {
     Ending: GhostMachine._on_ending,  # noqa: SLF001
     Message: GhostMachine._on_message,  # noqa: SLF001
     TerminalAway: GhostMachine._on_terminal_away,  # noqa: SLF001
+    RawMode: GhostMachine._on_raw_mode,  # noqa: SLF001
     Line: GhostMachine._on_line,  # noqa: SLF001
     Handed: GhostMachine._on_handed,  # noqa: SLF001
     InputEmptied: GhostMachine._on_input_emptied,  # noqa: SLF001

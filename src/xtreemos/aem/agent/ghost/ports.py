@@ -179,8 +179,16 @@ class TerminalAway:
     is_away: bool
 
 
+@dataclass(frozen=True, slots=True)
+class RawMode:
+    """The keys are for the program's terminal from now on, or else for the local one."""
+
+    is_on: bool
+
+
 RunEvent = (
     TerminalAway
+    | RawMode
     | Output
     | Line
     | Handed

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from xtreemos.aem.agent.ghost.ports import Ended, Message, Run, RunEvent
+from xtreemos.aem.agent.ghost.ports import Ended, InputRefused, Line, Message, RawMode, Run, RunEvent
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS
 from xtreemos.errors import XosError
 from xtreemos.transfer.farend import Say
@@ -28,7 +28,8 @@ class CopiedRun:
         program_words: int = 0,
     ) -> None:
         """`on_wait` is called when the job finds no room."""
-        self.token, self.wants_tty, self.reads_input = run.token, run.wants_tty, run.reads_input
+        self.token, self.reads_input = run.token, run.reads_input
+        self.wants_tty = False  # it is raw only while the program runs, so that Ctrl-C can end the copying
         self.replay_bytes_max, self.program_words = run.replay_bytes_max, program_words
         self._run = run
         self._fetch = fetch
@@ -37,23 +38,34 @@ class CopiedRun:
         self._fetching: asyncio.Task[None] | None = None
         self._lines = asyncio.Queue[str | None]()
         self._exit: dict[str, Any] = {}
-        self._last = deque[RunEvent]()
+        self._next = deque[RunEvent]()
+        self._was_raw = False
 
     async def read(self) -> RunEvent:
-        if self._fetching is None:
-            event = await self._run.read()
-            if getattr(self._run, "is_waiting", False):
-                self._on_wait()
-            if not isinstance(event, Ended):
-                return event
-            self._exit = event.exit
-            self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait), name=f"results of {self.token}")
-            self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
-        if not self._last:
-            if (line := await self._lines.get()) is not None:
-                return Message(f"xos: {line}")
-            self._last.extend(self._ending(self._fetching))
-        return self._last.popleft()
+        while not self._next:
+            self._next.extend(await (self._of_job() if self._fetching is None else self._of_fetch(self._fetching)))
+        return self._next.popleft()
+
+    async def _of_job(self) -> list[RunEvent]:
+        event = await self._run.read()
+        if getattr(self._run, "is_waiting", False):
+            self._on_wait()
+        if isinstance(event, Line) and self._run.wants_tty and not self._was_raw:
+            self._was_raw = True
+            return [RawMode(True), event]
+        if not isinstance(event, Ended):
+            return [event]
+        self._exit = event.exit
+        self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait), name=f"results of {self.token}")
+        self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))
+        return [InputRefused(), RawMode(False)] if self._was_raw else []
+
+    async def _of_fetch(self, fetching: asyncio.Task[None]) -> list[RunEvent]:
+        if (line := await self._lines.get()) is not None:
+            return [Message(f"xos: {line}")]
+        if self._was_raw and self._exit.get("signal"):  # only a raw ghost passes a typed Ctrl-C on to the script around it
+            return [RawMode(True), *self._ending(fetching)]
+        return self._ending(fetching)
 
     def _ending(self, fetched: asyncio.Task[None]) -> list[RunEvent]:
         if fetched.cancelled():
