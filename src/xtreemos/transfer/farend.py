@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import signal
 from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -22,9 +24,10 @@ Say = Callable[[str], None]
 class FarEnd:
     """A running far end. `launch.start` makes one, and its owner must `close` it. It never makes requests of the client."""
 
-    def __init__(self, process: asyncio.subprocess.Process, say: Say) -> None:
+    def __init__(self, process: asyncio.subprocess.Process, say: Say, *, books_room: bool = False) -> None:
         assert process.stdin is not None
         self.process = process
+        self.books_room = books_room
         self.home = self.node = ""
         self.failure: XosError | None = None
         """Why it takes no more requests."""
@@ -77,7 +80,8 @@ class FarEnd:
         finally:
             if self.process.returncode is None:
                 with contextlib.suppress(ProcessLookupError):
-                    self.process.kill()  # the agent ends the job of a killed ghost
+                    # The agent ends the job of a killed ghost. `Process.kill` could reap it behind the back of asyncio.
+                    os.kill(self.process.pid, signal.SIGKILL)
         await self._wait_ended()
         self._remarks.cancel()
 

@@ -70,7 +70,7 @@ async def spawn(
     process = await asyncio.create_subprocess_exec(
         *argv, env=env, cwd=cwd, stdin=pipe, stdout=pipe, stderr=pipe, limit=1 << 20, start_new_session=True
     )
-    far = FarEnd(process, say)
+    far = FarEnd(process, say, books_room="--memory" in argv)
     try:
         await far.greet(source)
     except BaseException as error:

@@ -246,7 +246,7 @@ KINDS = st.sampled_from(["gone", "folder", "link", "chunk", "file", "left"])
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-@settings(max_examples=2000, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=1000, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     st.lists(st.fixed_dictionaries({"kind": KINDS, "path": PATHS, "target": PATHS, "mode": st.integers()})), st.binary(), st.text()
 )

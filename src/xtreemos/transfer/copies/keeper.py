@@ -19,7 +19,9 @@ from xtreemos.transfer.wire import shown
 
 log = logging.getLogger(__name__)
 
-IDLE_S: Final = 120.0
+IDLE_S: Final = 600.0
+BOOKED_IDLE_S: Final = 30.0
+"""For a far end that rules have forced to book memory or cores, which others lack and budgets count."""
 TRIES_MAX: Final = 5
 _T = TypeVar("_T")
 
@@ -87,6 +89,8 @@ class Keeper:
     def release(self, idle_s: float = 0.0) -> None:
         """End the far end once it has been idle for so long."""
         self._idle_s = idle_s
+        if self._syncer is not None and self._syncer.link.far.books_room:
+            idle_s = min(idle_s, BOOKED_IDLE_S)
         if self._timer is not None:
             self._timer.cancel()
         self._timer = asyncio.get_running_loop().call_later(idle_s, lambda: None if self._users else self._end())

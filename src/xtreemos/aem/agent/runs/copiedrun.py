@@ -23,17 +23,14 @@ class CopiedRun:
         run: Run,
         *,
         fetch: Callable[[Say], Coroutine[Any, Any, None]],
-        on_wait: Callable[[], None],
         on_detach: Callable[[], None],
         program_words: int = 0,
     ) -> None:
-        """`on_wait` is called when the job finds no room."""
         self.token, self.reads_input = run.token, run.reads_input
         self.wants_tty = False  # it is raw only while the program runs, so that Ctrl-C can end the copying
         self.replay_bytes_max, self.program_words = run.replay_bytes_max, program_words
         self._run = run
         self._fetch = fetch
-        self._on_wait = on_wait
         self._on_detach = on_detach
         self._fetching: asyncio.Task[None] | None = None
         self._lines = asyncio.Queue[str | None]()
@@ -48,8 +45,6 @@ class CopiedRun:
 
     async def _of_job(self) -> list[RunEvent]:
         event = await self._run.read()
-        if getattr(self._run, "is_waiting", False):
-            self._on_wait()
         if isinstance(event, Line) and self._run.wants_tty and not self._was_raw:
             self._was_raw = True
             return [RawMode(True), event]

@@ -36,7 +36,7 @@ from xtreemos.images.model import MINE, VARIABLE
 from xtreemos.names import array_of, unix_name
 from xtreemos.transfer import guard, launch
 from xtreemos.transfer.copies import far, model, sending, tree
-from xtreemos.transfer.copies.keeper import Keeper, local_errors
+from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
 from xtreemos.transfer.copies.syncing import Caller, Syncer, rules_of
 from xtreemos.transfer.errors import CopyFailed
@@ -107,7 +107,8 @@ class Copier:
         self._node = core.local.name if core.local else ""
         self.top = f"/home/{unix_name(core.user, core.vo)}/{tree.TOP}"
         self._records = Records(Path.home() / ".local/state/xtreemos/copies" / f"{core.user}@{core.vo}" / self._node)
-        self._keeper = Keeper(self._records, lambda say: launch.start(far.MODULES, vo=core.vo, say=say))
+        self._keeper = Keeper(self._records, lambda say: launch.start(far.MODULES, vo=core.vo, idle_s=int(IDLE_S) + 60, say=say))
+        core.when_full(self._keeper.release)
         self._running = defaultdict[str, set[str]](set)
         """The foreground jobs in each copy."""
         self._swept_at = 0.0
@@ -217,7 +218,7 @@ class Copier:
                 leave()
 
         words = plan.program_words if plan and run.program_words else 0
-        return CopiedRun(run, fetch=fetch, on_wait=self._keeper.release, on_detach=leave, program_words=words)
+        return CopiedRun(run, fetch=fetch, on_detach=leave, program_words=words)
 
     # -- detached jobs ---------------------------------------------------------------------------------------------------
 

@@ -138,6 +138,7 @@ class AgentCore:
         self._targets = weakref.WeakKeyDictionary[RemoteRun, set[str]]()
         """The nodes that this agent has accepted as targets of a job's moves."""
         self._before = weakref.WeakKeyDictionary[RemoteRun, Before]()
+        self._on_full: Callable[[], None] = lambda: None
         self._trials = itertools.count(1)
         self._beside = Tasks()
 
@@ -234,6 +235,10 @@ class AgentCore:
     def secrets_warning(self, spec: JobSpec, hello: Hello) -> str:
         """Return the line of `exposed.warning` for a log-in on a machine without a node; "" elsewhere."""
         return "" if self.local is None or self.local.name else exposed.warning(spec, on_terminal=hello.isatty[2])
+
+    def when_full(self, give_way: Callable[[], None]) -> None:
+        """Take a function that ends the session's idle helper jobs. It is called whenever a job finds no room."""
+        self._on_full = give_way
 
     def own(self, wish: JobSpec) -> JobSpec:
         """Return what this session starts for a wish."""
@@ -423,8 +428,10 @@ class AgentCore:
             if placement is not None:
                 placing.note_start(placement.node, refusals)
                 return placement
-            if not wait_for_room and any(error.code in FULL for _node, error in refusals):
-                raise _no_node(refusals, [])
+            if any(error.code in FULL for _node, error in refusals):
+                self._on_full()
+                if not wait_for_room:
+                    raise _no_node(refusals, [])
             if line := patience.look([one.node for one in found]):
                 say(line)
             if not patience.lasts(refusals, time.monotonic()):
