@@ -25,8 +25,9 @@ def patterns(line: str, where: str) -> list[tuple[str, bool]]:
     if not line.startswith("#") and re.search(r"\\(\w|\.|$)|\w\\\*", line):
         raise UsageError(f"{where}: {line[:80]} has a backslash", "separate folders with /")
     line = re.sub(r"^(!?)\./", r"\1/", line)
+    forms = {line, unicodedata.normalize("NFC", line), unicodedata.normalize("NFD", line)}
     try:
-        spec = PathSpec.from_lines("gitignore", {line, unicodedata.normalize("NFC", line), unicodedata.normalize("NFD", line)})
+        spec = PathSpec.from_lines("gitignore", forms | {os.fsdecode(form.encode()) for form in forms})  # in any locale
     except (ValueError, re.error) as error:
         raise UsageError(f"{where}: {line[:80]} is no pattern", "write it as in .gitignore") from error
     return [(one.regex.pattern, bool(one.include)) for one in spec.patterns if one.regex is not None]
