@@ -162,7 +162,8 @@ class Desk:
         """
         now = self.now()
         live = [issue for issue in issues if now < issue.expires_at]
-        until = max([now + SKEW_S, *(issue.expires_at for issue in live)]) + max(jobs * JOB_S_MAX, tickets * AWAY_TICKET_S)
+        expired_at = max([now + SKEW_S, *(issue.expires_at for issue in live)])
+        until = expired_at + max(jobs * JOB_S_MAX, tickets * AWAY_TICKET_S)
         await self.registry.revoke(
             key,
             Revocation(
@@ -172,6 +173,7 @@ class Desk:
                 who=who,
                 serials=tuple(sorted(issue.serial for issue in live)),
                 nats_keys=tuple(sorted(issue.nats_key for issue in live)),
+                keys_until=expired_at if tickets and not jobs else 0,  # the account's JWT must fit into one message
             ),
             now,
         )

@@ -421,7 +421,7 @@ class Revocation(Record, frozen=True, kw_only=True):
     Everything of that session, or issued to that user or node at or before `at`, is void. Kept until `until`, when the last
     such credential has expired by itself. `standing`: everything is void whenever it was issued, until a later record (of a
     restored user) says otherwise; so a CDA that read an old user record cannot undo a suspension. `jobs`: of a session, also
-    what it signed for detached jobs, which a log-out leaves.
+    what it signed for detached jobs, which a log-out leaves. `keys_until`: when all `nats_keys` have expired, if that is before `until`.
     """
 
     at: int
@@ -431,6 +431,7 @@ class Revocation(Record, frozen=True, kw_only=True):
     who: str = ""
     serials: tuple[int, ...] = ()
     nats_keys: tuple[str, ...] = ()
+    keys_until: int = 0
 
 
 class PublicKeys(Record, frozen=True, kw_only=True):

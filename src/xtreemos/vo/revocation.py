@@ -46,6 +46,7 @@ def widen(known: Revocation, new: Revocation) -> Revocation:
         who=new.who,
         serials=tuple(sorted({*known.serials, *new.serials})),
         nats_keys=tuple(sorted({*known.nats_keys, *new.nats_keys})),
+        keys_until=max(known.keys_until, new.keys_until) if known.keys_until and new.keys_until else 0,
     )
 
 
@@ -113,7 +114,7 @@ def nats_revocations(records: Iterable[Revocation], now: int) -> dict[str, int]:
     """What goes into the account JWT: NATS user key -> time; only of credentials that could still be valid."""
     found: dict[str, int] = {}
     for record in records:
-        if now < record.until:
+        if now < (record.keys_until or record.until):
             for key in record.nats_keys:
                 found[key] = max(record.at, found.get(key, 0))
     return found

@@ -12,7 +12,7 @@ from xtreemos.vo.client import Issued, OwnCda
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
 from xtreemos.vo.model import AWAY_TICKET_S, SESSION_S_MAX, Session
-from xtreemos.vo.revocation import RevocationSet, sid_key
+from xtreemos.vo.revocation import RevocationSet, nats_revocations, sid_key
 from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.ticket import Ticket, chain_judge, sign_ticket, verify_ticket
 
@@ -143,3 +143,13 @@ def test_a_lasting_ticket_is_a_logins_for_25_hours_and_ends_with_the_logout(worl
             verify(login, 12 * 3600 + AWAY_TICKET_S - 2, signed_s=12 * 3600 - 1)
 
     run(scene())
+
+
+def test_the_fabric_lists_the_key_of_a_logout_only_until_that_key_expires(world):
+    async def scene():
+        made = (await logged_in(world)).credentials
+        await client(world, world.caller(made)).call("logout")
+        records = await world.registry.revocations()
+        return [len(nats_revocations(records, at)) for at in (made.expires_at - 1, made.expires_at)]
+
+    assert run(scene()) == [1, 0]
