@@ -657,7 +657,7 @@ class LocalJobs:
             "rows": spec.tty.rows if spec.tty else 24,
             "cols": spec.tty.cols if spec.tty else 80,
             **spool,
-            "backlog_bytes_max": self.away_bounds().output_bytes if running.away_s else 0,
+            "backlog_bytes_max": self.away_bounds().backlog_bytes(running, self.live.values()),
             "wall_s": spec.wall_s,
             "cgroup": {"cpus": spec.cpus, "memory_bytes": spec.memory_bytes, "pids_max": PIDS_MAX},
             "cores": running.cores,

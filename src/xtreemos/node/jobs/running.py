@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from signal import SIGKILL
 from typing import TYPE_CHECKING, Any
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from xtreemos.fabric.rpc import ClientCall, ServerCall
 
 SANDBOX = 0  # attempts of jobs count from 1
+UNREAD_MAX = 8  # ended jobs of one member, see `AwayBounds.backlog_bytes`
 IMAGE_FILE = "software-image"  # in the folder of an attempt that runs in an image; it names the slot
 
 
@@ -32,6 +33,13 @@ class AwayBounds:
 
     wait_s: float = 0.0
     output_bytes: int = 0
+
+    def backlog_bytes(self, new: Running, live: Iterable[Running]) -> int:
+        """Return the buffer for each output of a new job. Ended jobs keep theirs without a slot, so their number needs its own bound."""
+        if not (new.away_s and self.wait_s):
+            return 0
+        unread = sum(1 for one in live if one.away_s and one.exit is not None and (one.vo, one.user) == (new.vo, new.user))
+        return self.output_bytes if unread < UNREAD_MAX else 0
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ from xtreemos.aem.agent.runs.away import AGAIN_S_MAX, GONE_S, Away
 from xtreemos.errors import Unreachable
 from xtreemos.fabric.roundtrip import TRIP_S_MAX, RoundTrip
 from xtreemos.node.jobs.followers import Followers
+from xtreemos.node.jobs.running import UNREAD_MAX, AwayBounds
 
 
 @pytest.mark.parametrize(
@@ -67,3 +68,13 @@ def test_a_connection_is_probed_often_while_any_of_its_jobs_may_be_fenced():
             assert not peer.seldom
         assert peer.seldom
     assert not peer.seldom
+
+
+def test_a_member_whose_ended_jobs_hold_many_buffers_gets_no_further_one():
+    def job(user, record=None):
+        return SimpleNamespace(vo="demo", user=user, away_s=600, exit=record)
+
+    bounds, live = AwayBounds(600, 16), [job("alice", {}), job("bob")] * UNREAD_MAX
+    assert [bounds.backlog_bytes(job(user), live) for user in ("alice", "bob")] == [0, 16]
+    assert bounds.backlog_bytes(job("alice"), live[1:]) == 16
+    assert AwayBounds(0, 16).backlog_bytes(job("bob"), live) == 0
