@@ -12,7 +12,6 @@ from typing import Annotated, Any
 import msgspec
 
 from xtreemos.aem.course import LABEL_CHARS_MAX, Course
-from xtreemos.aem.withheld import excluded
 from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus, query
 from xtreemos.foundation.jobd.model import Seen
@@ -447,11 +446,10 @@ def carried_env(env: dict[str, str]) -> dict[str, str]:
     What a node has told a calling job about its cores does not apply to the new job.
     """
     told = {name for name, value in core_variables(env["XOS_CPUS"]).items() if env.get(name) == value} if "XOS_CPUS" in env else ()
-    dropped = ENV_DROPPED | excluded(env)
     return {
         k: v
         for k, v in env.items()
-        if k not in dropped and k not in told and k not in ENV_OURS and not k.startswith(("LD_", "GIT_ASKPASS"))
+        if k not in ENV_DROPPED and k not in told and k not in ENV_OURS and not k.startswith(("LD_", "GIT_ASKPASS"))
     }
 
 

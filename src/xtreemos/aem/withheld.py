@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from fnmatch import fnmatchcase
+from fnmatch import translate
 from typing import Final
 
+from xtreemos.errors import UsageError
 from xtreemos.names import ENV_EXCLUDE
 
 SECRETS: Final = "secrets"
 """In the setting, this word stands for every variable that `looks_secret`."""
+SETTING_CHARS_MAX: Final = 1024
+"""Each pattern is tried on each name, also for a job's own commands, which its node carries out."""
 _NAME: Final = re.compile(
     r"(TOKEN|SECRET|PASSWORD|PASSWD|PASSPHRASE|CREDENTIAL|(API|ACCESS|PRIVATE|SECRET)KEY)S?(?![A-Z])"
     r"|(^|_)(KEY|PASS|PAT|AUTH|JWT|COOKIE|WEBHOOK|DSN)(?![A-Z])|_PWD$|^SSHPASS$|^(BW|OP)_SESSION"
@@ -34,7 +37,12 @@ def _is_ours(name: str) -> bool:
 
 
 def excluded(env: Mapping[str, str]) -> set[str]:
-    """Return the names that the setting in `env` holds back: it lists names, shell patterns and SECRETS."""
-    words = env.get(ENV_EXCLUDE, "").replace(",", " ").split()
-    names = {name for word in words for name in env if fnmatchcase(name, word) and not _is_ours(name)}
+    """Return the names that the setting in `env` holds back: it lists names, shell patterns and SECRETS. Raises UsageError."""
+    setting = env.get(ENV_EXCLUDE, "")
+    if len(setting) > SETTING_CHARS_MAX:
+        raise UsageError(f"{ENV_EXCLUDE} has more than {SETTING_CHARS_MAX} characters", "use patterns, such as AWS_*")
+    if not (words := setting.replace(",", " ").split()):
+        return set()
+    listed = re.compile("|".join(map(translate, words)))
+    names = {name for name in env if listed.match(name) and not _is_ours(name)}
     return names | {name for name, value in env.items() if looks_secret(name, value)} if SECRETS in words else names

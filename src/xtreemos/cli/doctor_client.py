@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Sequence
 
-from xtreemos.aem.jobspec import carried_env
+from xtreemos.aem.agent.runs.description import environment
 from xtreemos.aem.withheld import SECRETS, looks_secret
 from xtreemos.cli import context
 from xtreemos.errors import XosError
@@ -77,6 +77,8 @@ async def _of_session(entry: VoEntry) -> Check:
 
 
 def _of_variables() -> Check:
-    if names := ", ".join(sorted(name for name, value in carried_env(dict(os.environ)).items() if looks_secret(name, value))):
+    if names := ", ".join(
+        sorted(name for name, value in environment([], dict(os.environ))[0].items() if looks_secret(name, value))
+    ):
         return Check("secrets", "warn", f"jobs get {names}", "a node's owner can read them", f"export {ENV_EXCLUDE}={SECRETS}")
     return ok("secrets", "jobs get no variable that looks like a secret")

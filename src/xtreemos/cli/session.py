@@ -89,5 +89,7 @@ async def _logout(vo: str | None) -> str:
     except Unreachable as error:
         raise Unreachable("the agent ended before it answered", "see `xos whoami`") from error
     told = "" if found["revoked"] else "; the VO could not be told, the credentials expire by themselves"
+    if told and found.get("sid"):
+        told += f"; nodes may keep its programs and your files for a day; to end that and its detached jobs, log in and type: xos vo revoke {found['sid']}"
     left = default_vo(agent_dir())
     return f"logged out of VO {found['vo']}{told}" + (f"; commands go to VO {left}" if left else "")

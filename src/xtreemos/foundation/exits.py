@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
-import select
 import socket
 import threading
 from collections.abc import Callable
@@ -31,8 +31,10 @@ def exit_descriptor(pid: int, has_ended: Callable[[], bool] | None = None) -> in
 
 def _hold(held: socket.socket, has_ended: Callable[[], bool]) -> None:
     with held:
+        held.settimeout(LOOK_S)  # select(2) refuses descriptors above 1023
         while not has_ended():
-            if select.select([held], [], [], LOOK_S)[0]:
+            with contextlib.suppress(TimeoutError):
+                held.recv(1)
                 return
 
 

@@ -4,8 +4,9 @@ import pytest
 
 from xtreemos.aem.agent.runs import exposed
 from xtreemos.aem.agent.runs.description import environment
-from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.jobspec import JobSpec, carried_env
 from xtreemos.aem.withheld import looks_secret
+from xtreemos.errors import UsageError
 
 
 @pytest.mark.parametrize(
@@ -53,3 +54,10 @@ def test_a_terminal_gets_the_warning_once_even_after_a_pipe_has_had_it(tmp_path,
     spec = JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["true"], env={"A_TOKEN": "x"})
     told = [bool(exposed.warning(spec, on_terminal=one)) for one in (False, False, True, True, False)]
     assert told == [True, False, True, False, False]
+
+
+def test_a_long_setting_is_refused_and_a_node_tries_no_pattern_of_a_job_that_it_starts():
+    env = {"ONE": "x", "XOS_ENV_EXCLUDE": "O*," * 400}
+    assert carried_env(env) == {"ONE": "x"}
+    with pytest.raises(UsageError, match="more than 1024"):
+        environment([], env)

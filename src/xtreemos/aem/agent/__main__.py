@@ -215,7 +215,13 @@ class Agent:
             except XosError as error:  # `xos sub --later` reports it, and nothing else needs the outbox
                 log.info("%s", error)
         connected = self.presence.command if self.presence else contextlib.nullcontext
-        sender = Sender(store, detached, prepare=self.api.prepare_later, connected=connected)
+        sender = Sender(
+            store,
+            detached,
+            prepare=self.api.prepare_later,
+            check_session=lambda: self.session.cda.call("whoami"),
+            connected=connected,
+        )
         self._beside.start(sender.run(), "outbox")
         return Outbox(store, self.core, self.api.copier, sender)
 
@@ -449,7 +455,7 @@ class Agent:
     async def _logout(self, _call: ServerCall) -> Any:
         ended = await self._leave_vo()
         self._end()
-        return {"vo": self.session.entry.vo, "revoked": ended}
+        return {"vo": self.session.entry.vo, "revoked": ended, "sid": self.session.credentials.sid if self.session.roams else ""}
 
     async def _leave_vo(self) -> bool:
         """Log out; tell whether the VO takes the session no more, for which it may have had reasons of its own before."""

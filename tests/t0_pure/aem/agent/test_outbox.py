@@ -20,7 +20,8 @@ from xtreemos.aem.manager.events import Submitted
 from xtreemos.aem.manager.outboxes import OUTBOXES_MAX
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, TryLater, Unreachable
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable
+from xtreemos.vo.errors import Revoked
 
 ONE, TWO, NOTICE = map(job_name, (1, 2, 3))
 
@@ -65,6 +66,10 @@ class Line:
             raise self.errors[entry.job]
         return [spec_of(job) for job in ((ONE, NOTICE) if entry.job == ONE else (entry.job,))]
 
+    async def check_session(self):
+        if "session" in self.errors:
+            raise self.errors["session"]
+
     async def statuses_of(self, jobs):
         self.point()
         return [JobStatus.from_manager(view) for view in answer_of(self.bench.ask("status", jobs=jobs, known=True)).result["jobs"]]
@@ -81,7 +86,7 @@ class Line:
 
     def send(self):
         with contextlib.suppress(Killed, Unreachable):
-            asyncio.run(Sender(self.store, self, prepare=self.prepare).send_all())
+            asyncio.run(Sender(self.store, self, prepare=self.prepare, check_session=self.check_session).send_all())
         return [spec.job for spec in self.taken]
 
 
@@ -116,6 +121,15 @@ def test_a_job_that_cannot_go_stays_listed_and_holds_up_no_other(tmp_path, error
     assert line.send() == [TWO]
     [left] = line.store.entries()
     assert (left.is_refused, left.request is None) == (not error.retry, not error.retry)
+
+
+def test_a_job_outlives_a_session_that_ends_while_it_is_sent(tmp_path):
+    line = Line(tmp_path)
+    line.errors = {ONE: PermissionRefused("the job that copies files cannot start"), "session": Revoked("the session is over")}
+    with pytest.raises(Revoked):
+        line.send()
+    line.errors = {}
+    assert line.send() == [ONE, NOTICE, TWO]
 
 
 def test_an_old_doubt_is_left_to_the_user_if_the_manager_is_of_an_earlier_release(tmp_path):

@@ -37,9 +37,14 @@ class Sender:
         detached: Detached,
         *,
         prepare: Callable[[Entry], Awaitable[Sequence[JobSpec]]],
+        check_session: Callable[[], Awaitable[object]],
         connected: Callable[[], contextlib.AbstractAsyncContextManager[None]] = contextlib.nullcontext,
     ) -> None:
-        """`prepare` checks a waiting entry against the grid and returns its submissions. It must be safe to repeat."""
+        """`prepare` checks a waiting entry against the grid and returns its submissions. It must be safe to repeat.
+
+        `check_session` raises XosError unless the VO accepts the session now.
+        """
+        self._check_session = check_session
         self._store = store
         self._detached = detached
         self._prepare = prepare
@@ -94,6 +99,8 @@ class Sender:
         return (await asyncio.to_thread(self._store.change, entry.job, step))[1]
 
     async def _refuse(self, entry: Entry, error: XosError) -> None:
+        """End an entry, unless the session has ended: that may be the cause, and the next log-in sends the job."""
+        await self._check_session()
         await self._change(entry, lambda now: now.ended(error, time.time()))
 
     async def _send(self, entry: Entry) -> str:

@@ -12,6 +12,7 @@ from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Pipes, Winsize, both, carried_env, carried_limits, volume_at
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import holds
+from xtreemos.aem.withheld import excluded
 from xtreemos.errors import UsageError
 from xtreemos.foundation import filescope, gpus
 from xtreemos.foundation.words import text_of
@@ -120,7 +121,8 @@ def environment(wanted: list[str], local: dict[str, str]) -> tuple[dict[str, str
 
     `wanted`: rows of `--env`, NAME=VALUE, or NAME for the value in `local`, the caller's own variables; one that is not there is not set.
     """
-    env = carried_env(local)
+    withheld = excluded(local)  # not in `carried_env`, which nodes apply to the variables of any member
+    env = {name: value for name, value in carried_env(local).items() if name not in withheld}
     if "PATH" in local:
         env["PATH"] = local["PATH"]  # the node picks from it what it has, too
     named: dict[str, str] = {}
