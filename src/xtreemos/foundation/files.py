@@ -56,11 +56,16 @@ def write_atomically(path: Path, data: bytes, mode: int = 0o600) -> None:
             if isinstance(error, OSError):
                 error.filename = str(path)
             raise
-    folder = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    sync_path(path.parent)
+
+
+def sync_path(path: Path | str) -> None:
+    """Make a file's content, or the names in a folder, durable; OSError."""
+    descriptor = os.open(path, os.O_RDONLY)
     try:
-        os.fsync(folder)
+        os.fsync(descriptor)
     finally:
-        os.close(folder)
+        os.close(descriptor)
 
 
 def _is_so(path: Path, data: bytes, mode: int) -> bool:

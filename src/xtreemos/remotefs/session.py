@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 import json
-import os
 import subprocess
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from xtreemos.errors import EXIT_PERMISSION, JSON_ERRORS, NotFound, RemoteError, TryLater, Unreachable, XosError
-from xtreemos.foundation.paths import agent_dir
-from xtreemos.foundation.tools import ToolMissing, modules, native
+from xtreemos.foundation.tools import ToolMissing
 from xtreemos.remotefs.model import GridPath
-from xtreemos.transfer.launch import LIMITS
+from xtreemos.transfer import launch
 from xtreemos.transfer.wire import shown
 
 CHECK_S: Final = 120.0
 _NOT_FOUND_EXIT: Final = 127
-_CLIENT_VARIABLES: Final = ("HOME", "PATH", "PREFIX", "TMPDIR", "TZ", "LD_PRELOAD", "LD_LIBRARY_PATH")
+
+
+class Checked(NamedTuple):
+    """The limits that the rules demand of a program's job, as options, and the program's output."""
+
+    limits: tuple[str, ...]
+    output: bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,17 +38,15 @@ class Session:
 
     def command(self, program: Sequence[str], *, cwd: str = "home", options: Sequence[str] = ()) -> list[str]:
         """Return the command that runs a program of the nodes. Start it with `environment()`."""
-        front = native("xos")
-        xos = [str(front)] if front else [sys.executable, "-P", "-m", "xtreemos.cli"]
-        return [*xos, "run", "--vo", self.vo, "-T", "-x", "--image", "node", "--cwd", cwd, *options, "--", *program]
+        return launch.command(program, vo=self.vo, cwd=cwd, options=options)
 
-    def check(self, program: Sequence[str], *, package: str, cwd: str = "home", options: Sequence[str] = ()) -> tuple[str, ...]:
-        """Run a program of the nodes without input, and return the limits that the rules demand of its job, as options.
+    def check(self, program: Sequence[str], *, package: str, cwd: str = "home", options: Sequence[str] = ()) -> Checked:
+        """Run a program of the nodes without input.
 
         Raises:
             ToolMissing: no node has the program's Debian `package`. NotFound: there is no folder `cwd`. XosError: another failure.
         """
-        for limits in LIMITS:
+        for limits in launch.LIMITS:
             done = self._run(self.command(program, cwd=cwd, options=[*limits, *options]))
             if done.returncode != EXIT_PERMISSION:
                 break
@@ -57,7 +58,7 @@ class Session:
             if cwd != "home" and cwd in failure.message:
                 raise NotFound(f"the grid has no folder {cwd} that you may enter", "`xos fs volumes` lists the volumes")
             raise failure
-        return limits
+        return Checked(limits, done.stdout)
 
     def _run(self, command: list[str]) -> subprocess.CompletedProcess[bytes]:
         env = {**environment(), JSON_ERRORS: "1"}
@@ -69,10 +70,7 @@ class Session:
 
 def environment() -> dict[str, str]:
     """Return only the variables that the client itself needs, so that no secret goes along with a job."""
-    env = {name: os.environ[name] for name in _CLIENT_VARIABLES if name in os.environ}
-    if grid := os.environ.get("XOS_GRID"):
-        env["XOS_GRID"] = os.path.abspath(grid)
-    return env | {"XOS_AGENT_DIR": str(agent_dir().absolute()), "PYTHONPATH": str(modules())}
+    return launch.environment("PATH", "TZ", "LD_PRELOAD")
 
 
 def failure_of(stderr: bytes) -> XosError:

@@ -26,7 +26,7 @@ import msgspec
 
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.foundation import formats
-from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.files import sync_path, write_atomically
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
 from xtreemos.remotefs import mounters
@@ -34,6 +34,7 @@ from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
 from xtreemos.transfer import guard
+from xtreemos.transfer.copies import tree
 from xtreemos.transfer.wire import shown
 
 MARK: Final = ".xos-synced"
@@ -56,6 +57,8 @@ class Pair(msgspec.Struct, frozen=True):
     user: str
     path: str
     ignore: tuple[str, ...] = ()
+    node: str = ""
+    """The only node that the user trusts with this pair, if any."""
 
     @property
     def state(self) -> Path:
@@ -85,7 +88,7 @@ def pair_of(local: Path) -> Pair:
     raise NotFound(f"{local} is not synchronized with the grid", f"name its counterpart once: xos fs sync {local} home:FOLDER")
 
 
-def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[str] = ()) -> Pair:
+def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[str] = (), *, node: str = "") -> Pair:
     """Pair two folders, and create them if need be. An existing pair is kept, and gains the patterns of `ignore`.
 
     Raises:
@@ -93,14 +96,14 @@ def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[st
     """
     unison()
     real = Path(os.path.realpath(local))
-    pair = Pair(secrets.token_hex(8), str(real), session.vo, session.user, session.path_of(place), tuple(ignore))
+    pair = Pair(secrets.token_hex(8), str(real), session.vo, session.user, session.path_of(place), tuple(ignore), node)
     if Path.home().resolve().is_relative_to(real) or user_state_dir().resolve().is_relative_to(real):
         raise UsageError(f"{local} holds your home or its settings, which the grid must not change", "name a folder of a project")
     if not all(text.isprintable() and text == text.strip() and " -> " not in text for text in (pair.local, pair.path, *ignore)):
         raise UsageError("Unison cannot take this name as a root or pattern", "avoid control characters, ` -> ` and outer spaces")
     for old in pairs():
         if (old.local, old.user, old.path) == (pair.local, pair.user, pair.path):
-            pair = msgspec.structs.replace(old, ignore=tuple(dict.fromkeys([*old.ignore, *ignore])))
+            pair = msgspec.structs.replace(old, ignore=tuple(dict.fromkeys([*old.ignore, *ignore])), node=node or old.node)
             break
         if real.is_relative_to(old.local) or Path(old.local).is_relative_to(real):
             raise UsageError(f"{old.local} is synchronized with {old.path} already", f"to end that: {_forgetting(old)}")
@@ -112,9 +115,19 @@ def remember(session: Session, local: Path, place: GridPath, ignore: Sequence[st
 
 def _make_roots(session: Session, pair: Pair, place: GridPath) -> None:
     session.check(["unison", "-version"], package="unison", cwd=session.path_of(GridPath(place.volume, "", place.vo)))
+    look = ["sh", "-c", '! test -d "$1" || stat -Lc %a "$1"', "sh", pair.path]
+    mode = re.fullmatch(rb"[0-7]?([0-7]{3})\n", session.check(look, package="coreutils").output)
     try:
+        was_private = os.path.isdir(pair.local) and not os.stat(pair.local).st_mode & 0o077
         os.makedirs(pair.local, exist_ok=True)
         Path(pair.local, MARK).touch()
+        if mode:  # or Unison would give the grid's folder the local mode, and so open a home or close a shared volume
+            if was_private and int(mode[1], 8) & 0o077:
+                hint = (
+                    f"both must have one mode: chmod {mode[1].decode()} {shlex.quote(pair.local)}, or name a new folder of the grid"
+                )
+                raise UsageError(f"{pair.local} is private, and {pair.path} is not", hint)
+            os.chmod(pair.local, int(mode[1], 8))
     except OSError as error:
         raise UsageError(f"{pair.local} cannot be synchronized: {error.strerror}", "name a folder that you can write") from error
     script = 'mkdir -p "$1" && { test -e "$2" || touch "$2"; } && sync "$1"'
@@ -159,7 +172,7 @@ def arguments(pair: Pair, *, quick: bool) -> list[str]:
     words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
     words += ["-fastcheck", str(quick).lower()]  # it compares whole seconds, and so misses an edit that keeps the size
     any_case = [re.sub("[a-z]", lambda letter: f"[{letter[0]}{letter[0].upper()}]", name) for name in REFUSED]
-    for name in (*any_case, MARK, ARCHIVES, f"{guard.PART_PREFIX}*", *pair.ignore):
+    for name in (*any_case, MARK, ARCHIVES, tree.TOP, f"{guard.PART_PREFIX}*", *pair.ignore):
         words += ["-ignore", f"Path {name.strip('/')}" if "/" in name.rstrip("/") else f"Name {name.rstrip('/')}"]
     for folder in sorted(_holders(pair.local)):
         pattern = re.sub(r"[^A-Za-z0-9/_-]+", "[^/]+", folder)
@@ -178,8 +191,8 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     if not os.path.exists(os.path.join(pair.local, MARK)):
         raise _vanished(pair, pair.local)
     options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
-    pinned = ["--node", node] if node else []
-    options += session.check(["unison", "-version"], package="unison", options=pinned)
+    pinned = ["--node", node or pair.node] if node or pair.node else []
+    options += session.check(["unison", "-version"], package="unison", options=pinned).limits
     server = session.command(["unison"], options=[*options, *pinned])
     with _locked(pair) as lock:
         # Unison passes options of ssh, then `unison -server` and the version of its protocol.
@@ -204,11 +217,7 @@ def _make_durable(session: Session, pair: Pair, options: list[str], began_s: flo
             with contextlib.suppress(FileNotFoundError, PermissionError):  # not Unison's work
                 status = os.lstat(path)
                 if status.st_ctime > began_s - _CLOCK_STEP_S and (stat.S_ISREG(status.st_mode) or path == parent):
-                    fd = os.open(path, os.O_RDONLY)
-                    try:
-                        os.fsync(fd)
-                    finally:
-                        os.close(fd)
+                    sync_path(path)
     recent = ["-cmin", f"-{int((time.time() - began_s) / 60) + 3}", "-type", "f,d"]
     find = ["find", f"{pair.path}/", "-ignore_readdir_race", "!", "-readable", "-prune", "-o", *recent, "-exec", "sync", "{}", "+"]
     session.check(find, package="findutils", options=options)

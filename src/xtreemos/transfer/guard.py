@@ -125,12 +125,12 @@ class Folder:
 
     def symlink(self, path: str, target: str) -> None:
         """Create or replace a link that passes `check_link`."""
-        self.check_link(path, target)
+        target = self.check_link(path, target)
         with self._replacing(path) as (fd, part):
-            os.symlink(re.sub("/+", "/", target), part, dir_fd=fd)  # Python's realpath takes the loop a -> a//etc for /etc
+            os.symlink(target, part, dir_fd=fd)
 
-    def check_link(self, path: str, target: str) -> None:
-        """Refuse a link that leads out of the folder, or could do so together with other links.
+    def check_link(self, path: str, target: str) -> str:
+        """Return the target to store. Refuse a link that leads out of the folder, or could do so together with other links.
 
         `..` may stand only at the start: behind a link it means another folder. A linked folder must hold no way out, since an
         earlier, dangling link may lead through the new one.
@@ -148,6 +148,7 @@ class Folder:
             links = filter(os.path.islink, (os.path.join(folder, name) for name in folders + files))
             if any(os.path.isdir(link) or not self._holds(link) for link in links):
                 raise refusal
+        return re.sub("/+", "/", target)  # Python's realpath takes the loop a -> a//etc for /etc
 
     def _holds(self, place: str) -> bool:
         names = os.path.relpath(os.path.realpath(place), self.root).split("/")

@@ -18,6 +18,7 @@ from typing import Final
 
 from xtreemos.errors import EXIT_PERMISSION, PermissionRefused
 from xtreemos.foundation import tools
+from xtreemos.foundation.paths import agent_dir
 from xtreemos.transfer.errors import FarEndLost
 from xtreemos.transfer.farend import FarEnd, Say
 
@@ -36,13 +37,28 @@ LIMITS: Final = (
 )
 """Tried in turn while rules refuse the job. The first ones book nothing, so they fit on busy nodes and keep no job waiting."""
 _ALWAYS: Final = ("xtreemos.errors", "xtreemos.transfer.errors", "xtreemos.transfer.wire", "xtreemos.transfer.serving")
-_VARIABLES: Final = ("HOME", "XOS_AGENT_DIR", "XOS_GRID", "XDG_RUNTIME_DIR", "TMPDIR", "PREFIX", "LD_LIBRARY_PATH")
+_VARIABLES: Final = ("HOME", "TMPDIR", "PREFIX", "LD_LIBRARY_PATH")
 """The ghost needs these to find its agent. No other variable is passed on, so no secret reaches the job."""
 
 
 def is_far_end(command: str) -> bool:
     """Tell whether a job's command line is that of a far end."""
     return command.startswith(" ".join(ARGV[:2]))
+
+
+def command(argv: Sequence[str], *, vo: str | None, cwd: str = "home", options: Sequence[str] = ()) -> list[str]:
+    """Return the `xos run` of a program of the nodes. Start it with `environment()`."""
+    native = tools.native("xos")
+    xos = [str(native)] if native else [sys.executable, "-P", "-m", "xtreemos.cli"]
+    return [*xos, "run", *(("--vo", vo) if vo else ()), "-T", "-x", "--cwd", cwd, "--image", "node", *options, "--", *argv]
+
+
+def environment(*more: str) -> dict[str, str]:
+    """Return the variables that `command` needs, and the named ones."""
+    env = {name: os.environ[name] for name in (*_VARIABLES, *more) if name in os.environ}
+    if grid := os.environ.get("XOS_GRID"):
+        env["XOS_GRID"] = os.path.abspath(grid)
+    return env | {"XOS_AGENT_DIR": str(agent_dir().absolute()), "PYTHONPATH": str(tools.modules())}
 
 
 @functools.cache
@@ -97,15 +113,10 @@ async def start(
     Raises:
         FarEndLost, PermissionRefused: no node takes the job.
     """
-    native = tools.native("xos")
-    xos = [str(native)] if native else [sys.executable, "-P", "-m", "xtreemos.cli"]
-    run = [*xos, "run", *(("--vo", vo) if vo else ()), "-T", "-x", "--cwd", "home", "--image", "node"]
-    env = {name: os.environ[name] for name in _VARIABLES if name in os.environ} | {"PYTHONPATH": str(tools.modules())}
-    if "XOS_GRID" in env:
-        env["XOS_GRID"] = os.path.abspath(env["XOS_GRID"])
     for limits in LIMITS:
+        argv = command(ARGV, vo=vo, options=[*limits, *options])
         try:
-            return await spawn([*run, *limits, *options, "--", *ARGV], program(tuple(modules), idle_s), env=env, say=say)
+            return await spawn(argv, program(tuple(modules), idle_s), env=environment(), say=say)
         except PermissionRefused:
             if limits is LIMITS[-1]:
                 raise

@@ -177,6 +177,13 @@ def test_a_hostile_far_end_does_not_choose_the_names_for_a_pattern(name):
         cp(DOWN, "src/*rc src/empty", before=lie)
 
 
+def test_a_downloaded_loop_of_links_does_not_lead_a_later_upload_outside(tmp_path):
+    sh("echo secret >key; ln -s loop/$PWD/key src/loop")
+    cp(DOWN, "src copy")
+    with pytest.raises(NotFound):
+        cp(UP, "copy/loop stolen")
+
+
 def test_protected_names_and_outward_links_are_downloaded_only_with_trust():
     sh("mkdir -p src/.git/hooks; touch src/.git/hooks/x; ln -s /etc src/out")
     assert cp(DOWN, "src copy").problem_count == 2

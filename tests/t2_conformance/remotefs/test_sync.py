@@ -100,6 +100,22 @@ def test_an_edit_that_keeps_size_and_time_is_noticed():
     assert sh("cat here/a") == "new\n"
 
 
+def test_pairing_opens_no_private_folder_on_either_side():
+    sh("mkdir -m 700 grid-home private; mkdir -m 755 open; mkdir -m 770 shared")
+    sync.merge(SESSION, sync.remember(SESSION, Path("open"), GridPath(inside="grid-home")), print)
+    with pytest.raises(UsageError, match="is private"):
+        sync.remember(SESSION, Path("private"), GridPath(inside="shared"))
+    assert sh("stat -c %a grid-home private shared").split() == ["700", "700", "770"]
+
+
+def test_the_trusted_node_is_remembered(monkeypatch):
+    sync.remember(SESSION, Path("here"), GridPath(inside="there"), node="NODE=n1")
+    real, seen = LocalSession.command, []
+    monkeypatch.setattr(LocalSession, "command", lambda *args, **how: seen.append(how["options"]) or real(*args, **how))
+    pair()
+    assert {"NODE=n1" in options for options in seen} == {True}
+
+
 def test_the_home_and_overlapping_folders_are_not_paired():
     for local in ("home", ".", "here", "here/sub"):
         with pytest.raises(UsageError):

@@ -236,6 +236,70 @@ def test_xosignore_is_read_as_windows_saves_it(tmp_path, encoding):
         ignoring.rules_of(str(tmp_path))
 
 
+@pytest.mark.parametrize(
+    ("lines", "sent"),
+    [
+        ("* !*/ !*.py", "a.py src/b.py src/d/c.py"),
+        ("/* *.key !/src", "src/b.py src/d/c.py"),
+        ("* !src/ !src/**", "src/b.py src/d/c.py src/x.key"),
+        ("* !src/ !src/**/ !c.py !src/.env", "src/d/c.py src/.env"),
+        ("src/** !src/b.py *.key", "a.py src/b.py"),
+    ],
+)
+def test_an_exception_in_xosignore_sends_no_more_than_in_git_and_no_unnamed_secret(tmp_path, lines, sent):
+    for name in ("a.py", "src/b.py", "src/d/c.py", "src/x.key", "src/.env", ".ssh/id.py", "two\nlines/y.key"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).touch()
+    (tmp_path / ".xosignore").write_text(lines.replace(" ", "\n"))
+    found, _left = tree.scan(str(tmp_path), ignoring.rules_of(str(tmp_path)))
+    assert {path for path in found if (tmp_path / path).is_file()} == set(sent.split())
+
+
+def test_a_job_cannot_change_the_rules_through_a_linked_xosignore(pair):
+    pair.send("echo key >.gitignore; ln -s .gitignore .xosignore; echo secret | tee key .env")
+    pair.fetch("echo '!.env' >.gitignore")
+    pair.send()
+    assert "secret" not in contents(pair.copy).values()
+    with pytest.raises(UsageError, match="further link"):
+        pair.send("ln -s .gitignore between; ln -sf between .xosignore")
+
+
+def test_an_xosignore_in_a_subfolder_is_not_passed_over(pair):
+    with pytest.raises(UsageError, match=r"sub/\.xosignore"):
+        pair.send("mkdir sub; echo key | tee sub/key sub/.xosignore")
+    assert not pair.copy.exists()
+
+
+def submitted(pair):
+    own = msgspec.structs.replace(pair.record, key=(key := "job-" + "0" * 16), name=key, rows={})
+    pair.do(lambda syncer, caller: syncer.send_own(own, caller))
+    return key, pair.top / "grid" / tree.TOP / own.place
+
+
+def test_a_late_result_stays_older_than_a_source_that_was_edited_and_sent_meanwhile(pair):
+    pair.send("echo one >in")
+    key, copy = submitted(pair)
+    pair.send("echo two >in; touch -d '1 minute' in")
+    (copy / "out").write_text("ONE")
+    pair.do(lambda syncer, caller: syncer.fetch(key, caller))
+    pair.send()
+    assert (pair.copy / "in").stat().st_mtime_ns > (pair.copy / "out").stat().st_mtime_ns
+
+
+def test_a_copy_with_an_unfetched_result_stays_however_many_caches_it_has(pair):
+    pair.restart("far.LEFT_MAX = 1")
+    key, copy = submitted(pair)
+    (copy / "__pycache__").mkdir()
+    (copy / "model").touch()
+    pair.do(lambda syncer, caller: syncer.fetch(key, caller, back=["*.csv"], drop=True))
+    assert (copy / "model").exists()
+
+
+def test_an_unreadable_result_does_not_hold_up_the_others(pair):
+    pair.send()
+    assert pair.fetch("touch a b; mkdir d; chmod 0 b d").endswith(": a; left in the grid: b, d")
+
+
 def test_only_paths_in_the_folder_are_rewritten():
     assert relocating.moved("/p -I/p/x a=/p:/p2 /x/p http://p '/p'", "/p", "/c") == "/c -I/c/x a=/c:/p2 /x/p http://p '/c'"
 

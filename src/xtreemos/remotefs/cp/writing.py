@@ -106,10 +106,9 @@ class Target:
         elif here is not None and stat.S_ISDIR(here.st_mode):
             raise OSError(errno.EISDIR, "the target has a folder of that name")
         elif entry.kind == LINK:
-            if self._guarded:
-                self._folder.check_link(entry.path, entry.text)
+            target = self._folder.check_link(entry.path, entry.text) if self._guarded else entry.text
             _remove(folder, _part_start(name))
-            os.symlink(entry.text, _part_start(name), dir_fd=folder)
+            os.symlink(target, _part_start(name), dir_fd=folder)
             os.rename(_part_start(name), name, src_dir_fd=folder, dst_dir_fd=folder)
         elif here is not None and stat.S_ISREG(here.st_mode) and here.st_size == entry.size:
             return YES

@@ -185,7 +185,7 @@ class FarCopy:
                         yield from self._entry(folder, path, status)
                     elif not stat.S_ISDIR(status.st_mode):
                         left.append(path)
-        for path in left[:LEFT_MAX]:
+        for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
 
     def _entry(self, folder: guard.Folder, path: str, status: os.stat_result) -> Iterator[Frame]:

@@ -13,9 +13,10 @@ from pathspec import PathSpec
 from xtreemos.errors import UsageError
 from xtreemos.foundation import documents
 from xtreemos.transfer.copies.tree import Rules
+from xtreemos.transfer.wire import shown
 
 FILE: Final = ".xosignore"
-_USUAL: Final = (r"(?i)(^|/)(\.env(\.[^/]*)?|(\.ssh|\.aws|\.gnupg|__pycache__)/|\.netrc|\.DS_Store)$", True)
+_USUAL: Final = r"(?i:(^|/)(\.env(\.[^/]*)?|(\.ssh|\.aws|\.gnupg|__pycache__)/|\.netrc|\.DS_Store)$)"
 
 
 def patterns(line: str, where: str) -> list[tuple[str, bool]]:
@@ -33,10 +34,42 @@ def patterns(line: str, where: str) -> list[tuple[str, bool]]:
     return [(one.regex.pattern, bool(one.include)) for one in spec.patterns if one.regex is not None]
 
 
+def _narrowed(regex: str, line: str, *, ignores: bool) -> str:
+    """Match only the named entry, as git does. pathspec also matches all below it, so `!src/` would send every secret in there."""
+    line = line.strip()
+    if regex.endswith("(?:/|$)"):
+        regex = regex.removesuffix("(?:/|$)") + "/?$"
+    elif regex.endswith("/") and regex != "/" and line.endswith(("/**", "/**/")):
+        regex += ".+/$" if line.endswith("/") else "."
+    elif regex.endswith("/"):
+        regex += "$"
+    is_broad = not ignores and re.search(r"[!/][*?][^/]*/?$", line)
+    return f"(?s)^(?!.*{_USUAL}).*?{regex}" if is_broad else f"(?s){regex}"
+
+
+def _protecting_target(root: str) -> list[tuple[str, bool]]:
+    """Leave out the file to which `.xosignore` is linked: a job that could change it would choose the files of the next run."""
+    path = os.path.join(root, FILE)
+    target = os.path.realpath(path)
+    if os.path.normpath(os.path.join(root, os.readlink(path))) != target:
+        raise UsageError(f"{FILE} leads through a further link", f"link it directly to {shown(target)}")
+    forms = {unicodedata.normalize(form, os.path.relpath(target, root)) for form in ("NFC", "NFD")}
+    return [(f"(?i)^{re.escape(form)}$", True) for form in forms]
+
+
+def refuse_nested(left: Sequence[str]) -> None:
+    """Raise UsageError if a subfolder has rules of its own, because the files that they name would be sent."""
+    for path in left:
+        if path.endswith(f"/{FILE}"):
+            raise UsageError(f"{shown(path)} would not be obeyed", f"move its lines to the top folder's {FILE}, and remove it")
+
+
 def rules_of(root: str, *, with_software: bool = False, back: Sequence[str] = ()) -> Rules:
     """Return the rules of a folder. Raises UsageError: nothing is sent by a file that cannot be understood."""
-    path, ignored = os.path.join(root, FILE), [_USUAL]
+    path, ignored = os.path.join(root, FILE), [(_USUAL, True)]
     if os.path.lexists(path):
         for number, line in enumerate(documents.text_of(documents.read(path, FILE), FILE).splitlines(), 1):
-            ignored += patterns(line, f"{FILE}:{number}")
+            ignored += [(_narrowed(regex, line, ignores=said), said) for regex, said in patterns(line, f"{FILE}:{number}")]
+    if os.path.islink(path):
+        ignored += _protecting_target(os.path.realpath(root))
     return Rules(ignored, with_software, [row for line in back for row in patterns(line, "--back")])

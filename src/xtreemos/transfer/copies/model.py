@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from xtreemos.transfer.errors import CopyTooLarge
@@ -14,7 +14,6 @@ SENT_BYTES_MAX: Final = 1 << 30
 FILES_PER_GIB: Final = 10_000
 RESULTS_FACTOR: Final = 10
 NAMES_SHOWN: Final = 4
-_UNREMARKABLE: Final = frozenset({".xos", ".xosignore", "__pycache__", ".DS_Store"})
 
 
 class Fate(enum.Enum):
@@ -62,11 +61,6 @@ def names_text(paths: Sequence[str]) -> str:
     """Return the first few paths, safe for a terminal, and how many more there are."""
     more = len(paths) - NAMES_SHOWN
     return ", ".join(shown(path, 100) for path in paths[:NAMES_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
-
-
-def remarkable(left: Iterable[str]) -> list[str]:
-    """Return the paths that are left out and that somebody might miss."""
-    return [path for path in left if path.rpartition("/")[2] not in _UNREMARKABLE]
 
 
 def line(first: str, lists: dict[str, Sequence[str]]) -> str:

@@ -77,9 +77,10 @@ class Receiver:
             if change.kind == "chunk":
                 self._append(chunk)
             elif change.kind == "left":
-                self._lists["left"] += model.remarkable([change.path])
+                self._lists["left"].append(change.path[:100])
             else:
                 self._try(change)
+        self._sync_names()
         self._prune()
         return not (self._lists["left"] or self._lists["refused"])
 
@@ -205,6 +206,13 @@ class Receiver:
             self._folder.rename(self._part, path, self._own)
         self._lists["taken"].append(path)
         self._taken_bytes += self._part_bytes
+
+    def _sync_names(self) -> None:
+        """The copy may be removed next, and the record may lie on another disk."""
+        paths = (*self._lists["taken"], *(f"{self._old}/{path}" for path in self._lists["old"]))
+        for one in {os.path.dirname(one): one for path in paths for one in tree.lineage(path)}.values():
+            with contextlib.suppress(FileNotFoundError, PathRefused), self._own.parent(one) as (fd, _name):  # replaced since
+                os.fsync(fd)
 
     def _prune(self) -> None:
         if (status := self._own.stat(OLD)) is not None and stat.S_ISDIR(status.st_mode):

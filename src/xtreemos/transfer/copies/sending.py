@@ -13,8 +13,9 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, Final
 
+from xtreemos.foundation.files import sync_path
 from xtreemos.transfer import guard
-from xtreemos.transfer.copies import model, tree
+from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.records import Record, Row
 from xtreemos.transfer.farend import Say
 from xtreemos.transfer.wire import Frame
@@ -34,6 +35,7 @@ def _check_size(entries: Mapping[str, os.stat_result], bytes_max: int) -> str:
 def freeze(folder: guard.Folder, rules: tree.Rules, into: Path, bytes_max: int) -> str:
     """Copy the files that would be sent to a new local folder, durably; return the line for the user."""
     found, left = tree.scan(folder.root, rules)
+    ignoring.refuse_nested(left)
     text = _check_size(found, bytes_max)
     into.mkdir(0o700)
     folders = [into]
@@ -51,12 +53,8 @@ def freeze(folder: guard.Folder, rules: tree.Rules, into: Path, bytes_max: int) 
                 os.utime(into / path, ns=(status.st_mtime_ns, status.st_mtime_ns))
                 os.fsync(file.fileno())
     for made in folders:
-        fd = os.open(made, os.O_RDONLY)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
-    return model.line(f"set aside {text} to send later", {"left out": model.remarkable(left)})
+        sync_path(made)
+    return model.line(f"set aside {text} to send later", {"left out": tree.remarkable(left)})
 
 
 class Sender:
@@ -68,6 +66,7 @@ class Sender:
         self._rows = record.rows
         self._seed_place, self._seed = (seed or record).place, dict((seed or record).rows)
         found, self._left = tree.scan(folder.root, rules)
+        ignoring.refuse_nested(self._left)
         self._gone = sorted(self._rows.keys() - found.keys(), reverse=True)
         self._changed = {path: status for path, status in found.items() if not self._is_current(path, status)}
         self._total = _check_size(self._changed, bytes_max)
@@ -108,7 +107,7 @@ class Sender:
             self._expect(request("commit"))
             self._collect(wait=True)
             todo, self._lacking, may_reuse = self._lacking if may_reuse else [], [], False
-        lists = {"removed": self._gone[::-1], "left out": model.remarkable(self._left), "did not follow": self._outward}
+        lists = {"removed": self._gone[::-1], "left out": tree.remarkable(self._left), "did not follow": self._outward}
         return model.line(f"sent {model.files_text(self._count, self._sent_bytes) if self._count else 'no files'}", {**lists})
 
     def _other(self, request: Request, path: str) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import shlex
 import shutil
 import sys
 import time
@@ -14,11 +16,11 @@ from xtreemos.transfer import guard
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.receiving import Receiver
-from xtreemos.transfer.copies.records import KEPT_DAYS, UNFETCHED_DAYS, Record, Records
+from xtreemos.transfer.copies.records import KEPT_DAYS, SHARED, UNFETCHED_DAYS, Record, Records
 from xtreemos.transfer.copies.sending import Sender
 from xtreemos.transfer.errors import CopyFailed
 from xtreemos.transfer.farend import Say
-from xtreemos.transfer.wire import Frame
+from xtreemos.transfer.wire import Frame, shown
 
 ROWS_PER_FRAME: Final = 64
 
@@ -109,13 +111,27 @@ class Syncer:
             record = self._records.load(key)
             if record is None or record.is_removed:
                 return
+            if not os.path.isdir(record.root):
+                place = shlex.quote(f"home:{tree.TOP}/{record.place}")
+                raise CopyFailed(f"the folder {shown(record.root)} is gone", f"to get the results: xos fs cp -r {shown(place)} DIR")
             if not self._open(record):
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{record.name} is not in the grid any more, so there are no results")
             record.choose(with_software=False, back=record.back if back is None else back)
+            if not key.startswith(SHARED) and record.sent_ns:
+                self._keep_edits_newer(record)
             if self._fetch(record, caller, is_last=is_last) and drop:
                 record.note_removed()
                 self._records.save(record)
                 self.drop(record)
+
+    def _keep_edits_newer(self, own: Record) -> None:
+        """A submission's results reach the shared copy with a new time. Later edits must get one too, or make would miss them."""
+        with self._records.locked(key := self._records.key_of(own.root)):
+            if shared := self._records.load(key):
+                for path, row in shared.rows.items():
+                    if row.mtime_ns > own.sent_ns and not row.is_result:
+                        shared.rows[path] = row._replace(version="", mtime_ns=0)
+                self._records.save(shared)
 
     def _fetch(self, record: Record, caller: Caller, *, is_last: bool) -> bool:
         rules, bytes_max = rules_of(record), caller.bytes_max * model.RESULTS_FACTOR

@@ -21,6 +21,7 @@ FOLDER: Final = "d"
 LINK: Final = "l"
 UNKNOWN: Final = "?"
 """In place of a signature: the entry was being sent, so the copy has any version of it, and none is a result."""
+_UNREMARKABLE: Final = frozenset({".xos", ".xosignore", "__pycache__", ".DS_Store"})
 
 Patterns = Sequence[tuple[str, bool]]
 """Rows of (regular expression, verdict). The last match decides. A folder's path ends with a slash."""
@@ -70,13 +71,19 @@ def scan(root: str, rules: Rules) -> tuple[dict[str, os.stat_result], list[str]]
                 status = os.lstat(f"{root}/{path}")
                 kind = stat.S_IFMT(status.st_mode)
                 is_special = kind not in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
-                if is_special or rules.leaves_out(root, path, is_folder=kind == stat.S_IFDIR):
+                is_closed = ~status.st_mode & (0o500 if kind == stat.S_IFDIR else 0o400)
+                if is_special or is_closed or rules.leaves_out(root, path, is_folder=kind == stat.S_IFDIR):
                     left.append(path)
                     continue
                 found[path] = status
                 if kind == stat.S_IFDIR:
                     todo.append(f"{path}/")
     return dict(sorted(found.items(), key=lambda row: (row[1].st_mtime_ns, row[0]))), sorted(left)
+
+
+def remarkable(left: Sequence[str]) -> list[str]:
+    """Return the paths that are left out and that somebody might miss."""
+    return [path for path in left if path.rpartition("/")[2] not in _UNREMARKABLE]
 
 
 def version(status: os.stat_result) -> str:

@@ -31,6 +31,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.foundation import query
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.words import readable, text_of
 from xtreemos.images.model import MINE, VARIABLE
 from xtreemos.names import array_of, unix_name
@@ -39,7 +40,7 @@ from xtreemos.transfer.copies import far, model, sending, tree
 from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
 from xtreemos.transfer.copies.syncing import Caller, Syncer, rules_of
-from xtreemos.transfer.errors import CopyFailed
+from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed
 from xtreemos.transfer.farend import Say
 
 log = logging.getLogger(__name__)
@@ -106,7 +107,7 @@ class Copier:
         self._statuses = statuses
         self._node = core.local.name if core.local else ""
         self.top = f"/home/{unix_name(core.user, core.vo)}/{tree.TOP}"
-        self._records = Records(Path.home() / ".local/state/xtreemos/copies" / f"{core.user}@{core.vo}" / self._node)
+        self._records = Records(user_state_dir() / "copies" / f"{core.user}@{core.vo}" / self._node)
         self._keeper = Keeper(self._records, lambda say: launch.start(far.MODULES, vo=core.vo, idle_s=int(IDLE_S) + 60, say=say))
         core.when_full(self._keeper.release)
         self._running = defaultdict[str, set[str]](set)
@@ -125,8 +126,8 @@ class Copier:
         is_shared = is_everywhere(text_of(hello.cwd), self._core.user, self._core.vo)
         if chosen.cwd not in (None, COPY) or chosen.again or not hello.cwd or (is_shared and not chosen.cwd):
             return None
-        if chosen.into and not chosen.cwd:
-            return None
+        if not chosen.cwd and (chosen.into or text_of(hello.cwd) in ("/", *localfolder.NEVER_COPIED)):
+            return None  # without a look at the records: on a node they lie in the grid home, which may be down
         return await _on_disk(lambda: self._plan(chosen, hello, detached=detached, is_shared=is_shared))
 
     def _plan(self, chosen: RunOptions, hello: Hello, *, detached: bool, is_shared: bool) -> Plan | None:
@@ -283,15 +284,24 @@ class Copier:
         for status in ended:
             if status.detached and KEY.fullmatch(key := keys.get(array_of(status.job)) or status.notes.get(NOTE, "")):
                 by_key[key][status.job] = status
+        failures = []
         for key, jobs in by_key.items():
-            record = await _on_disk(functools.partial(self._records.load, key))
-            if record is None:
-                await warn(f"job {min(jobs)} ran in ~/{tree.TOP}/{key}; `xos wait` fetches results where it was submitted")
-            elif record.tasks and not record.is_removed:
-                is_last = len(jobs) >= record.tasks
-                await self._fetch(
-                    key, hello, warn, is_last=is_last, drop=is_last and not any(one.shell_code for one in jobs.values())
-                )
+            try:
+                await self._fetch_jobs(key, jobs, hello, warn)
+            except (CopyFailed, CopyTooLarge, FarFailed, UsageError) as error:  # the other copies are still fetched
+                failures.append(error)
+        for failure in failures[:-1]:
+            await warn(failure.line())
+        if failures:
+            raise failures[-1]
+
+    async def _fetch_jobs(self, key: str, jobs: dict[str, JobStatus], hello: Hello, warn: Warn) -> None:
+        record = await _on_disk(functools.partial(self._records.load, key))
+        if record is None:
+            await warn(f"job {min(jobs)} ran in ~/{tree.TOP}/{key}; `xos wait` fetches results where it was submitted")
+        elif record.tasks and not record.is_removed:
+            is_last = len(jobs) >= record.tasks
+            await self._fetch(key, hello, warn, is_last=is_last, drop=is_last and not any(one.shell_code for one in jobs.values()))
 
     async def _fetch(
         self, key: str, hello: Hello, warn: Warn, *, is_last: bool, drop: bool = False, back: list[str] | None = None

@@ -9,13 +9,13 @@ from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.errors import UsageError
 from xtreemos.foundation.words import readable
 
-_NEVER_COPIED: Final = ("/tmp", "/var/tmp", "/private/tmp")  # noqa: S108  # other users and the session's sockets are there
+NEVER_COPIED: Final = ("/tmp", "/var/tmp", "/private/tmp")  # noqa: S108  # other users and the session's sockets are there
 _ON_NODES: Final = ("/usr/", "/etc/", "/opt/", "/nix/", "/gnu/", "/xos/")
 
 
 def is_too_wide(folder: str) -> bool:
     """Tell whether a folder holds so much more than a project that it is never copied."""
-    return folder in _NEVER_COPIED or Path.home().resolve().is_relative_to(folder)
+    return folder in NEVER_COPIED or Path.home().resolve().is_relative_to(folder)
 
 
 def folder_hint(folder: str) -> str:
@@ -29,5 +29,5 @@ def check(spec: JobSpec, here: str) -> None:
     folder = spec.cwd or "/"
     if not f"{folder}/".startswith(f"{here}/") or is_everywhere(folder, spec.user, spec.vo):
         return
-    if folder not in ("/", *_NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES):
+    if folder not in ("/", *NEVER_COPIED[:2]) and not f"{folder}/".startswith(_ON_NODES):
         raise UsageError(f"the nodes do not have the folder {readable(folder)}", folder_hint(folder))
