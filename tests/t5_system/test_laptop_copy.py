@@ -47,7 +47,7 @@ def test_the_page_can_be_followed_word_for_word(laptop, monkeypatch):
 def test_a_project_is_refused_then_copied_remembered_and_forgotten(sh):
     refused = sh("xos run -- make; echo $?; xos sub -- make; echo $?")
     assert (refused.count("--cwd copy"), refused.splitlines()[1::2]) == (2, ["75", "2"])
-    assert sh("mkdir .git sub; xos run --cwd copy -- make -s; cat out").splitlines() == [
+    assert sh("mkdir .git sub; xos run --cwd copy -- make -s; cat out").splitlines()[1:] == [
         "xos: sent 2 files (0.1K); left out .git",
         "xos: fetched 1 file (0.1K): out",
         "ONE",

@@ -40,10 +40,11 @@ def test_a_mount_needs_no_root_carries_no_secret_and_ends_with_the_log_in(laptop
 
 
 def test_a_folder_is_merged_through_any_node_and_a_conflict_keeps_both_versions(laptop, grid):
-    laptop.out("mkdir notes; echo old | tee notes/both notes/gone; xos fs sync notes home:t5-x/notes --node n1")
-    grid.out("cd t5-x/notes; echo theirs > both; rm gone")
-    laptop.out("echo mine > notes/both; xos fs sync --node n2")
-    assert laptop.out("cat notes/*") == grid.out("cat t5-x/notes/*") == "mine\ntheirs\n"
+    laptop.out("mkdir notes; echo old | tee notes/{both,gone,kept.tex}; xos fs sync notes home:t5-x/notes --node n1")
+    grid.out("cd t5-x/notes; echo theirs > both; rm gone kept.tex")
+    laptop.out("echo mine | tee notes/{both,kept.tex}; xos fs sync --node n2")
+    assert laptop.out("cat notes/*") == grid.out("cat t5-x/notes/*") == "mine\ntheirs\nmine\n"
+    laptop.out("test -e notes/kept.tex")
 
 
 def test_a_tree_goes_up_to_another_volume_and_down_again(laptop, grid):
@@ -60,5 +61,6 @@ def test_a_tree_goes_up_to_another_volume_and_down_again(laptop, grid):
 
 def test_another_members_home_is_closed_to_copies_and_mounts(laptop, grid):
     grid.out("true", user="bob")
+    assert "no volume n1" in refused(laptop, "xos fs cp /etc/passwd n1:", 1)
     assert "denied" in refused(laptop, "xos fs cp /etc/passwd home-bob:t5-x", 2)
     assert "no folder /xos/demo/home-bob that you may enter" in refused(laptop, "xos fs mount home-bob: 'my grid'", 1)

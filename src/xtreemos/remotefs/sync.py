@@ -46,6 +46,10 @@ _CLOCK_STEP_S: Final = 2  # of the coarsest file systems
 _FATAL_EXIT: Final = 3
 _CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Shortcut: |Donations |http|Unison .* (started|finished) propagating")
 _CONFLICT: Final = "====>"
+_NAME_BACK: Final = r"""for old; do
+    new=$(printf %s "${old##*/}" | LC_ALL=C sed 's/ (conflict[^()]*_was_deleted)//')
+    test -e "${old%/*}/$new" || mv -T "$old" "${old%/*}/$new"
+done"""
 
 
 class Pair(msgspec.Struct, frozen=True):
@@ -202,12 +206,27 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
         began_s = time.time()
         code, said = _run(pair, words, show, lock)
         has_written = code < _FATAL_EXIT and " transferred, " in said
+        if code < _FATAL_EXIT and f"{_CONFLICT} deleted" in said:
+            _restore_names(session, pair, pinned)
+        conflicts = len(re.findall(f"{_CONFLICT} (?!deleted|props)", said))
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
             code, said = _run(pair, words, show, lock)
         if has_written:
             _make_durable(session, pair, pinned, began_s)
+    if conflicts:
+        show(f"{conflicts} changed on both sides; the grid's versions have `conflict` in their names")
     if code:
         raise _failure(pair, said)
+
+
+def _find(pair: Pair, *expression: str) -> list[str]:
+    return ["find", f"{pair.path}/", "-ignore_readdir_race", "!", "-readable", "-prune", "-o", *expression, "{}", "+"]
+
+
+def _restore_names(session: Session, pair: Pair, options: list[str]) -> None:
+    """Unison sends a file that the grid has deleted under another name, and its next pass would delete the local original."""
+    find = _find(pair, "-name", "* (conflict*_was_deleted)*", "-prune", "-exec", "sh", "-c", _NAME_BACK, "sh")
+    session.check(find, package="findutils", options=options)
 
 
 def _make_durable(session: Session, pair: Pair, options: list[str], began_s: float) -> None:
@@ -219,8 +238,7 @@ def _make_durable(session: Session, pair: Pair, options: list[str], began_s: flo
                 if status.st_ctime > began_s - _CLOCK_STEP_S and (stat.S_ISREG(status.st_mode) or path == parent):
                     sync_path(path)
     recent = ["-cmin", f"-{int((time.time() - began_s) / 60) + 3}", "-type", "f,d"]
-    find = ["find", f"{pair.path}/", "-ignore_readdir_race", "!", "-readable", "-prune", "-o", *recent, "-exec", "sync", "{}", "+"]
-    session.check(find, package="findutils", options=options)
+    session.check(_find(pair, *recent, "-exec", "sync"), package="findutils", options=options)
 
 
 def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:

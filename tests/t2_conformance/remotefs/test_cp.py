@@ -177,7 +177,7 @@ def test_a_hostile_far_end_does_not_choose_the_names_for_a_pattern(name):
         cp(DOWN, "src/*rc src/empty", before=lie)
 
 
-def test_a_downloaded_loop_of_links_does_not_lead_a_later_upload_outside(tmp_path):
+def test_a_downloaded_loop_of_links_does_not_lead_a_later_upload_outside():
     sh("echo secret >key; ln -s loop/$PWD/key src/loop")
     cp(DOWN, "src copy")
     with pytest.raises(NotFound):

@@ -61,6 +61,12 @@ def test_an_edit_in_the_grid_of_a_file_that_was_removed_here_comes_back():
     assert sh("cat here/a*") == "new\n"
 
 
+def test_an_edit_of_a_file_that_was_removed_in_the_grid_keeps_its_name_and_its_ignored_neighbours():
+    sh("echo new | tee here/{a,sub/d,sub/y.o}; rm -r there/{a,sub}")
+    merge()
+    assert sh("cat {here,there}/{a,sub/d} here/sub/y.o; find . -name '*conflict*'") == "new\n" * 5
+
+
 def test_protected_names_and_set_id_bits_are_not_synchronized():
     sh("mkdir -p there/{.GIT,new/.vscode}; touch there/{.GIT/config,sub/.envrc,.xosignore,run} here/.env; chmod 6755 there/run")
     merge()

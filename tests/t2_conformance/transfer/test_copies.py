@@ -247,7 +247,7 @@ def test_xosignore_is_read_as_windows_saves_it(tmp_path, encoding):
     ],
 )
 def test_an_exception_in_xosignore_sends_no_more_than_in_git_and_no_unnamed_secret(tmp_path, lines, sent):
-    for name in ("a.py", "src/b.py", "src/d/c.py", "src/x.key", "src/.env", ".ssh/id.py", "two\nlines/y.key"):
+    for name in ("a.py", "src/b.py", "src/d/c.py", "src/x.key", "src/.env", "src/id_rsa", ".ssh/id.py", "two\nlines/y.key"):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).touch()
     (tmp_path / ".xosignore").write_text(lines.replace(" ", "\n"))

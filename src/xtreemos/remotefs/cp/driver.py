@@ -121,6 +121,8 @@ class _Copy:
         target, above = await _look(self._route.target, (order.target, os.path.dirname(order.target.rstrip("/"))))
         if target.kind == ABSENT and above.kind != FOLDER:
             raise NotFound(f"there is no folder {shown(above.source)}")
+        if target.kind == ABSENT and (volume := re.fullmatch(r"/xos/[^/]+/([^/]+)/?\.?", order.target)):
+            raise NotFound(f"there is no volume {volume[1]}", "`xos fs volumes` lists the volumes; your home is home:")
         # `cp -r a b` creates b. Without this mark, the same command after a kill would find b, and start again in b/a.
         key = repr([os.path.normpath(path) for path in (*order.sources, order.target)])
         mark = user_state_dir() / "unfinished-cp" / checksum(key.encode())[:32]

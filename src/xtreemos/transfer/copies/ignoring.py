@@ -16,7 +16,8 @@ from xtreemos.transfer.copies.tree import Rules
 from xtreemos.transfer.wire import shown
 
 FILE: Final = ".xosignore"
-_USUAL: Final = r"(?i:(^|/)(\.env(\.[^/]*)?|(\.ssh|\.aws|\.gnupg|__pycache__)/|\.netrc|\.DS_Store)$)"
+_CREDENTIALS: Final = r"\.env(\.[^/]*)?|\.(ssh|aws|gnupg)/|\.netrc|\.pypirc|\.git-credentials|id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
+_USUAL: Final = rf"(?i:(^|/)({_CREDENTIALS}|__pycache__/|\.DS_Store)$)"
 
 
 def patterns(line: str, where: str) -> list[tuple[str, bool]]:

@@ -148,13 +148,15 @@ class Copier:
         own = (self._records.folder, self._core.grid)
         if localfolder.is_too_wide(root) or any(path.resolve().is_relative_to(root) for path in own):
             raise UsageError("--cwd copy takes neither your home, /tmp, nor a folder with xos's own files", "cd to your project")
-        record = shared = msgspec.structs.replace(self._records.shared(root), with_software=is_mine, back=chosen.back)
+        back = [one.removeprefix(root) if one.startswith(f"{root}/") else one for one in chosen.back]
+        record = shared = msgspec.structs.replace(self._records.shared(root), with_software=is_mine, back=back)
         if detached:
             key = f"job-{os.urandom(8).hex()}"
             record = msgspec.structs.replace(shared, key=key, name=key, tasks=chosen.count, rows={})
             chosen = dataclasses.replace(chosen, notes=chosen.notes | {NOTE: key})
         source, copy = text_of(os.fsencode(root)), text_of(os.fsencode(f"{self.top}/{record.place}"))
         lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
+        lines += [relocating.FEW_VARIABLES] * (self._records.remembered(root) != root)
         options, caller = relocating.relocated(chosen, hello, source, copy, is_mine=is_mine)
         return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv))
 

@@ -15,6 +15,7 @@ from xtreemos.images.model import LOCAL_PATHS
 _CARRIED: Final = re.compile(
     r"LANG|LANGUAGE|TERM|COLORTERM|NO_COLOR|TZ|XOS_IMAGE|LC_(ALL|COLLATE|CTYPE|MESSAGES|MONETARY|NUMERIC|TIME)"
 )
+FEW_VARIABLES: Final = "jobs in a copy get only your language and terminal variables; pass others with -e NAME"
 _OF_SOFTWARE: Final = ("PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "PYTHONPATH")
 _XOS_FOLDER: Final = "/run/xos/app/bin"
 _LINK: Final = '/bin/mkdir -p "${1%/*}" && /bin/ln -sfT "$2" "$1" && shift 2 && exec "$@"'
@@ -64,4 +65,5 @@ def warnings(chosen: RunOptions, hello: Hello, root: str, home: str, *, is_mine:
         and not f"{posixpath.normpath(posixpath.join(text_of(hello.cwd), path))}/".startswith(f"{root}/")
     ]
     lines = [f"{readable(path)} is outside the copied folder, so the job does not find it" for path in outside[:1]]
-    return lines + ["this job has a copy of its own, without the results of the jobs that it waits for"] * bool(chosen.after)
+    alone = "this job's copy lacks the results of the jobs that it waits for; for a chain, `xos fs cp` the folder and use --cwd DIR"
+    return lines + [alone] * bool(chosen.after)
