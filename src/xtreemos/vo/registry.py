@@ -125,13 +125,13 @@ class Shelf(Generic[R]):
         """Remove; with `held` only if unchanged since (RevisionMismatch otherwise)."""
         await self._bucket.delete(f"{self._prefix}.{name}", held.revision if held else None)
 
-    async def change(self, name: str, decide: Callable[[R | None], R], ttl_s: float | None = None) -> R:
+    async def change(self, name: str, decide: Callable[[R | None], R], ttl_s: float | Callable[[R], float] | None = None) -> R:
         """Read, decide, write, again until nobody came between.
 
         Args:
             name: of the record.
             decide: from the present record (None if there is none) to the new one, or the same to leave it; it may raise.
-            ttl_s: life of what is written.
+            ttl_s: life of what is written, or a function of that record.
 
         Raises:
             TryLater: too many others changed it at the same time; nothing was written.
@@ -141,8 +141,9 @@ class Shelf(Generic[R]):
             new = decide(held.record if held else None)
             if held and new == held.record:
                 return new
+            life_s = ttl_s(new) if callable(ttl_s) else ttl_s
             try:
-                await (self.replace(name, held, new, ttl_s) if held else self.create(name, new, ttl_s))
+                await (self.replace(name, held, new, life_s) if held else self.create(name, new, life_s))
             except (KeyExists, RevisionMismatch):
                 continue
             return new
@@ -314,7 +315,9 @@ class Registry:
         def decide(old: Revocation | None) -> Revocation:
             return widen(old, msgspec.structs.replace(revocation, at=max(revocation.at, old.at + 1))) if old else revocation
 
-        await shelf.change(key.rpartition(".")[2], decide, ttl_s=None if revocation.standing else max(1, revocation.until - now))
+        await shelf.change(
+            key.rpartition(".")[2], decide, ttl_s=None if revocation.standing else lambda new: max(1, new.until - now)
+        )
 
     async def revocations(self) -> list[Revocation]:
         """Every revocation that is kept, of sessions, users and nodes."""

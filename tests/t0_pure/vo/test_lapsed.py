@@ -11,7 +11,8 @@ from xtreemos.vo import lapsed
 from xtreemos.vo.client import Issued, OwnCda
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
-from xtreemos.vo.model import AWAY_TICKET_S, SESSION_S_MAX, Session
+from xtreemos.vo.model import AWAY_TICKET_S, SESSION_S_MAX, Revocation, Session
+from xtreemos.vo.registry import Shelf
 from xtreemos.vo.revocation import RevocationSet, nats_revocations, sid_key
 from xtreemos.xtreemfs.errors import TicketRefused
 from xtreemos.xtreemfs.ticket import Ticket, chain_judge, sign_ticket, verify_ticket
@@ -153,3 +154,15 @@ def test_the_fabric_lists_the_key_of_a_logout_only_until_that_key_expires(world)
         return [len(nats_revocations(records, at)) for at in (made.expires_at - 1, made.expires_at)]
 
     assert run(scene()) == [1, 0]
+
+
+def test_a_second_revocation_does_not_shorten_the_life_of_the_record(world, monkeypatch):
+    lives_s = []
+
+    async def replace(_shelf, _name, _held, _new, ttl_s):
+        lives_s.append(ttl_s)
+
+    monkeypatch.setattr(Shelf, "replace", replace)
+    for life_s in (AWAY_TICKET_S, 60):
+        run(world.registry.revoke(sid_key("a" * 32), Revocation(at=START, until=START + life_s), START))
+    assert lives_s == [AWAY_TICKET_S]
