@@ -277,6 +277,7 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
         "people?q=none",
         "files/volumes?q=none",
         "jobs",
+        "usage",
         "",
     ):
         page.goto(f"/{path}")
@@ -291,6 +292,15 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
     inspect(page, "rules-version")
     page.goto(console.post("/people/-/links").headers["Location"])
     inspect(page, "people-link")
+    link = page.url
+    change(console, "/people/bob/until/member", until="2090-01-01")
+    change(console, "/usage/budgets", holder="bob", core_hours="500", per="month")
+    for path in ("people/-/links", "people/-/dates", "usage/budgets"):
+        page.goto(f"/{path}")
+        inspect(page, re.sub(r"\W+", "-", f"full-{path}"))
+    change(console, "/people/bob/until/member", until="")
+    change(console, "/usage/budgets", holder="bob", remove="on")
+    page.goto(link)
     press(page, "Withdraw")
     submit(page, "Withdraw the link")
     grid.out("xos run -- python3 -c 'sum(range(10**7))'")

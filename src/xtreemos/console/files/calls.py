@@ -32,6 +32,7 @@ _ERRORS: Final[dict[int | None, tuple[type[XosError], str]]] = {
     errno.EEXIST: (XosError, "that name is taken; choose another one"),
     errno.EXDEV: (UsageError, "that is another volume; use mv in a terminal"),
     errno.EDQUOT: (XosError, "the quota is used up; delete files, or ask for more"),
+    errno.ENOSPC: (XosError, "the grid's disks are full; delete files or snapshots, or tell an administrator"),
     errno.EAGAIN: (TryLater, "another program has locked the file; try again"),
     errno.ETIMEDOUT: (Unreachable, NO_ANSWER),
     errno.ENOTCONN: (Unreachable, NO_ANSWER),

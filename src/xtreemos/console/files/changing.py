@@ -156,7 +156,8 @@ def restore(place: Place) -> str:
     copier = Copier(os.fsdecode(place.path), os.fsdecode(copy.path), threads=RESTORE_THREADS, verify=False, owners=False)
     copier.run()
     if copier.fatal or copier.tally.problems:
-        raise CopyIncomplete(f"nothing was replaced: {copier.fatal or copier.tally.problems[0]}", "restore again to resume")
+        hint = f"restore again to resume, or delete the unfinished copy {shown(copy.name)}"
+        raise CopyIncomplete(f"nothing was replaced: {copier.fatal or copier.tally.problems[0]}", hint)
     kept = copy.supersede(target)
     sync_folder(target)
     return shown(kept.name) if kept else ""

@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import os
 import pwd
+import re
 import stat
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from xtreemos.xtreemfs.copying.entry import Entry, Folder
 NAMES_MAX: Final = 100_000
 TEXT_BYTES_MAX: Final = 512 << 10
 """A form can take six bytes for each byte of text."""
+_NUMBER: Final = re.compile("[0-9]+")
 _KINDS: Final = {stat.S_IFDIR: "folder", stat.S_IFREG: "file", stat.S_IFLNK: "link"}
 
 
@@ -75,12 +77,16 @@ def details_of(place: Place) -> Details:
         )
 
 
+def _padded(number: re.Match[str]) -> str:
+    return number[0].zfill(20)
+
+
 def names_in(place: Place, containing: str) -> list[bytes]:
-    """Return at most NAMES_MAX matching names: folders first, hidden names last. No file is looked at."""
+    """Return at most NAMES_MAX matching names: folders first, hidden names last, 9 before 10. No file is looked at."""
     folder, wanted = Folder(place.path), containing.casefold()
     with os.scandir(folder.handle) as entries:
         keys = (
-            (one.name.startswith(b"."), not one.is_dir(follow_symlinks=False), folded, one.name)
+            (one.name.startswith(b"."), not one.is_dir(follow_symlinks=False), _NUMBER.sub(_padded, folded), one.name)
             for one in entries
             if wanted in (folded := one.name.decode(errors="replace").casefold())
         )

@@ -36,6 +36,7 @@ FINISHED: Final = web.AppKey("finished", deque[str])
 """The tokens of the last uploads, for a browser that has missed the last answer."""
 FINISHED_MAX: Final = 64
 VOLUMES_BESIDE: Final = 6
+PERSONAL: Final = ("home-", "checkpoints-", "images-")
 UNFINISHED_SHOWN: Final = 10
 READ_BYTES: Final = 2 << 20
 IMAGE_BYTES_MAX: Final = 32 << 20
@@ -176,7 +177,7 @@ async def _contents(request: web.Request, item: reading.Details) -> dict[str, ob
     names, parts = await session.snapshots.get(key, scan)
     found = paged(request, names)
     unfinished = {name: upload for name in parts if (upload := await mount.run(partial(uploads.unfinished, place / name)))}
-    near = [row for row in await _all_volumes(session) if row["kind"] != "home" or row["owner"] == session.who.user]
+    near = [row for row in await _all_volumes(session) if not row["name"].startswith(PERSONAL) or row["owner"] == session.who.user]
     return {
         "shown": found,
         "rows": await mount.run(partial(reading.rows_of, place, [name for name in found.rows if name not in unfinished])),
@@ -283,9 +284,8 @@ async def _delete(request: web.Request) -> web.Response:
 async def _restore(request: web.Request) -> web.Response:
     place = _place(request)
     kept = await request.app[MOUNT].run(partial(changing.restore, place), TREE_S)
-    return done(
-        request, place.current.url(), f"Restored from {place.snapshot}." + (kept and f" The later version is kept as {kept}.")
-    )
+    message = f"Restored from {place.snapshot}, with the permissions and shares of that time."
+    return done(request, place.current.url(), message + (kept and f" The later version is kept as {kept}."))
 
 
 @routes.post("/files/share")

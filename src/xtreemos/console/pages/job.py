@@ -6,7 +6,7 @@ import asyncio
 import signal
 import time
 from collections.abc import AsyncIterator
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from aiohttp import web
@@ -20,16 +20,20 @@ from xtreemos.console.output import Outputs
 from xtreemos.console.rendering import plural
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.views import View, done, form_of, page, paged
+from xtreemos.errors import XosError
 
 routes = web.RouteTableDef()
 OUTPUTS: Final = web.AppKey("outputs", Outputs)
+SAVES: Final = web.AppKey("saves", dict[str, str])
+"""By job: a migration or checkpoint that is under way or has failed. Either may take longer than the user stays on the page."""
+SAVES_MAX: Final = 100
 _JOB: Final = r"/jobs/{name:[a-z0-9.]+}"
 _JOB_OR_ARRAY: Final = r"/{list:jobs|arrays}/{name:[a-z0-9.]+}"
 
 
 async def lifetime(app: web.Application) -> AsyncIterator[None]:
     """Keep the followers of output."""
-    app[OUTPUTS] = Outputs(app[SESSION].agent)
+    app[OUTPUTS], app[SAVES] = Outputs(app[SESSION].agent), {}
     yield
     await app[OUTPUTS].close()
 
@@ -55,6 +59,7 @@ async def _job(request: web.Request, session: Session) -> View:
         plots=[] if status.parts else drawing.plots_of(details.trail),
         output=await request.app[OUTPUTS].tail(status.job, status.seq) if has_output else None,
         is_own=is_own,
+        save=request.app[SAVES].get(status.job),
         may_move=may_move,
         targets=[one.node for one in (await listings.nodes_of(session))[0] if one.node != status.node] if may_move else [],
         children=children,
@@ -92,10 +97,24 @@ async def _again(request: web.Request) -> web.Response:
     return done(request, _back(request), f"Submitted {plural(len(answer['jobs']), 'job')} again.", answer["warnings"])
 
 
+async def _save(request: web.Request, method: str, noun: str, **params: object) -> Any:
+    saves, name = request.app[SAVES], request.match_info["name"]
+    if len(saves) >= SAVES_MAX:
+        del saves[next(iter(saves))]
+    saves[name] = begun = f"a {noun} is under way"
+    try:
+        return await request.app[SESSION].agent.call(method, {"name": name, **params}, timeout_s=None)
+    except XosError as error:
+        saves[name] = f"the last {noun} failed: {error.line()}"
+        raise
+    finally:
+        if saves.get(name) == begun:
+            del saves[name]
+
+
 @routes.post(f"{_JOB}/migrate")
 async def _migrate(request: web.Request) -> web.Response:
-    asked = {"name": request.match_info["name"], "node": (await form_of(request))["node"] or None}
-    moved = await request.app[SESSION].agent.call("jobs.migrate", asked, timeout_s=None)
+    moved = await _save(request, "jobs.migrate", "migration", node=(await form_of(request))["node"] or None)
     return done(
         request, _back(request), f"Migrated from {moved['from']} to {moved['node']}, with a pause of {moved['pause_s']:.1f} s."
     )
@@ -103,5 +122,5 @@ async def _migrate(request: web.Request) -> web.Response:
 
 @routes.post(f"{_JOB}/checkpoint")
 async def _checkpoint(request: web.Request) -> web.Response:
-    made = await request.app[SESSION].agent.call("jobs.checkpoint", dict(request.match_info), timeout_s=None)
+    made = await _save(request, "jobs.checkpoint", "checkpoint")
     return done(request, _back(request), f"The checkpoint is saved. To restore it after the job's end: xos restart {made['id']}")
