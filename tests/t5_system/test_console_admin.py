@@ -294,7 +294,7 @@ def test_axe_finds_nothing_on_the_rarer_pages_and_a_silent_machine_comes_first(g
     inspect(page, "people-link")
     link = page.url
     change(console, "/people/bob/until/member", until="2090-01-01")
-    change(console, "/usage/budgets", holder="bob", core_hours="500", per="month")
+    change(console, "/usage/budgets", holder="bob", hours="500")
     for path in ("people/-/links", "people/-/dates", "usage/budgets"):
         page.goto(f"/{path}")
         inspect(page, re.sub(r"\W+", "-", f"full-{path}"))

@@ -78,6 +78,8 @@ def test_a_job_is_watched_checkpointed_migrated_and_stopped(grid, console, page)
     expect(page.locator(".output")).to_contain_text("step 3 on n2")
     expect(page.get_by_role("img", name="CPU over time")).to_be_visible()
     inspect(page, "job")
+    assert console.post(f"/jobs/{job}/migrate", node="nowhere").status == 404
+    expect(page.locator("#summary")).to_contain_text("The last migration failed")
     press(page, "Checkpoint")
     grid.out(f"xos checkpoint --remove {page.get_by_text('The checkpoint is saved').inner_text().split()[-1]}")
     open_job(page, job)

@@ -15,7 +15,14 @@ from xtreemos.foundation.tools import modules
 PLACES: Final = '/run/xos/app "${XDG_DATA_HOME:-$HOME/.local/share}/xtreemos/batch/lib"'
 """Where a job's shell looks for the files, in this order."""
 _OF_BATCH: Final = ("__init__", "hostlists", "injob", "launcher", "options", "slurm_options", "steps")
-MODULES: Final = ("__init__.py", "errors.py", "adapters/__init__.py", *(f"adapters/batch/{name}.py" for name in _OF_BATCH))
+MODULES: Final = (
+    "__init__.py",
+    "errors.py",
+    "foundation/__init__.py",
+    "foundation/signals.py",
+    "adapters/__init__.py",
+    *(f"adapters/batch/{name}.py" for name in _OF_BATCH),
+)
 """These import only each other and the standard library."""
 
 IN_JOB: Final = """\

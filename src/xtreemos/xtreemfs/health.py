@@ -108,6 +108,8 @@ def _disk_problems(disk: Disk) -> list[str]:
     found = [f"a disk of {disk.node} is failing or missing"] if disk.state == "failing" else []
     if disk.free_bytes < (1 - NEARLY_FULL) * disk.total_bytes:
         found.append(f"the disks of {disk.node} are {100 - 100 * disk.free_bytes // disk.total_bytes}% full")
+    elif disk.state == "full":  # a small disk reaches its reserve earlier
+        found.append(f"the disks of {disk.node} are full")
     if (disk.unscrubbed_s or 0) > SCRUB_LATE_S:
         found.append(f"no scrub of {disk.node} has ended in the last {SCRUB_LATE_S // 86_400} days")
     return found

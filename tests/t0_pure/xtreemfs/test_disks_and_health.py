@@ -69,6 +69,7 @@ def report(answers, **changes):
     [
         ({}, ()),
         ({"free_bytes": 1 << 36}, ("the disks of a are 94% full",)),
+        ({"free_bytes": 1 << 20, "total_bytes": 1 << 22}, ("the disks of a are full",)),
         ({"state": "failing"}, ("a disk of a is failing or missing",)),
         ({"since": 1}, ("no scrub of a has ended in the last 14 days",)),
         ({"since": 1, "scrubbed_at": NOW - 86_400}, ()),

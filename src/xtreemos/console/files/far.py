@@ -15,7 +15,7 @@ from xtreemos.console.files.mount import CALL_S
 from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.transfer import launch
-from xtreemos.transfer.errors import FarEndMisbehaves
+from xtreemos.transfer.errors import FarEndLost, FarEndMisbehaves
 from xtreemos.transfer.farend import FarEnd
 from xtreemos.transfer.wire import Frame
 
@@ -58,6 +58,9 @@ class FarMount:
                 far = await self._take()
                 try:
                     data, has_failed = await _call(far, calls.request_for(work))
+                except FarEndLost as error:
+                    await far.close()
+                    raise FarEndLost(error.message, "check whether your change was made, and if not, try again") from error
                 except BaseException:
                     await far.close()
                     raise

@@ -58,7 +58,10 @@ def chosen(address: str | None, certificate: Path | None, key: Path | None) -> S
         raise UsageError("the console needs a certificate", "add --console-certificate FILE --console-key FILE")
     # Links stay unresolved, because certbot renews a certificate by changing them.
     setting = SharedConsole(origin=str(origin), certificate=str(certificate.absolute()), key=str(key.absolute()) if key else "")
-    read_certificate(setting)
+    extensions = x509.load_pem_x509_certificate(read_certificate(setting)[0]).extensions
+    names = {str(one.value).lower() for one in extensions.get_extension_for_class(x509.SubjectAlternativeName).value}
+    if names.isdisjoint((origin.host.strip("[]"), f"*.{origin.host.partition('.')[2]}")):
+        raise UsageError(f"browsers would refuse this certificate for {origin.host}", f"it is for {', '.join(sorted(names))}")
     return setting
 
 
