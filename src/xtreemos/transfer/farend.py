@@ -92,6 +92,8 @@ class FarEnd:
                 while await self.process.stdout.read(1 << 20):
                     pass
                 await self.process.wait()
+                with contextlib.suppress(ConnectionError):  # or asyncio would print this error when the command ends
+                    await asyncio.shield(self._stdin.wait_closed())
 
     def _fail(self, error: XosError) -> None:
         self.failure = self.failure or error
@@ -137,7 +139,8 @@ class FarEnd:
             answer.set_result(frame)
         elif kind == "error":
             text, name = wire.shown(frame.head.get("text")), wire.shown(frame.head.get("errno", ""))
-            answer.set_exception(FarFailed(f"in the grid: {text}", errno_name=name))
+            hint = "see `xos fs volumes`; the copies in `xos copies` count, too" if name == "EDQUOT" else ""
+            answer.set_exception(FarFailed(f"in the grid: {text}", hint, errno_name=name))
         elif on_part is not None:
             try:
                 await on_part(frame)

@@ -85,7 +85,7 @@ def test_only_changes_travel_in_both_directions(pair):
     pair.restart()
     assert pair.send("rm -r .env .git v; touch big") == "sent no files"
     assert (pair.copy / "big").stat().st_mtime_ns > (pair.copy / "b\udcff").stat().st_mtime_ns
-    assert pair.send("rm -r d empty; echo d >d; mkdir empty; touch empty/x") == "sent 2 files (0.1K); removed d/a"
+    assert pair.send("rm -r d empty; echo d >d; mkdir empty; touch empty/x") == "sent 2 files (0.1K); removed from the copy: d/a"
     assert pair.fetch() == ""
     pair.send()
     pair.fetch("rm -r d empty; mkdir d; echo 1 >d/b; echo 2 >empty")
@@ -293,6 +293,28 @@ def test_a_copy_with_an_unfetched_result_stays_however_many_caches_it_has(pair):
     (copy / "model").touch()
     pair.do(lambda syncer, caller: syncer.fetch(key, caller, back=["*.csv"], drop=True))
     assert (copy / "model").exists()
+
+
+def test_a_copy_stays_if_its_job_has_written_beside_it(pair):
+    key, copy = submitted(pair)
+    copy.with_name("up").touch()
+    assert pair.do(lambda syncer, caller: syncer.fetch(key, caller, drop=True)) == "left in the grid: ../up"
+    assert copy.with_name("up").exists()
+    assert pair.records.load(key).has_more
+
+
+def test_tidying_the_copy_removes_nothing_here_and_a_result_that_a_job_removes_is_backed_up(pair):
+    pair.send("mkdir d; echo source >d/a")
+    pair.fetch("echo week >result")
+    pair.job("rm -r d result")
+    pair.send()
+    assert pair.fetch() == ""
+    assert contents(pair.root) == contents(pair.copy) == {"d/a": "source", "result": "week"}
+    pair.send()
+    pair.fetch("echo month >later")
+    pair.send()
+    pair.fetch("rm later")
+    assert [path.read_text() for path in pair.root.glob(".xos/old/*/later")] == ["month\n"]
 
 
 def test_an_unreadable_result_does_not_hold_up_the_others(pair):

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 
 import pytest
@@ -43,6 +44,15 @@ def test_requests_are_pipelined_and_fail_one_by_one(tmp_path):
             await far.call("die")
 
     with_far(tmp_path, story)
+
+
+def test_a_far_end_that_dies_with_unread_requests_causes_no_remark_of_asyncio(tmp_path, caplog):
+    async def story(far):
+        await asyncio.gather(far.call("die"), far.call("echo", bytes(4 << 20)), return_exceptions=True)
+
+    with_far(tmp_path, story)
+    gc.collect()
+    assert "BrokenPipeError" not in caplog.text
 
 
 @pytest.mark.parametrize("raw", [b"\xff" * 8, bytes(8), wire.encode({"part": {}}), wire.encode({"op": {"read": "../secret"}})])

@@ -459,6 +459,8 @@ class Agent:
 
     async def _leave_vo(self) -> bool:
         """Log out; tell whether the VO takes the session no more, for which it may have had reasons of its own before."""
+        if self.api.copier:
+            await self.api.copier.close(for_good=True)
         await self.learner.flush()
         if not self._is_refused():
             await self.pool.tell_all(self.tickets.leave)

@@ -75,6 +75,14 @@ class FarCopy:
             if not signature:
                 del self._known[path]
 
+    def lost(self, _data: bytes) -> Frame:
+        """Answer with a byte for each path of the agreed listing, in sorted order: 1 if the copy lacks it."""
+        found: set[str] = set()
+        for above in {os.path.dirname(path) for path in self._known}:
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
+                found.update(os.path.join(above, name) for name in os.listdir(self._root / above))
+        return Frame({}, bytes(path not in found for path in sorted(self._known)))
+
     def begin(self, _data: bytes, is_new: bool, days: int) -> None:
         """Begin to take files."""
         if is_new:
@@ -185,6 +193,8 @@ class FarCopy:
                         yield from self._entry(folder, path, status)
                     elif not stat.S_ISDIR(status.st_mode):
                         left.append(path)
+        beside = set(os.listdir(self._root.parent)) - {self._root.name, self._keep.name, self._cache.name}
+        left[:0] = sorted(f"../{name}" for name in beside if not name.startswith(guard.PART_PREFIX))
         for path in tree.remarkable(left)[:LEFT_MAX]:
             yield Frame({"kind": "left", "path": path})
 

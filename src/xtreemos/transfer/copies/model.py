@@ -33,7 +33,7 @@ def fate(*, agreed: str, local: str, result: str, was_result: bool) -> Fate:
         return Fate.UNTOUCHED
     if local and local != agreed:
         return Fate.CONFLICT if result else Fate.UNTOUCHED
-    return Fate.BACKED_UP if local and not was_result else Fate.REPLACED
+    return Fate.BACKED_UP if local and not (was_result and result) else Fate.REPLACED
 
 
 def check_size(what: str, count: int, size_bytes: int, bytes_max: int) -> None:

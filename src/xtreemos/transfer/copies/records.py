@@ -23,6 +23,7 @@ import msgspec
 
 from xtreemos.foundation import formats
 from xtreemos.foundation.files import write_atomically
+from xtreemos.transfer.copies import tree
 from xtreemos.transfer.errors import CopyFailed
 
 KEPT_DAYS: Final = 30
@@ -53,12 +54,19 @@ class Record(msgspec.Struct, kw_only=True):
     sent_ns: int = 0
     """When the folder was looked at for the earliest job whose results are not here yet; 0 if there is none."""
     is_removed: bool = False
+    has_more: bool = False
+    """The latest fetch has left files that only the copy has."""
     rows: dict[str, Row] = {}
 
     @property
     def place(self) -> str:
         """The copy's path below `tree.TOP`."""
         return f"{self.name}/{os.path.basename(self.root).lstrip('.') or 'folder'}"
+
+    @property
+    def download(self) -> str:
+        """The command that gets the whole copy, with the files that jobs wrote beside it."""
+        return f"xos fs cp -r home:{tree.TOP}/{self.name} DIR"
 
     def signatures(self) -> dict[str, str]:
         """Return the listing on which both sides agree."""
@@ -68,9 +76,9 @@ class Record(msgspec.Struct, kw_only=True):
         """Note that results are to be expected."""
         self.sent_ns = self.sent_ns or at_ns
 
-    def note_fetched(self) -> None:
-        """Note that all results are here."""
-        self.sent_ns = 0
+    def note_fetched(self, *, has_more: bool = False) -> None:
+        """Note that all wanted results are here."""
+        self.sent_ns, self.has_more = 0, has_more
 
     def note_removed(self) -> None:
         """Note that the copy is about to be removed."""

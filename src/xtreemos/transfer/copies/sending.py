@@ -18,7 +18,7 @@ from xtreemos.transfer import guard
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.records import Record, Row
 from xtreemos.transfer.farend import Say
-from xtreemos.transfer.wire import Frame
+from xtreemos.transfer.wire import Frame, shown
 
 PROGRESS_S: Final = 10.0
 Request = Callable[..., Future[Frame]]
@@ -28,7 +28,8 @@ Request = Callable[..., Future[Frame]]
 def _check_size(entries: Mapping[str, os.stat_result], bytes_max: int) -> str:
     sizes = [status.st_size for status in entries.values() if not stat.S_ISDIR(status.st_mode)]
     text = model.files_text(len(sizes), sum(sizes))
-    model.check_size(f"the {text} to send", len(sizes), sum(sizes), bytes_max)
+    largest = shown(max(entries, key=lambda path: entries[path].st_size, default=""))
+    model.check_size(f"the {text} to send, of which {largest} is the largest,", len(sizes), sum(sizes), bytes_max)
     return text
 
 
@@ -107,7 +108,11 @@ class Sender:
             self._expect(request("commit"))
             self._collect(wait=True)
             todo, self._lacking, may_reuse = self._lacking if may_reuse else [], [], False
-        lists = {"removed": self._gone[::-1], "left out": tree.remarkable(self._left), "did not follow": self._outward}
+        lists = {
+            "removed from the copy:": self._gone[::-1],
+            "left out": tree.remarkable(self._left),
+            "did not follow": self._outward,
+        }
         return model.line(f"sent {model.files_text(self._count, self._sent_bytes) if self._count else 'no files'}", {**lists})
 
     def _other(self, request: Request, path: str) -> None:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
-import shlex
 import shutil
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any, Final, NamedTuple
 
@@ -16,7 +17,7 @@ from xtreemos.transfer import guard
 from xtreemos.transfer.blocking import BlockingFarEnd
 from xtreemos.transfer.copies import ignoring, model, tree
 from xtreemos.transfer.copies.receiving import Receiver
-from xtreemos.transfer.copies.records import KEPT_DAYS, SHARED, UNFETCHED_DAYS, Record, Records
+from xtreemos.transfer.copies.records import KEPT_DAYS, SHARED, UNFETCHED_DAYS, Record, Records, Row
 from xtreemos.transfer.copies.sending import Sender
 from xtreemos.transfer.errors import CopyFailed
 from xtreemos.transfer.farend import Say
@@ -75,9 +76,19 @@ class Syncer:
             elif stored and not is_in_use and (record.sent_ns or is_cold):
                 self._fetch(record, caller, is_last=True)
             record.choose(with_software=wanted.with_software, back=wanted.back if for_job else record.back)
+            find_lost = self._ask_lost(record) if exists and not is_in_use else list[str]
             if for_job:
                 record.note_sent(time.time_ns())
             caller.say(self._send(record, record.root, rules_of(record), caller, is_new=not exists))
+            if lost := record.rows.keys() & find_lost():
+                record.rows.update(dict.fromkeys(lost, Row(tree.UNKNOWN)))
+                caller.say(f"the copy had lost files: {self._send(record, record.root, rules_of(record), caller, is_new=False)}")
+
+    def _ask_lost(self, record: Record) -> Callable[[], list[str]]:
+        """Ask which entries were removed from the copy between jobs. The answer is awaited later, so it costs no round trip."""
+        self._tell(record)
+        rows, answer = sorted(record.signatures().items()), self._request(record, "lost")
+        return lambda: [path for path, signature in itertools.compress(rows, answer.result().data) if signature != tree.UNKNOWN]
 
     def send_own(self, record: Record, caller: Caller) -> None:
         """Make the copy of a submission, from its frozen files if it has some. Files that the shared copy has are not sent."""
@@ -112,9 +123,10 @@ class Syncer:
             if record is None or record.is_removed:
                 return
             if not os.path.isdir(record.root):
-                place = shlex.quote(f"home:{tree.TOP}/{record.place}")
-                raise CopyFailed(f"the folder {shown(record.root)} is gone", f"to get the results: xos fs cp -r {shown(place)} DIR")
+                raise CopyFailed(f"the folder {shown(record.root)} is gone", f"to get the results: {record.download}")
             if not self._open(record):
+                if not (record.rows or record.sent_ns or record.tasks):  # only `xos sub --later` has used the folder
+                    return
                 raise CopyFailed(f"the copy ~/{tree.TOP}/{record.name} is not in the grid any more, so there are no results")
             record.choose(with_software=False, back=record.back if back is None else back)
             if not key.startswith(SHARED) and record.sent_ns:
@@ -123,6 +135,8 @@ class Syncer:
                 record.note_removed()
                 self._records.save(record)
                 self.drop(record)
+            elif record.tasks and record.has_more:
+                caller.say(f"the rest stays for {KEPT_DAYS} days; to get it: {record.download}")
 
     def _keep_edits_newer(self, own: Record) -> None:
         """A submission's results reach the shared copy with a new time. Later edits must get one too, or make would miss them."""
@@ -140,7 +154,7 @@ class Syncer:
             try:
                 is_whole = receiver.run(self.link.parts("copy", place=record.place, do="changes", rules=rules))
                 if is_last:
-                    record.note_fetched()
+                    record.note_fetched(has_more=not is_whole)
             finally:
                 for line in receiver.lines():
                     caller.say(line)

@@ -36,7 +36,12 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     elif args.forget:
         await api.copier.forget(args.forget, call.hello, force=args.force)
     rows = [
-        {"folder": record.root, "job": job or None, "copy": f"{api.copier.top}/{record.place}", "fetched": not record.sent_ns}
+        {
+            "folder": record.root,
+            "job": job or None,
+            "copy": f"{api.copier.top}/{record.place}",
+            "fetched": not (record.sent_ns or record.has_more),
+        }
         for record, job in await api.copier.listing()
     ]
     if args.json:

@@ -41,7 +41,7 @@ from xtreemos.transfer.copies.keeper import IDLE_S, Keeper, local_errors
 from xtreemos.transfer.copies.records import KEY, UNFETCHED_DAYS, Record, Records
 from xtreemos.transfer.copies.syncing import Caller, Syncer, rules_of
 from xtreemos.transfer.errors import CopyFailed, CopyTooLarge, FarFailed
-from xtreemos.transfer.farend import Say
+from xtreemos.transfer.farend import FarEnd, Say
 
 log = logging.getLogger(__name__)
 
@@ -108,15 +108,22 @@ class Copier:
         self._node = core.local.name if core.local else ""
         self.top = f"/home/{unix_name(core.user, core.vo)}/{tree.TOP}"
         self._records = Records(user_state_dir() / "copies" / f"{core.user}@{core.vo}" / self._node)
-        self._keeper = Keeper(self._records, lambda say: launch.start(far.MODULES, vo=core.vo, idle_s=int(IDLE_S) + 60, say=say))
+        self._keeper = Keeper(self._records, self._start)
+        self._is_closed = False
         core.when_full(self._keeper.release)
         self._running = defaultdict[str, set[str]](set)
         """The foreground jobs in each copy."""
         self._swept_at = 0.0
         self._beside = Tasks()
 
-    async def close(self) -> None:
-        """End the far end."""
+    async def _start(self, say: Say) -> FarEnd:
+        if self._is_closed:
+            raise CopyFailed("no files are copied, because the session has ended", "log in again")
+        return await launch.start(far.MODULES, vo=self._core.vo, idle_s=int(IDLE_S) + 60, say=say)
+
+    async def close(self, *, for_good: bool = False) -> None:
+        """End the far end. `for_good`: the session ends, so jobs must end without waiting for their results."""
+        self._is_closed |= for_good
         await self._keeper.close()
 
     # -- deciding --------------------------------------------------------------------------------------------------------
@@ -345,6 +352,9 @@ class Copier:
         """Fetch all that the copy of a job or a folder has now, whatever `--back` said."""
         record, is_in_use = await self._named(name, hello)
         await self._fetch(record.key, hello, warn, is_last=not is_in_use, back=[])
+        pending = [job for one, job in await self.listing() if job and one.sent_ns and one.root == record.root]
+        if pending and not record.tasks:
+            await warn(f"the jobs that you submitted here have copies of their own; to fetch those: xos wait {' '.join(pending)}")
 
     async def forget(self, name: str, hello: Hello, *, force: bool) -> None:
         """Remove the copy of a job or a folder, and the choice for that folder."""
@@ -353,6 +363,8 @@ class Copier:
             raise TryLater("a job that has not ended uses this copy", "see `xos ps`")
         if record.sent_ns and not force:
             raise UsageError("this copy may have results that were not fetched", "use --fetch first, or add --force")
+        if record.has_more and not force:
+            raise UsageError("this copy has files that were left in the grid", f"add --force, or first get them: {record.download}")
         await self._keeper.do(record.key, lambda syncer: syncer.drop(record), log.info, idle_s=0)
         await _on_disk(lambda: self._records.remove(record.key))
 
