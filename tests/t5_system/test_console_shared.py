@@ -53,6 +53,7 @@ ThreadingHTTPServer(("127.0.0.1", 8000), Echo).serve_forever()
 @pytest.fixture(scope="module")
 def shared(grid):
     make_certificate(grid)
+    assert b"browsers would refuse" in grid.sh(ON.replace(ORIGIN, "https://other.localhost:8443"), user=None, node=NODE).stderr
     assert ORIGIN in as_owner(grid, ON)
     yield grid
     as_owner(grid, "xos up --console off")

@@ -12,7 +12,7 @@ import errno
 import os
 import signal
 
-from xtreemos.foundation import platform
+from xtreemos.foundation.platform import HAS_LINUX_CALLS
 
 MFD_CLOEXEC, MFD_ALLOW_SEALING = 1, 2
 F_ADD_SEALS, F_GET_SEALS = 1033, 1034
@@ -23,7 +23,7 @@ _PIDFD_SEND_SIGNAL, _PIDFD_OPEN, _PIDFD_GETFD = 424, 434, 438  # numbers above 4
 
 
 def _call_libc(function: str, *arguments: int | bytes) -> int:
-    if not platform.HAS_LINUX_CALLS:
+    if not HAS_LINUX_CALLS:
         raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
     import ctypes
 
@@ -44,7 +44,7 @@ def memfd_create(name: str, flags: int = MFD_CLOEXEC) -> int:
 
 def pidfd_open(pid: int) -> int:
     """Return a descriptor that refers to a process and becomes readable when the process ends. Raises OSError."""
-    if hasattr(os, "pidfd_open") and platform.HAS_LINUX_CALLS:
+    if hasattr(os, "pidfd_open") and HAS_LINUX_CALLS:
         return os.pidfd_open(pid)
     return _call_libc("syscall", _PIDFD_OPEN, pid, 0)
 

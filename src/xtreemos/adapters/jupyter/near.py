@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from xtreemos.adapters.jupyter import far, machine, pump
 from xtreemos.errors import TryLater, UsageError, XosError
-from xtreemos.foundation import portable, signals
+from xtreemos.foundation import platform, portable, signals
 from xtreemos.foundation.exits import exit_descriptor
 from xtreemos.foundation.tools import ToolMissing, xos_path
 
@@ -69,7 +69,10 @@ class Near:
             raise ToolMissing("there is no command xos here", "put it on your PATH")
         listeners = [_listen(connection, connection[name]) for name in far.PORTS]
         code = json.dumps(
-            [(module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8")) for module in (portable, machine, pump, far)]
+            [
+                (module.__name__, Path(str(module.__file__)).read_text(encoding="utf-8"))
+                for module in (platform, portable, machine, pump, far)
+            ]
         ).encode()
         self._job = subprocess.Popen(
             [xos, "run", *options, "--", "python3", "-c", _BOOT.format(size=len(code))],

@@ -409,7 +409,7 @@ def test_the_periodic_scrub_continues_after_a_restart_and_ends_on_a_busy_server(
         assert (checked, stored().ended_at) == ([], 0)
         kit.begin()
         kit.store.now = lambda now=kit.store.now: now() + keeper.FIRST_SCRUB_S + 1
-        await keep_until(kit, lambda: stored().done == (0, *keys[1]))
+        await keep_until(kit, lambda: checked == keys[:3] and stored().done == (0, *keys[1]))
         await keep_until(kit, lambda: stored().ended_at)
         assert checked == [*keys[:3], *keys[2:]]
         assert stored().due_at == stored().ended_at + keeper.SCRUB_EVERY_S

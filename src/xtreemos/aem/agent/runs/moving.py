@@ -30,7 +30,7 @@ from xtreemos.aem.roster import roster_in
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
-from xtreemos.errors import NotFound, RemoteError, TryLater, UsageError
+from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, UsageError
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id, task_id, task_index
@@ -93,6 +93,8 @@ async def _with_job(word: str, work: Callable[[], Awaitable[T]], doing: str, say
             if error.code == NOT_HERE or error.message.endswith(GONE_MEANWHILE)
             else RemoteError({**error.wire, "message": said})
         ) from None
+    except ConnectionLost as error:
+        raise ConnectionLost(f"{error.message}, so job {word} may still be {doing}", "check that before you try again") from error
     finally:
         answer.cancel()
 
