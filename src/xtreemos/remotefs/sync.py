@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import fnmatch
 import hashlib
 import os
 import re
@@ -34,13 +35,14 @@ from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
 from xtreemos.transfer import guard
-from xtreemos.transfer.copies import tree
+from xtreemos.transfer.copies import ignoring, tree
 from xtreemos.transfer.wire import shown
 
 MARK: Final = ".xos-synced"
 """An empty file in both roots. A root without it has vanished or was made anew, and its missing files are no deletions."""
 ARCHIVES: Final = ".xos-sync"
-REFUSED: Final = tuple(sorted({*guard.REFUSED, ".env"}))
+REFUSED: Final = tuple(sorted({*guard.REFUSED, *ignoring.CREDENTIALS}))
+_IS_REFUSED: Final = re.compile("|".join(map(fnmatch.translate, REFUSED)), re.IGNORECASE).match
 _HOST: Final = "grid"
 _CLOCK_STEP_S: Final = 2  # of the coarsest file systems
 _FATAL_EXIT: Final = 3
@@ -162,10 +164,10 @@ def _holders(local: str) -> set[str]:
     """Return the folders with a refused name below them. Unison would delete such a folder whole, with its only `.git`."""
     found: set[str] = set()
     for parent, folders, files in os.walk(local):
-        if any(name.lower() in REFUSED for name in (*folders, *files)):
+        if any(_IS_REFUSED(name) for name in (*folders, *files)):
             inside = Path(parent).relative_to(local)
             found.update(map(str, (inside, *inside.parents)))
-        folders[:] = [name for name in folders if name.lower() not in REFUSED]
+        folders[:] = [name for name in folders if not _IS_REFUSED(name)]
     return found - {"."}
 
 

@@ -100,6 +100,12 @@ def test_a_vanished_root_is_no_deletion(accident, says):
     assert sh("cat {here,there}/sub/d") == "old\nold\n"
 
 
+def test_credentials_stay_here():
+    sh("touch here/{.env.local,.netrc,sub/id_rsa}")
+    merge()
+    assert sh("find there -empty") == "there/.xos-synced\n"
+
+
 def test_an_edit_that_keeps_size_and_time_is_noticed():
     sh("echo new > there/a; touch -r here/a there/a")
     merge()

@@ -16,8 +16,10 @@ from xtreemos.transfer.copies.tree import Rules
 from xtreemos.transfer.wire import shown
 
 FILE: Final = ".xosignore"
-_CREDENTIALS: Final = r"\.env(\.[^/]*)?|\.(ssh|aws|gnupg)/|\.netrc|\.pypirc|\.git-credentials|id_(rsa|dsa|ecdsa|ed25519)(_sk)?"
-_USUAL: Final = rf"(?i:(^|/)({_CREDENTIALS}|__pycache__/|\.DS_Store)$)"
+_SSH_KEYS: Final = ("id_rsa", "id_dsa", "id_ecdsa", "id_ecdsa_sk", "id_ed25519", "id_ed25519_sk")
+CREDENTIALS: Final = (".env", ".env.*", ".ssh", ".aws", ".gnupg", ".netrc", ".pypirc", ".git-credentials", *_SSH_KEYS)
+_NAMES: Final = "|".join(map(re.escape, (*CREDENTIALS, "__pycache__", ".DS_Store"))).replace(r"\*", "[^/]*")
+_USUAL: Final = rf"(?i:(^|/)(?!\.env/)({_NAMES})/?$)"  # a folder .env is a virtual environment
 
 
 def patterns(line: str, where: str) -> list[tuple[str, bool]]:
