@@ -38,6 +38,7 @@ def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of
         assert b"TVlfVE9LRU49" not in path.read_bytes()  # MY_TOKEN= in base64
     laptop.reboot()
     last = laptop.out(f"xos kill {' '.join(array)} && echo hello | xos sub --later --cwd home --after {good} -- cat").strip()
+    assert b"killed before it was sent" in laptop.sh(f"xos sub --later --cwd home --after {array[0]} -- true").stderr
     listed = laptop.sh("xos ps --json")
     assert (listed.returncode, [row["job"] for row in json.loads(listed.stdout)]) == (69, [good, refused, last])
     laptop.online()

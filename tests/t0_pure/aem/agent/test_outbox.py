@@ -21,6 +21,7 @@ from xtreemos.aem.manager.outboxes import OUTBOXES_MAX
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable
+from xtreemos.transfer.errors import FarFailed
 from xtreemos.vo.errors import Revoked
 
 ONE, TWO, NOTICE = map(job_name, (1, 2, 3))
@@ -114,13 +115,16 @@ def test_a_job_that_is_killed_in_doubt_ends_and_is_not_started_for_that(tmp_path
     assert had_arrived or line.taken[0].course.begin_at > line.taken[0].submitted_at
 
 
-@pytest.mark.parametrize("error", [NotFound("no such volume"), TryLater("busy")])
-def test_a_job_that_cannot_go_stays_listed_and_holds_up_no_other(tmp_path, error):
+@pytest.mark.parametrize(
+    ("error", "ends"),
+    [(NotFound("no such volume"), True), (TryLater("busy"), False), (FarFailed("full", errno_name="EDQUOT"), False)],
+)
+def test_a_job_that_cannot_go_stays_listed_and_holds_up_no_other(tmp_path, error, ends):
     line = Line(tmp_path)
     line.errors[ONE] = error
     assert line.send() == [TWO]
     [left] = line.store.entries()
-    assert (left.is_refused, left.request is None) == (not error.retry, not error.retry)
+    assert (left.is_refused, left.request is None) == (ends, ends)
 
 
 def test_a_job_outlives_a_session_that_ends_while_it_is_sent(tmp_path):

@@ -28,6 +28,7 @@ Proceed = Callable[[Any], Awaitable[int]]
 async def run(outbox: Outbox | None, command: str, args: Any, call: Invocation, proceed: Proceed) -> int:
     """Carry out a command. `proceed(args)` does the part that concerns the grid."""
     if outbox is not None and command == "sub" and args.later:
+        await _unsent(outbox, _names(command, args))
         jobs = await outbox.add(args, call.hello, stdin=call.stdin, warn=call.warn)
         await call.write("".join(f"{job}\n" for job in jobs))
         return 0
@@ -48,13 +49,19 @@ def _names(command: str, args: Any) -> Sequence[str]:
     return [args.why] if command == "ps" else [args.job] if command == "stat" else list(args.jobs)
 
 
+async def _unsent(outbox: Outbox, names: Sequence[str]) -> list[str]:
+    """Return the names that wait in the outbox. Raises the error of one that will never be sent."""
+    found = await outbox.find(names)
+    for one in found.values():
+        if one.entry.error:
+            raise one.entry.failure()
+    return list(found)
+
+
 async def _require_sent(outbox: Outbox, names: Sequence[str], call: Invocation, *, waits: bool) -> None:
     is_told = False
-    while found := await outbox.find(names):
-        for one in found.values():
-            if one.entry.error:
-                raise one.entry.failure()
-        line = f"job {next(iter(found))} is still in the outbox"
+    while found := await _unsent(outbox, names):
+        line = f"job {found[0]} is still in the outbox"
         if not waits:
             raise NotSentYet(line, "see `xos ps`")
         if call.interactive and not is_told:

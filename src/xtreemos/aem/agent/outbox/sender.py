@@ -19,6 +19,7 @@ from xtreemos.aem.discovery.nodes import NoNode
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import LISTED_S, OUTBOXES
 from xtreemos.errors import XosError
+from xtreemos.transfer.errors import FarFailed
 
 log = logging.getLogger(__name__)
 
@@ -112,7 +113,7 @@ class Sender:
             try:
                 specs = await self._prepare(entry) if entry.request else ()
             except XosError as error:
-                if error.retry and error.code != NoNode.code:  # here NoNode means that the job's demands contradict each other
+                if _may_pass(error):
                     return error.message
                 await self._refuse(entry, error)
                 return ""
@@ -135,6 +136,13 @@ class Sender:
             if not status.has_ended:
                 await self._detached.kill(status.job, entry.signal)
         return await self._change(entry, lambda now: now.arrived(entry.signal))
+
+
+def _may_pass(error: XosError) -> bool:
+    """Tell whether an entry that cannot be prepared goes on waiting. Here NoNode means that its demands contradict each other."""
+    if isinstance(error, FarFailed):
+        return error.errno_name in ("EDQUOT", "ENOSPC")
+    return error.retry and error.code != NoNode.code
 
 
 def _to_submit(entry: Entry, *, is_kept: bool) -> JobSpec:
