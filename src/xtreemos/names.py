@@ -128,7 +128,7 @@ def check_within(text: str) -> str:
 
 def check_sid(text: str) -> str:
     """Return `text` if it is a session id; raise BadName otherwise."""
-    return _check("session id", _SID, text, "")
+    return _check("session id", _SID, text, "`xos vo sessions` shows whole ids")
 
 
 def split_user_at_vo(text: str) -> tuple[str, str]:

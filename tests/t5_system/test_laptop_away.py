@@ -94,3 +94,32 @@ def test_an_idle_client_is_silent_wakes_for_a_command_and_honours_a_revocation(g
         refused = laptop.sh(f"xos {command}")
         assert (refused.returncode, b"xos login" in refused.stderr) == (77, True), refused
     laptop.sh("xos logout")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(600)
+def test_commands_end_when_given_up_revoked_or_logged_out(grid, laptop):
+    shell = laptop.terminal()
+    shell.do("mkdir -p ending; cd ending")
+    shell.begin(ECHO, options="--cwd copy")
+    laptop.offline()
+    laptop.new_address()
+    shell.expect_exact(AWAY)
+    shell.sendintr()
+    assert "xos copies --fetch" in shell.answer(10)
+    laptop.online()
+    shell.begin(ECHO, options="--cwd copy")
+    laptop.out("xos logout")
+    assert "did not come back" not in shell.answer(60)
+
+    laptop.login()
+    laptop.out("xos copies --forget ending --force")
+    sid = json.loads(laptop.out("xos whoami --json"))["sid"]
+    shell.sendline("xos wait $(xos sub --cwd home --label ending -- sleep 600)")
+    until(lambda: "running" in laptop.out("xos ps --label ending"), "the job runs")
+    laptop.sleep()
+    grid.out(f"xos vo revoke {sid}")
+    laptop.new_address()
+    laptop.wake()
+    assert "xos login" in shell.answer(60)
+    laptop.sh("xos logout")

@@ -58,7 +58,7 @@ from xtreemos.aem.shell.view import View
 from xtreemos.aem.usage import asking
 from xtreemos.errors import InternalError, NotFound, PermissionRefused, RemoteError, UsageError, XosError
 from xtreemos.fabric import rpc
-from xtreemos.fabric.connection import REFUSED, Fabric
+from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
@@ -86,6 +86,7 @@ SIT_S = 50.0
 SURVEYED_MAX = 256  # nodes that a grid shell knows
 HOME_AGAIN_S = 1.0
 HOME_AGAIN_S_MAX = 8.0
+PARTING_S = 3.0  # less than `ending.RELIEVE_S`
 OFFLINE_METHODS = frozenset({"whoami", "logout"})
 
 
@@ -342,7 +343,7 @@ class Agent:
         await self.fabric.confirm()
 
     def _is_refused(self) -> bool:
-        return self.session.refusal is not None or (not self.fabric.state.connected and REFUSED in self.fabric.state.reason)
+        return self.session.is_refused_by(self.fabric)
 
     def _is_cut(self) -> bool:
         return self._is_void() or not (self.fabric.state.connected or self.fabric.is_resting)
@@ -454,6 +455,8 @@ class Agent:
 
     async def _logout(self, _call: ServerCall) -> Any:
         ended = await self._leave_vo()
+        if ended and self.session.roams:
+            await self._ending.let_ghosts_end(PARTING_S)
         self._end()
         return {"vo": self.session.entry.vo, "revoked": ended, "sid": self.session.credentials.sid if self.session.roams else ""}
 

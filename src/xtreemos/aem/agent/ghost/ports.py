@@ -162,6 +162,8 @@ class Ended:
     """
 
     exit: dict[str, Any] = field(default_factory=dict)
+    is_given_up: bool = field(default=False, compare=False)
+    """The user has stopped waiting for the program's node."""
 
 
 @dataclass(frozen=True, slots=True)

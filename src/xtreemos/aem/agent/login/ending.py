@@ -70,10 +70,14 @@ class Ending:
             await asyncio.sleep(min(LOOK_S, max(0.0, self._session.left_s)))
         log.info("the session's time is over")
         await self._leave()
-        end = time.monotonic() + LAST_WORDS_S
+        await self.let_ghosts_end(LAST_WORDS_S)
+        self._end()
+
+    async def let_ghosts_end(self, within_s: float) -> None:
+        """Give commands time to hear of a log-out. A ghost that loses its agent first waits for a successor."""
+        end = time.monotonic() + within_s
         while self._ghosts.ghosts and time.monotonic() < end:
             await asyncio.sleep(0.1)
-        self._end()
 
     def _stage(self) -> float | None:
         """Return the last notice that is due."""

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives import serialization
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import nkeys, subjects
-from xtreemos.fabric.connection import Fabric, Settings
+from xtreemos.fabric.connection import REFUSED, Fabric, Settings
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import keyring
@@ -128,6 +128,10 @@ class Session:
         if self.roams:
             settings = dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S, prepare=self.revive)
         return await Fabric.connect(settings, self.fabric_credentials, wait_s=10 if waits else None)
+
+    def is_refused_by(self, fabric: Fabric) -> bool:
+        """Tell whether the VO has refused a renewal, or this connection to its fabric."""
+        return self.refusal is not None or (not fabric.state.connected and REFUSED in fabric.state.reason)
 
     @property
     def usable_until(self) -> int:

@@ -50,6 +50,8 @@ class CopiedRun:
             return [RawMode(True), event]
         if not isinstance(event, Ended):
             return [event]
+        if event.is_given_up:
+            return [Message(STAYS), event]
         self._exit = event.exit
         self._fetching = asyncio.create_task(self._fetch(self._lines.put_nowait), name=f"results of {self.token}")
         self._fetching.add_done_callback(lambda _task: self._lines.put_nowait(None))

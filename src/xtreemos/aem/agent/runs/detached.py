@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
@@ -22,6 +23,7 @@ from xtreemos.aem.manager.model import LISTED_S, PartsEnd, Turn, TurnWish, featu
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
 from xtreemos.aem.status import ExitRecord, JobStatus
+from xtreemos.errors import Unreachable
 from xtreemos.fabric.connection import Fabric
 from xtreemos.names import task_index
 
@@ -38,6 +40,7 @@ class Detached:
         learner: Learner | None = None,
         locality: Locality | None = None,
     ) -> None:
+        self._fabric = fabric
         self._learner = learner
         self._locality = locality
         self._registry = registry
@@ -137,6 +140,9 @@ class Detached:
         silence = Silence()
 
         async def hear(silent: list[dict[str, Any]]) -> None:
+            if self._session.roams and self._session.is_refused_by(self._fabric):
+                with contextlib.suppress(Unreachable):
+                    await self._session.cda.call("whoami")  # raises the reason
             for line in silence.lines(silent, time.monotonic()):
                 await say(line)
 

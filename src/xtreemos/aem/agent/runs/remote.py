@@ -230,7 +230,7 @@ class RemoteRun:
             self._killed_by = number
             self._task.cancel()
             self._events.put_nowait(Message(text))
-            self._events.put_nowait(Ended({"code": None, "signal": number, "core": False}))
+            self._events.put_nowait(Ended({"code": None, "signal": number, "core": False}, is_given_up=True))
             return
         self._signal_count += 1
         event = {"type": "signal", "signal": number, "number": self._signal_count, "tree": False, "group": group}
