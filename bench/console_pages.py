@@ -24,6 +24,7 @@ from kits.grid import own_lab
 from xtreemos.console import local
 from xtreemos.console.agent import Agent
 from xtreemos.console.session import Session
+from xtreemos.console.snapshots import Snapshots
 from xtreemos.foundation.paths import agent_dir
 
 JOBS, MEMBERS, MACHINES = 10_000, 10_000, 1000
@@ -71,8 +72,8 @@ async def measure() -> None:
                 await (await client.get(path)).read()
                 return 1000 * (time.perf_counter() - began_s)
 
-            print(f"The first page, with nothing cached: {await took_ms(url.path_qs) + await took_ms('/'):.0f} ms")
-            print("| page | after a change, ms | median | slowest |\n|---|---:|---:|---:|")
+            await took_ms(url.path_qs)
+            print("| page | nothing cached, ms | median | slowest |\n|---|---:|---:|---:|")
             for path in (
                 "/",
                 "/jobs",
@@ -84,7 +85,8 @@ async def measure() -> None:
                 "/usage",
                 "/audit",
             ):
-                session.snapshots.forget()
+                await session.snapshots.close()
+                session.snapshots = Snapshots()
                 first, *later = [await took_ms(path) for _ in range(1 + REQUESTS)]
                 print(f"| `{path}` | {first:.0f} | {statistics.median(later):.0f} | {max(later):.0f} |", flush=True)
 
