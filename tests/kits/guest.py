@@ -105,6 +105,10 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
                 yield guest
             finally:
                 ssh.terminate()
+                try:
+                    ssh.wait(20)
+                except subprocess.TimeoutExpired:
+                    ssh.kill()
 
 
 def main(suite: str, kind: str) -> int:
