@@ -53,6 +53,7 @@ from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.owner_key import owner_key
+from xtreemos.vo import sites
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
@@ -69,6 +70,7 @@ from xtreemos.vo.model import (
     JobSettings,
     PublicNode,
     PublicUser,
+    Record,
     Revocation,
     Rules,
     Shares,
@@ -78,6 +80,8 @@ from xtreemos.vo.model import (
 from xtreemos.vo.programs import ProgramLog
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
+from xtreemos.vo.site_calls import ASK_S, SiteCalls
+from xtreemos.vo.sites import CORE_SITE, Site
 from xtreemos.vo.temporary import Reaper
 from xtreemos.vo.temporary_view import TemporaryView
 from xtreemos.vo.tokens import sign_consent
@@ -100,6 +104,7 @@ SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
 _ISOLATED_FILE = "isolated"
 _FORMER_FILE = "former-certificates"
+_RECORDS: dict[str, type[Record]] = {"user": PublicUser, "node": PublicNode, "site": Site}
 
 
 @functools.lru_cache(16)
@@ -161,6 +166,12 @@ class VoRuntime:
         self.clock = DayClock()
         self.users: dict[str, PublicUser] = {}
         self.nodes: dict[str, PublicNode] = {}
+        self.sites: dict[str, Site] = {}
+        """The sites that have heads of their own; `CORE_SITE` is not among them."""
+        self.site = CORE_SITE
+        """The site whose fabric this daemon uses. xosd restarts to change it, or `is_head`."""
+        self.is_head = secrets is not None
+        self._site_calls = SiteCalls(lambda: self.issued, self.head_addresses)
         self.erased: set[str] = set()
         """Former members whose data is to be erased."""
         self.cda: Cda | None = None
@@ -462,7 +473,7 @@ class VoRuntime:
         kind, _dot, name = event.key.partition(".")
         if kind == "erased" and value is not None:
             self.erased.add(name)
-        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes}
+        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes, "site": self.sites}
         table = tables.get(kind)
         if table is None:
             return
@@ -470,7 +481,7 @@ class VoRuntime:
             table.pop(name, None)
             return
         try:
-            table[name] = (PublicUser if kind == "user" else PublicNode).from_bytes(event.value)
+            table[name] = _RECORDS[kind].from_bytes(event.value)
         except msgspec.MsgspecError:
             log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
         if event.key == f"node.{self.node}":
@@ -483,6 +494,26 @@ class VoRuntime:
     def attested(self, node: str) -> Attested:
         """Return a node's site, owner and labels as the registry has them now."""
         return self.nodes[node].attested if node in self.nodes else Attested()
+
+    def site_of(self, node: str) -> str:
+        """Return the name of a node's site by the registry."""
+        return sites.site_of(node, self.nodes, self.sites)
+
+    def heads_of(self, site: str) -> list[PublicNode]:
+        """Return the heads of a site; none if there is no such site."""
+        return sites.heads_of(site, self.nodes, self.sites)
+
+    def head_addresses(self, site: str) -> dict[str, str]:
+        """Return the addresses of a site's heads, by node name."""
+        return {one.name: one.addresses[0] for one in self.heads_of(site)}
+
+    def headed_by(self, caller: Caller) -> str | None:
+        """Return the site of which a TLS caller is a head, or None."""
+        return sites.headed_by(caller, self.nodes, self.sites) if caller.vo == self.vo else None
+
+    async def ask_site(self, site: str, method: str, params: Mapping[str, Any], *, timeout_s: float = ASK_S) -> Any:
+        """Call any head of a site once, as this node. Raises Unreachable, which is definite if nothing was sent, or the head's error."""
+        return await self._site_calls.ask(site, method, params, timeout_s)
 
     @property
     def rules(self) -> str:
@@ -640,6 +671,7 @@ class VoRuntime:
 
     async def close(self) -> None:
         """End the connection."""
+        self._site_calls.close()
         await self.fabric.close()
         self.audit.close()
         self.programs.close()
