@@ -97,6 +97,11 @@ class Subscription:
         self._pending.append(None)
         self._wake.set()
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether `next` returns at once."""
+        return bool(self._pending)
+
     async def next(self, timeout_s: float | None = None) -> Message | None:
         """Wait for a message; None says that some may have been lost here. TimeoutError; FabricClosed after close."""
         async with asyncio.timeout(timeout_s):

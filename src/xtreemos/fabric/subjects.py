@@ -109,6 +109,16 @@ MOVING = "moving"
 MOVING_FILTER = f"cda.node.*.{MOVING}"
 
 
+SNAPSHOT = "snapshot"
+"""The method by which a node fetches the bucket `pub` in pages."""
+SNAPSHOT_FILTER = f"cda.node.*.{SNAPSHOT}"
+
+
+def snapshot(inbox: str) -> str:
+    """Where the node with this inbox asks for a page."""
+    return cda("node", part(inbox, 2), SNAPSHOT)
+
+
 def beat(name: str) -> str:
     """Heartbeats of one node."""
     return f"beat.{token(name)}"

@@ -426,7 +426,7 @@ class VoRuntime:
         One watch for both: an idle one costs its server a message a second.
         """
         synced = False
-        async for event in pub.watch(">"):
+        async for event in pub.watch_and_serve():
             if isinstance(event, Synced) or is_revocation(event.key):
                 await revocations.put(event)
             if isinstance(event, Synced):
