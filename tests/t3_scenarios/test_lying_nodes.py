@@ -108,7 +108,7 @@ class Grid:
             pool=self.pool,
             registry=SimpleNamespace(standing_on=self._standing, default_image=lambda: asyncio.sleep(0, "")),
         )
-        detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
+        detached = self.detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
         self.finder = JobFinder(self.agent, detached)
         self.api = JobsApi(self.agent, detached, self.finder, whoami=dict)
 
@@ -255,6 +255,20 @@ async def test_into_and_attach_go_to_the_node_that_the_manager_or_the_agent_know
     assert (await into(grid), await attach(grid)) == ("n1", "n1")
     assert [status.node for status in await grid.finder.statuses(jobs=[JOB])] == ["n1"]
     assert liar.received == []
+
+
+@in_a_grid
+async def test_a_wait_outlasts_the_nodes_word_until_the_manager_knows_the_end(grid):
+    async def code():
+        [finished] = await grid.api.wait([JOB], warn=print)
+        return finished.jobs[0].shell_code
+
+    node = await grid.add("n1", S1, users=["alice"])
+    node.jobs, grid.managed = [listed(detached=True, state="exited", exit={"code": 0})], [listed(detached=True)]
+    grid.detached.wait = lambda jobs, _warn: asyncio.sleep(0, {job: {"code": 7} for job in jobs})
+    assert await code() == 7
+    grid.managed = []  # the manager has forgotten the job
+    assert await code() == 0
 
 
 @in_a_grid

@@ -339,6 +339,9 @@ class JobsApi:
         named = await until_manager_answers(lambda: self._finder.resolve(names))
         found = await until_manager_answers(lambda: self._finder.find_all(named, past=True))
         managed = {job: None for job, status in found.items() if status.detached and not status.exit}
+        # A node knows of an end before the manager does, whose word the user's next command will take.
+        early = [job for job, status in found.items() if status.detached and status.exit and status.outcome is None]
+        managed |= {status.job: None for status in await until_manager_answers(lambda: self._detached.statuses_of(early))}
         others = [job for job in found if job not in managed]
         records = dict(zip(others, await asyncio.gather(*(self._exit_of(found[job]) for job in others)), strict=True))
         if managed:
