@@ -22,7 +22,7 @@ from typing import Final, NamedTuple, TypeVar
 import msgspec
 
 from xtreemos.aem.agent.ghost.ports import Hello, Run
-from xtreemos.aem.agent.runs import localfolder, relocating
+from xtreemos.aem.agent.runs import exposed, localfolder, relocating
 from xtreemos.aem.agent.runs.copiedrun import CopiedRun
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
@@ -165,6 +165,9 @@ class Copier:
         lines = [] if self._node else relocating.warnings(chosen, hello, source, str(Path.home()), is_mine=is_mine)
         lines += [relocating.FEW_VARIABLES] * (self._records.remembered(root) != root)
         options, caller = relocating.relocated(chosen, hello, source, copy, is_mine=is_mine)
+        if not self._node:
+            passed = {*caller.environment, *(row.partition("=")[0] for row in options.env)}
+            lines += exposed.newly_left_out(hello.environment.keys() - passed)
         return Plan(options, caller, record, shared, _limit(hello), lines, len(chosen.argv))
 
     def check_folder(self, spec: JobSpec, hello: Hello) -> None:

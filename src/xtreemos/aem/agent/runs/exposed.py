@@ -1,8 +1,10 @@
-"""Names, once, the variables that look like secrets and leave a machine without a node. No value is printed or stored."""
+"""Names a variable, once, if it looks like a secret and goes along, or is new and stays behind. No value is printed or stored."""
 
 from __future__ import annotations
 
 import logging
+import re
+from collections.abc import Iterable
 from pathlib import Path
 
 import msgspec
@@ -16,10 +18,14 @@ from xtreemos.names import ENV_EXCLUDE
 
 log = logging.getLogger(__name__)
 
+_OF_THE_SHELL = re.compile(r"_.*|(OLD)?PWD|SHLVL|PS\d|LINES|COLUMNS|(XOS|XDG|SSH|TMUX|TERM|CONDA|VIRTUAL_ENV|VSCODE|BASH).*")
+_NAMED_MAX = 8
+
 
 class _Record(msgspec.Struct):
     named: dict[str, bool] = {}
     """For each name: whether it was shown on a terminal. A program may have discarded the line, so a terminal gets it once more."""
+    left_out: frozenset[str] = frozenset()
 
 
 def warning(spec: JobSpec, *, on_terminal: bool) -> str:
@@ -27,23 +33,44 @@ def warning(spec: JobSpec, *, on_terminal: bool) -> str:
     found = [name for name, value in spec.env.items() if name not in spec.env_named and looks_secret(name, value)]
     if not found:
         return ""
-    path = user_state_dir() / "named-variables.json"
-    named = _read(path)
+    record = _read()
+    named = record.named
     new = sorted(name for name in found if name not in named or (on_terminal and not named[name]))
     if not new:
         return ""
-    try:
-        write_atomically(path, formats.to_json(_Record(named | dict.fromkeys(new, on_terminal))))
-    except OSError as error:
-        log.warning("the warning about secrets will be repeated: %s", error)
+    _write(_Record(named | dict.fromkeys(new, on_terminal), record.left_out))
     return (
         f"your jobs get variables that look like secrets, which a node's owner can read: {', '.join(new)}; "
         f"to hold them back: export {ENV_EXCLUDE}={SECRETS}"
     )
 
 
-def _read(path: Path) -> dict[str, bool]:
+def newly_left_out(names: Iterable[str]) -> list[str]:
+    """Return the line, if any, about withheld variables that no earlier copy had. The first copy shows the account's usual ones."""
+    record = _read()
+    if new := sorted(
+        name for name in names if name.isidentifier() and name not in record.left_out and not _OF_THE_SHELL.fullmatch(name)
+    ):
+        _write(_Record(record.named, record.left_out.union(new)))
+    if not (new and record.left_out):
+        return []
+    listed = ", ".join(new[:_NAMED_MAX]) + " and others" * (len(new) > _NAMED_MAX)
+    return [f"jobs in a copy do not get {listed}; pass a variable with -e NAME"]
+
+
+def _path() -> Path:
+    return user_state_dir() / "named-variables.json"
+
+
+def _write(record: _Record) -> None:
     try:
-        return formats.from_json(path, path.read_bytes(), _Record).named
+        write_atomically(_path(), formats.to_json(record))
+    except OSError as error:
+        log.warning("a warning about variables will be repeated: %s", error)
+
+
+def _read() -> _Record:
+    try:
+        return formats.from_json(_path(), _path().read_bytes(), _Record)
     except (OSError, msgspec.DecodeError, formats.NewerFormat):  # then the user is told again
-        return {}
+        return _Record()
