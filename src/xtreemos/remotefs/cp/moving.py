@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from xtreemos.remotefs.cp.model import FILE, FOLDER, LINK, PIECE_BYTES, Entry, batches, results_of
-from xtreemos.remotefs.cp.streams import Side, each
+from xtreemos.remotefs.cp.streams import Here, Side, each
 from xtreemos.transfer.errors import FarEndMisbehaves
 from xtreemos.transfer.wire import Frame, shown
 from xtreemos.xtreemfs.copying.tally import Tally
 
 TINY_BYTES: Final = 8 << 10
-TINY_STREAMS: Final = 3
+TINY_STREAMS_UP: Final = 3
+TINY_STREAMS_DOWN: Final = 6
 """For files of that mean size the node's mount process is the bound, and further streams would only cost their start."""
 
 
@@ -68,7 +69,8 @@ class Mover:
             if batch := [entry for entry in self._sound(batch) if entry not in there]:
                 await (self._move_large(batch[0]) if batch[0].size > PIECE_BYTES else self._move_small(batch))
 
-        streams = TINY_STREAMS if total_bytes < TINY_BYTES * len(files) else self._route.streams
+        few = TINY_STREAMS_DOWN if isinstance(self._route.target, Here) else TINY_STREAMS_UP
+        streams = few if total_bytes < TINY_BYTES * len(files) else self._route.streams
         await each(batches(files, with_data=True), move_batch, streams)
         for batch in batches(entry for entry in entries if entry.kind == LINK):  # in turn: each check relies on the earlier links
             await self._change("prepare", batch)
