@@ -110,8 +110,7 @@ def sync(
         place = model.parse(grid)
         if place is None or not place.volume or model.parse(str(local)):
             raise UsageError("name the local folder first, then the folder of the grid", model.SPELLING)
-        if not syncing.remember(session_of(vo, [place]), local, place, ignore or (), node=node).node:
-            fs_text.note("Unison trusts the node that serves it with your local account; --node ties this pair to one node")
+        syncing.remember(session_of(vo, [place]), local, place, ignore or (), node=node)
         fs_text.note(f"never synchronized: {', '.join(syncing.REFUSED)}")
     vo = vo or context.vo_option()
     pairs = [syncing.pair_of(local)] if local else [one for one in syncing.pairs() if vo in (None, one.vo)]

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from xtreemos.errors import XosError
 from xtreemos.foundation.doctor import Check, ok
-from xtreemos.remotefs import mounters, sync
+from xtreemos.remotefs import confining, mounters, sync
 
 
 def examine() -> list[Check]:
     """Check that this account can use `xos fs mount DIR` and `xos fs sync`."""
     rows = []
-    for name, probe in (("fs mount", mounters.choose), ("fs sync", sync.unison)):
+    for name, probe in (("fs mount", mounters.choose), ("fs sync", lambda: confining.command(sync.unison())[-1])):
         try:
             rows.append(ok(name, f"by {probe()}"))
         except XosError as error:

@@ -21,7 +21,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, TextIO
 
 import msgspec
 
@@ -30,7 +30,7 @@ from xtreemos.foundation import formats
 from xtreemos.foundation.files import sync_path, write_atomically
 from xtreemos.foundation.paths import user_state_dir
 from xtreemos.foundation.tools import ToolMissing
-from xtreemos.remotefs import mounters
+from xtreemos.remotefs import confining, mounters
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
 from xtreemos.remotefs.session import Session, environment
@@ -44,6 +44,7 @@ ARCHIVES: Final = ".xos-sync"
 REFUSED: Final = tuple(sorted({*guard.REFUSED, *ignoring.CREDENTIALS}))
 _IS_REFUSED: Final = re.compile("|".join(map(fnmatch.translate, REFUSED)), re.IGNORECASE).match
 _HOST: Final = "grid"
+_HIDDEN_MAX: Final = 500
 _CLOCK_STEP_S: Final = 2  # of the coarsest file systems
 _FATAL_EXIT: Final = 3
 _CHATTER: Final = re.compile(r"$|\[(BGN|END)\]|(local|grid) +:|Shortcut: |Donations |http|Unison .* (started|finished) propagating")
@@ -68,8 +69,13 @@ class Pair(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> Path:
-        """The folder with this record and Unison's local archive."""
+        """The folder with this record."""
         return user_state_dir() / "sync" / hashlib.sha256(os.fsencode(self.local)).hexdigest()[:16]
+
+    @property
+    def archives(self) -> Path:
+        """Unison's own folder. The far end can write there, so it holds nothing of ours."""
+        return self.state / "unison"
 
 
 def unison() -> str:
@@ -160,20 +166,51 @@ def _locked(pair: Pair) -> Iterator[int]:
         yield lock.fileno()
 
 
+def _refused_in(local: str) -> list[Path]:
+    """Return the entries with a refused name, the outer ones first."""
+    found: list[Path] = []
+    for parent, folders, files in os.walk(local):
+        found += [Path(parent, name) for name in (*folders, *files) if _IS_REFUSED(name)]
+        folders[:] = [name for name in folders if not _IS_REFUSED(name)]
+    return sorted(found, key=lambda path: len(path.parts))
+
+
 def _holders(local: str) -> set[str]:
     """Return the folders with a refused name below them. Unison would delete such a folder whole, with its only `.git`."""
-    found: set[str] = set()
-    for parent, folders, files in os.walk(local):
-        if any(_IS_REFUSED(name) for name in (*folders, *files)):
-            inside = Path(parent).relative_to(local)
-            found.update(map(str, (inside, *inside.parents)))
-        folders[:] = [name for name in folders if not _IS_REFUSED(name)]
-    return found - {"."}
+    return {str(folder) for path in _refused_in(local) for folder in path.relative_to(local).parents} - {"."}
+
+
+def _local_end(pair: Pair, *, is_trusted: bool) -> list[str]:
+    """Return the command of the local Unison, which carries out any request of the far end. Only a trusted one may find it unconfined."""
+    program = unison()
+    hidden = [str(path) for path in _refused_in(pair.local) if not path.is_symlink()][:_HIDDEN_MAX]
+    try:
+        return confining.command(
+            program, readable=[str(pair.state / _HOST)], writable=[pair.local, str(pair.archives)], hidden=hidden
+        )
+    except ToolMissing as error:
+        if is_trusted:
+            return [program]
+        raise ToolMissing(
+            f"Unison would open your whole account to the node that serves it, because {error.message}",
+            f"{error.hint}; or name a node that you trust, with --node",
+        ) from error
 
 
 def arguments(pair: Pair, *, quick: bool) -> list[str]:
-    """Return Unison's arguments. It must run in the pair's state folder, where `sh grid` reaches the far end."""
-    words = [pair.local, f"ssh://{_HOST}/{pair.path}", "-ui", "text", "-sshcmd", "sh", "-batch", "-terse", "-dumbtty", "-log=false"]
+    """Return Unison's arguments. It must run in the pair's state folder, where `bash grid` reaches the far end."""
+    words = [
+        pair.local,
+        f"ssh://{_HOST}/{pair.path}",
+        "-ui",
+        "text",
+        "-sshcmd",
+        "bash",
+        "-batch",
+        "-terse",
+        "-dumbtty",
+        "-log=false",
+    ]
     words += ["-times", "-perms", "511", "-copyonconflict", "-prefer", pair.local, "-mountpoint", MARK]
     words += ["-ignorelocks"]  # Unison's locks outlive a kill; ours does not, and no other machine uses these archives
     words += ["-fastcheck", str(quick).lower()]  # it compares whole seconds, and so misses an edit that keeps the size
@@ -191,6 +228,7 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
 
     Raises:
         SyncIncomplete: a root has vanished, or a file could not be transferred. TryLater: a merge is running.
+        ToolMissing: Unison cannot be confined, and no node is trusted.
     """
     if session.user != pair.user:
         raise UsageError(f"{pair.local} is synchronized as {pair.user}@{pair.vo}", f"log in as that user, or: {_forgetting(pair)}")
@@ -199,20 +237,17 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     options = ["--env", f"UNISON={session.path_of(GridPath(inside=ARCHIVES))}", "--env", f"UNISONLOCALHOSTNAME={_HOST}"]
     pinned = ["--node", node or pair.node] if node or pair.node else []
     options += session.check(["unison", "-version"], package="unison", options=pinned).limits
-    server = session.command(["unison"], options=[*options, *pinned])
+    server = session.command(["unison", "-server", "__new-rpc-mode"], options=[*options, *pinned])
     with _locked(pair) as lock:
-        # Unison passes options of ssh, then `unison -server` and the version of its protocol.
-        script = f'while [ $# -gt 0 ] && [ "$1" != -server ]; do shift; done\nexec {shlex.join(server)} "$@"\n'
-        write_atomically(pair.state / _HOST, os.fsencode(script))
-        words = arguments(pair, quick=quick)
+        words = [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)]
         began_s = time.time()
-        code, said = _run(pair, words, show, lock)
+        code, said = _run(pair, words, server, show, lock)
         has_written = code < _FATAL_EXIT and " transferred, " in said
         if code < _FATAL_EXIT and f"{_CONFLICT} deleted" in said:
             _restore_names(session, pair, pinned)
         conflicts = len(re.findall(f"{_CONFLICT} (?!deleted|props)", said))
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
-            code, said = _run(pair, words, show, lock)
+            code, said = _run(pair, words, server, show, lock)
         if has_written:
             _make_durable(session, pair, pinned, began_s)
     if conflicts:
@@ -243,22 +278,42 @@ def _make_durable(session: Session, pair: Pair, options: list[str], began_s: flo
     session.check(_find(pair, *recent, "-exec", "sync"), package="findutils", options=options)
 
 
-def _run(pair: Pair, words: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:
+@contextlib.contextmanager
+def _both_ends(pair: Pair, words: list[str], server: list[str], lock: int) -> Iterator[tuple[subprocess.Popen[bytes], TextIO]]:
+    """Yield the local Unison and the messages of both ends. It gets only two pipes to the far end, since the agent would run any job."""
+    pair.archives.mkdir(exist_ok=True)
+    reading, writing = os.pipe()
+    with (
+        open(reading, errors="replace") as messages,
+        open(writing, "wb") as sink,
+        subprocess.Popen(server, env=environment(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=sink) as far,
+    ):
+        assert far.stdin is not None
+        assert far.stdout is not None
+        up, down = far.stdin.fileno(), far.stdout.fileno()
+        try:
+            write_atomically(pair.state / _HOST, f"cat <&{down} {up}>&- & exec cat >&{up}\n".encode())
+            with subprocess.Popen(
+                words,
+                cwd=pair.state,
+                env={**environment(), "UNISON": str(pair.archives), "UNISONLOCALHOSTNAME": pair.id},
+                stdin=subprocess.DEVNULL,
+                stdout=sink,
+                stderr=sink,
+                pass_fds=[lock, up, down],
+            ) as local:
+                for ours in (sink, far.stdin, far.stdout):
+                    ours.close()
+                yield local, messages
+        finally:
+            far.kill()
+
+
+def _run(pair: Pair, words: list[str], server: list[str], show: Callable[[str], None], lock: int) -> tuple[int, str]:
     said = []
     is_welcome = False  # twenty lines at the first merge
-    with subprocess.Popen(
-        [unison(), *words],
-        cwd=pair.state,
-        env={**environment(), "UNISON": str(pair.state), "UNISONLOCALHOSTNAME": pair.id},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        pass_fds=[lock],
-        text=True,
-        errors="replace",
-    ) as process:
-        assert process.stdout is not None
-        for line in map(str.strip, process.stdout):
+    with _both_ends(pair, words, server, lock) as (process, messages):
+        for line in map(str.strip, messages):
             said.append(line)
             if is_welcome or line.startswith("Warning: No archive files were found"):
                 is_welcome = not line.startswith("environment variable for advice")

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from xtreemos.errors import UsageError
+from xtreemos.foundation.tools import ToolMissing
 from xtreemos.remotefs import doctor, mounters, sync
 from xtreemos.remotefs.errors import SyncIncomplete
 from xtreemos.remotefs.model import GridPath
@@ -138,3 +139,30 @@ def test_the_doctor_names_missing_programs(monkeypatch):
     monkeypatch.setenv("PATH", "here")
     monkeypatch.setattr(mounters, "SYSTEM_PATH", "here")
     assert [row.detail for row in doctor.examine()] == ["neither sshfs nor rclone is installed", "unison is not installed"]
+
+
+def test_the_local_unison_reaches_only_its_folder(monkeypatch):
+    """Unison's `merge` runs a command with the rights of the local end, as a request of the far end could."""
+    sh("echo secret | tee outside here/.env; mkdir here/.git; echo secret > here/.git/config; echo 1 > here/a; echo 22 > there/a")
+    Path("here/try").write_text("""cd "$(dirname "$0")"
+        cat b ../outside .env .git/config "$UNISON/../pair.json" > seen.o
+        for name in ../outside .env .git/config; do echo changed > $name; chmod 777 $name; done; rm -rf .git .env""")
+    real = sync.arguments
+    run = f"Name a -> sh ./{os.path.relpath('here/try', sync.pair_of(Path('here')).state)}"
+    monkeypatch.setattr(sync, "arguments", lambda *args, **how: [*real(*args, **how), "-merge", run])
+    with pytest.raises(SyncIncomplete):
+        merge()
+    assert sh("cat here/seen.o") == "old\n"
+    assert sh("cat outside here/.env here/.git/config; find outside -perm /111") == "secret\n" * 3
+
+
+def test_without_confinement_a_node_must_be_trusted(monkeypatch):
+    real, command = mounters.find, LocalSession.command
+    monkeypatch.setattr(mounters, "find", lambda name: None if name == "bwrap" else real(name))
+    monkeypatch.setattr(LocalSession, "command", lambda *args, options=(), **_: command(*args, options=options[:-2]))
+    sh("echo new > there/a")
+    with pytest.raises(ToolMissing, match="whole account"):
+        merge()
+    assert sh("cat here/a") == "old\n"
+    merge(node="n1")
+    assert sh("cat here/a") == "new\n"
