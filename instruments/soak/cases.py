@@ -66,6 +66,7 @@ CASES = (
     # Jobs and services under faults.
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
+    Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),
     Case("laptop-outbox", f"{T5}/test_laptop_outbox.py", 20),
     Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
     Case("service-faults", f"XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300> {T5}/test_service_faults.py", 90, 30),

@@ -11,6 +11,7 @@ import pytest
 
 from kits import images, released
 from kits.grid import ROOT, Grid, until
+from kits.laptop import added
 from kits.services import furnish
 from kits.years import shift_server
 
@@ -276,3 +277,14 @@ def test_the_kept_grid_works_with_one_of_its_two_nodes_upgraded(node):
             released.check_service(grid, here)
         released.check_flow(new, node)
         released.check_checkpoint(new, node, old.maker())
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_a_laptop_works_with_a_grid_of_a_released_version(old):
+    with added(Grid(old.name)) as laptop:
+        laptop.login()
+        script = """set -ex; mkdir p; cd p; echo 1 >a
+            xos run --cwd copy -- cp a b; xos wait $(xos sub -- cp b c)
+            xos fs cp -q c home:; xos fs cp -q home:c d; cat d"""
+        assert laptop.out(script, timeout_s=200) == "1\n"

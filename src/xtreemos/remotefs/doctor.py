@@ -7,10 +7,14 @@ from xtreemos.foundation.doctor import Check, ok
 from xtreemos.remotefs import confining, mounters, sync
 
 
+def _confined_unison() -> str:
+    return confining.command(sync.unison())[-1]
+
+
 def examine() -> list[Check]:
     """Check that this account can use `xos fs mount DIR` and `xos fs sync`."""
     rows = []
-    for name, probe in (("fs mount", mounters.choose), ("fs sync", lambda: confining.command(sync.unison())[-1])):
+    for name, probe in (("fs mount", mounters.choose), ("fs sync", _confined_unison)):
         try:
             rows.append(ok(name, f"by {probe()}"))
         except XosError as error:
