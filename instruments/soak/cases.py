@@ -61,6 +61,7 @@ CASES = (
     Case("client-conda", f"{PLATFORMS} -k conda", 30),
     Case("client-aarch64", f"{INSTALLS_PACKAGES} && {PLATFORMS} -k aarch64", 60),
     Case("client-wheels", f"{INSTALLS} -k has_wheels", 20),
+    Case("selection-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/rss", 10),
     Case("client-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t1_wire/foundation/test_other_systems.py", 10),
 
     # Jobs and services under faults.

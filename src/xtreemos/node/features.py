@@ -72,6 +72,8 @@ from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.programs.service import Programs
+from xtreemos.node.rss.attributes import MemberAttributes
+from xtreemos.node.rss.service import Selection
 from xtreemos.node.services.authority import Authority
 from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.services.own_ports import OwnPorts
@@ -123,6 +125,8 @@ class Features:
             self.machine,
             self.reachability,
             self.lending,
+            self.selection,
+            MemberAttributes(node.vos, jobs, self._wake_detached),
             # Admission. A user gets the first refusal.
             self.availability,
             self.guard,
@@ -265,6 +269,7 @@ class Features:
         )
         self.availability = Availability(node, self.guard, self.reachability, self.lending)
         self.moving = Moving(node)
+        self.selection = Selection(node.vos, node.spawn)
         self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].secrets is not None else 0)
         self.serving = Serving(self.jobs, node.vos)
         self.prover = Prover(self.jobs, node.vos)

@@ -22,6 +22,7 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.outbox.model import Entry
 from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
 from xtreemos.aem.agent.runs.attaching import Attacher
+from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.copying import Copier, Plan
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe
@@ -96,6 +97,7 @@ class JobsApi:
         self.vo, self.user, self.grid = core.vo, core.user, core.grid
         self.whoami = whoami
         self.copier = copier
+        self.attributes = Attributes(core.pool, core.user, core.local.name if core.local else "")
         self._core = core
         self._detached = detached
         self._finder = finder

@@ -26,6 +26,7 @@ from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs import noticing, submitting
+from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.core import AgentCore, Before
 from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
@@ -205,6 +206,7 @@ class _Api(JobsApi):
     ) -> None:
         super().__init__(core, detached, _Finder(kin, core, detached), whoami=whoami)
         self.own_job = kin.parent.spec
+        self.attributes = Attributes(core.pool, core.user, kin.parent.node)
         self.holder = Holder(self, core.pool, ask_cda, beside)
 
     async def submit(self, options: RunOptions, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:

@@ -482,6 +482,11 @@ class ManagerDriver:
         """Whether this one leads now (it may have been deposed a moment ago)."""
         return self._leader is not None and self._leader.machine is not None
 
+    def node_facts(self) -> list[dict[str, Any]]:
+        """Return what the nodes have reported about themselves; nothing while standing by."""
+        machine = self._leader.machine if self._leader else None
+        return machine.node_facts() if machine else []
+
     def statistics(self) -> dict[str, int]:
         """Return counts of the machine; empty while standing by."""
         machine = self._leader.machine if self._leader else None

@@ -288,6 +288,10 @@ class Machine:
         needed = (job.row.seq for job in self._jobs.values() if job.row.state is not State.ENDED or (job.row.seq > latest and has_failed(job.row)))
         return min(needed, default=self.seq + 1)
 
+    def node_facts(self) -> list[dict[str, Any]]:
+        """Return the last facts of each node that has reported some."""
+        return [node.facts for node in self._nodes.values() if node.facts]
+
     def statistics(self) -> dict[str, int]:
         """Return counts for the console and tests."""
         return {"jobs": len(self._jobs), "live": self._live_count, "queued": len(self._queue), "nodes": len(self._nodes)}
