@@ -177,6 +177,10 @@ XOSD = (
     Row("core.enlist",          "F F F F F F F P +", then="usage"),
     Row("core.moved",           "F F F F F F F P +", lambda s: s.answers["grid.facts"]),
     Row("dir.put",              "F F F F F F F + P", lambda s: {"key": "osd.n2", "value": b"no record"}, then="usage"),
+    Row("site.token",           "F + + + + + + + +", then="try-later: head of a site"),
+    Row("site.registry",        "F + + + + + + F F", then="try-later: head of a site"),
+    Row("site.state",           "F F F F F F F F +"),
+    Row("site.keys",            "F F F F F F F F F"),
     Row("relay.line",           "F F F F F F F + +"),
     Row("relay.list",           "F + + + F + F F F"),
     Row("relay.open",           "F + + + + + + + +", lambda s: {"node": "nowhere", "door": "rpc"}, then="no-connection: no line"),
@@ -288,6 +292,12 @@ CDA = (
     Row("cda.temporary_vo",     "A X + A + A A A A", lambda _s: {"name": "guards-member"}),
     Row("cda.renew_temporary_vo", "A X + A A A A A A", lambda _s: {"name": "guards-member"}),
     Row("cda.end_temporary_vo", "A X + A A + A A A", lambda s: {"name": "guards-member" if s.caller == "member" else "guards-other" if s.caller == "admin" else "guards-admin"}),
+    Row("cda.create_site",      "A X A A F + F A A", then=BAD),
+    Row("cda.replace_head",     "A X A A F + F A A", then=BAD),
+    Row("cda.remove_site",      "A X A A F + F A A", then=BAD),
+    Row("cda.site_list",        "A X + + F + F A A"),
+    Row("cda.site",             "A X + + F + F A A", then=BAD),
+    Row("cda.own_site",         "A X A A F A F + +"),
     Row("cda.isolation",        "A X + + F + F A A"),
     Row("cda.set_isolation",    "A X A A F + F A A", then=BAD),
     Row("cda.member",           "A X + A F + F A A", lambda s: {"user": s.member}),
@@ -531,7 +541,29 @@ OSD_SOCKET = (
     Row("osd.memory",           "+ X X", lambda s: p.OsdMemory(), then="EINVAL"),
     Row("osd.withdraw",         "+ X X", lambda s: p.OsdStatus()),
 )
+
+# The cells' columns:           nobody member node sitenode head core
+AT_A_HEAD = (
+    Row("site.token",           "F + F + + F", lambda s: s.token_request),
+    Row("site.token",           "F + F + + F", lambda s: s.token_request | {"has_left": True}, variant="a former node"),
+    Row("site.token",           "F + F F F F", lambda s: s.token_request | {"certificate": s.members_certificate}, variant="another's certificate"),
+    Row("site.registry",        "F + F F F F", lambda s: {"method": "standing_on"}),
+    Row("site.state",           "F F F F F +"),
+    Row("site.keys",            "F F F F + F", lambda s: {"id": s.site_id}),
+    Row("cda.issuing_keys",     "N N N N N N"),
+)
+AT_THE_CORE = (
+    Row("cda.issuing_keys",     "A A A A A +"),
+    Row("cda.own_site",         "A A + + + +"),
+    *(Row(f"cda.{name}", "A A A A A A") for name in ("create_site", "replace_head", "remove_site", "attest_node", "resource_invite")),
+    Row("cda.remove_node",      "A A A A A A", lambda s: {"node": "nowhere"}),
+    Row("site.state",           "F F F F F +"),
+)
 # fmt: on
+
+SITE_CALLERS = ("nobody", "member", "node", "sitenode", "head", "core")
+SITE_TABLES = {"n2": AT_A_HEAD, "n1": AT_THE_CORE}
+"""By the node that is called, in the lab of `tests/t5_system/test_sites.py`. `head` is n2, `sitenode` is in its site, and `node` is not."""
 
 TABLES: dict[str, tuple[Row, ...]] = {
     "xosd": XOSD,

@@ -316,6 +316,10 @@ def _ways(row: Mapping[str, Any]) -> list[str]:
         f"relays for {one['node']}: {one['connections']} connections, {one['bytes'] >> 20} MiB so far, at most {one['bytes_per_s_max'] / 2**20:g} MiB/s"
         for one in row.get("relayed", ())
     ]
+    if row.get("site_trouble"):
+        said.append(row["site_trouble"])
+    if row.get("core_cut_s"):
+        said.append(f"the core nodes are unreachable for {row['core_cut_s']:.0f} s; the site goes on, and new logins wait")
     if row.get("shut") or row.get("relays"):
         from xtreemos.node.vo.joining import RELAYED_LINE, shut_line
 
@@ -323,10 +327,16 @@ def _ways(row: Mapping[str, Any]) -> list[str]:
     return said
 
 
+def _site(row: Mapping[str, Any]) -> str:
+    return "" if row.get("site", "core") == "core" else f" ({'head of ' if row['head'] else ''}site {row['site']})"
+
+
 def _fabric(row: Mapping[str, Any]) -> str:
     """Say how the node is connected to a VO."""
     if row["connected"]:
-        return f"connected to {row['server']}"
+        return f"connected to {row['server']}{_site(row)}"
+    if _site(row):
+        return f"cut off for {row['cut_s']:.0f} s{_site(row)}: {row['reason'] or 'connecting'}"
     moved = f"; if its core nodes have other addresses: xos vo moved ADDRESS {row['vo']}" if row["cut_s"] > MOVED_S else ""
     why = f" ({row['reason']})" if row["reason"] else ""  # it has just begun to connect
     return f"cut off for {row['cut_s']:.0f} s{why}{moved}"

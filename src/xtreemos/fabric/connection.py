@@ -399,6 +399,12 @@ class Fabric:
         """Ask this source for the credentials of each further link."""
         self._credentials = credentials
 
+    def change_to(self, settings: Settings, credentials: CredentialSource) -> None:
+        """Move to another fabric with all subscriptions. Both change at once, so no server sees the other fabric's credentials."""
+        self.settings, self._credentials, self._servers = settings, credentials, list(settings.servers)
+        self.drop_link("changing to another fabric")
+        self.renew()  # a link that is being opened is replaced, too
+
     def renew(self) -> None:
         """Change to a new link with fresh credentials; requests under way are answered over the old one."""
         self._renew.set()

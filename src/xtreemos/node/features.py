@@ -80,6 +80,7 @@ from xtreemos.node.services.own_ports import OwnPorts
 from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
+from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.service import Trees
 from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
@@ -105,6 +106,7 @@ class Features:
         self._has_grid_files = node.config.files == "grid"
         self.core = CoreService(node)
         self.quorum = Quorum(node)
+        self.sites = Sites(node)
         self._build_jobs()
         self._build_addresses()
         self._build_files()
@@ -187,6 +189,7 @@ class Features:
             AuditService(node.paths, node.vos),
             *self._removers(),
             self.quorum,
+            self.sites,
             Background("metrics", lambda: metrics.serve(node.config, jobs, self.samples, node.paths.run / "fs")),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
@@ -270,7 +273,7 @@ class Features:
         self.availability = Availability(node, self.guard, self.reachability, self.lending)
         self.moving = Moving(node)
         self.selection = Selection(node.vos, node.spawn)
-        self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].secrets is not None else 0)
+        self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].is_head else 0)
         self.serving = Serving(self.jobs, node.vos)
         self.prover = Prover(self.jobs, node.vos)
         self.own_ports = OwnPorts(self.jobs, node.vos, prover=self.prover, serving=self.serving, ssh=self.ssh.connections.values)

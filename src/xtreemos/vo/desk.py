@@ -24,6 +24,7 @@ from xtreemos.vo.model import (
     NODE_ISSUES_MAX,
     SKEW_S,
     Issue,
+    PublicNode,
     Revocation,
     TopicLinks,
     User,
@@ -68,6 +69,8 @@ Fetch = Callable[[str, Mapping[str, str], Mapping[str, str] | None], Awaitable[t
 """(URL, headers, form to post or None) -> (HTTP status, body); given by `node/`, which decides what may be contacted."""
 AskVo = Callable[[Token, str, Mapping[str, Any]], Awaitable[Any]]
 """(another VO's link, method of its CDA, parameters) -> the answer; given by `node/`, too."""
+AskNode = Callable[[PublicNode, str, Mapping[str, Any]], Awaitable[Any]]
+"""(a node of this VO, method, parameters) -> the answer."""
 
 
 async def _not_yet(*_arguments: object) -> Any:
@@ -105,6 +108,7 @@ class Desk:
     """The core node on which this CDA runs."""
     fetch: Fetch = _not_yet
     ask_vo: AskVo = _not_yet
+    ask_node: AskNode = _not_yet
     user_attempts: Attempts = field(default_factory=lambda: Attempts(free=USER_FREE_ATTEMPTS))
     address_attempts: Attempts = field(default_factory=lambda: Attempts(free=ADDRESS_FREE_ATTEMPTS))
 
@@ -133,6 +137,10 @@ class Desk:
     def ask_vos_by(self, ask: AskVo) -> None:
         """Reach trusted VOs by this function from now on."""
         self.ask_vo = ask
+
+    def ask_nodes_by(self, ask: AskNode) -> None:
+        """Reach the VO's nodes by this function from now on."""
+        self.ask_node = ask
 
     def now(self) -> int:
         """Whole seconds since 1970."""

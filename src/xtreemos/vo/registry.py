@@ -49,6 +49,7 @@ from xtreemos.vo.model import (
     VoImages,
 )
 from xtreemos.vo.revocation import SubjectKind, sid_key, subject_key, widen
+from xtreemos.vo.sites import Site
 
 R = TypeVar("R", bound=Record)
 CHANGES_MAX: Final = 32
@@ -224,6 +225,8 @@ class Registry:
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
+        self.sites = Shelf(pub, "site", Site)
+        self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)
         self.budgets = Shelf(pub, "budget", Budget)
         self.settings = Shelf(pub, "settings", JobSettings)

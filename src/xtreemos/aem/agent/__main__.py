@@ -106,7 +106,7 @@ class Agent:
         self.directory = directory
         self.fabric: Fabric
         self.presence: Presence | None = None
-        self.registry = RegistryView(session.cda, keeps_connection=True)
+        self.registry = RegistryView(session.cda, keeps_connection=True, session=session)
         self.pool = NodePool(
             session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested, prepare=session.revive
         )
@@ -114,7 +114,7 @@ class Agent:
             session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json", roams=session.roams
         )
         self.local = local
-        catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.cda.call("settings", {}))
+        catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.read("settings"))
         self.learner = Learner(
             Path.home() / ".config/xtreemos" / f"needs-{session.credentials.name}@{session.entry.vo}.json", catalogues
         )
@@ -183,7 +183,7 @@ class Agent:
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self._outbox = self._open_outbox(detached)
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
-        self._beside.start(self._topics().run(), "topics")
+        self._beside.start(self._serve_topics(), "topics")
         if not self._resumed or default_vo(self.directory) is None:
             set_default(self.directory, vo)
         await self.ssh.start()
@@ -237,7 +237,7 @@ class Agent:
             return [candidate(one) for one in await gather(self.fabric, "", SURVEYED_MAX, GATHER_S, (fact,))]
 
         folder, user = Folder(self.directory, self.core.vo), self.core.user
-        learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.cda.call("settings", {}))
+        learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.read("settings"))
         view = View(folder.proc, self.pool, user, self.ghosts.pids, self.local.name)
         return Desk(self.core, self._launch, folder, learning, view, survey, lambda: not self._is_cut())
 
@@ -247,7 +247,23 @@ class Agent:
     def _choose(self, hello: Hello) -> GoTo | NotMine | Awaitable[NotMine | None] | None:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)
 
-    def _topics(self) -> Keeper:
+    async def _serve_topics(self) -> None:
+        """Topics are on the core's fabric, so a session at another site has a second connection for them."""
+        while True:
+            site = self.session.site
+            async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+                fabric = (
+                    await stack.enter_async_context(await self.session.core_fabric()) if self.session.site_entry else self.fabric
+                )
+                door = tasks.create_task(self._topics(fabric).run())
+                async for _state in self.fabric.states():
+                    if self.session.site != site:
+                        break
+                door.cancel()
+            if self.session.site == site:  # the connection was closed
+                return
+
+    def _topics(self, fabric: Fabric) -> Keeper:
         """Return who keeps the door by which programs of ours outside of jobs reach the VO's topics."""
         tokens = TopicTokens(lambda: self.session.cda, lambda: self.session.issued)
 
@@ -257,7 +273,7 @@ class Agent:
             return self.session.credentials.name, await tokens.get("", refused=refused)
 
         path, document = self.directory / f"topics-{self.session.entry.vo}.sock", self.session.issued.trust.document
-        return Keeper(path, self.fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
+        return Keeper(path, fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
 
     def _failed(self, task: asyncio.Task[Any]) -> None:
         log.critical("task %s failed", task.get_name(), exc_info=task.exception())
@@ -322,6 +338,7 @@ class Agent:
             except XosError:  # it is down: to ask costs nothing, and the next answer may be the home
                 pause_s = HOME_AGAIN_S
             is_there = False
+            whereabouts.go_by_file(self.session, self.fabric, self.core.grid)  # xosd restarts when the node changes its site
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # no secret
 
     async def _before_ssh(self, node: str | None, pid: int) -> None:
@@ -401,6 +418,8 @@ class Agent:
         params = call.params.get("params") or {}
         if method == "set_storage" and params.get("home_disks", "") not in ("", ANY_DISK):
             await self.registry.check_home_disks_obeyed()
+        if method == "site_list":
+            return await self.session.read(method)
         if method == "set_isolation" and params.get("isolated"):
             return await self._isolate()
         try:

@@ -229,7 +229,7 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         kin = Kin(parent)
-        self._registry = RegistryView(session.cda, keeps_connection=False)
+        self._registry = RegistryView(session.cda, keeps_connection=False, session=session)
         self.pool = NodePool(
             session.issued.trust, lambda: session.identity, functools.partial(gather, fabric), registry=self._registry.attested
         )

@@ -1,6 +1,6 @@
 """The part of the VO's registry that an agent needs to choose nodes: their attested attributes, and its user's standing `--on`.
 
-Members cannot watch the registry, so the agent asks a core node. An answer is used for FRESH_S.
+Members cannot watch the registry, so the agent asks a core node, or a head of its site. An answer is used for FRESH_S.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
@@ -26,6 +26,7 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
 from xtreemos.vo.client import CdaClient, Line
 from xtreemos.vo.model import OfferedImage, TemporaryVo
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +37,19 @@ CALL_S: Final = 3.0
 OUTAGE_S: Final = 600.0
 """For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
 
+COPY_S: Final = 5.0
+"""For this time after a change of its own, a login at a site asks the core nodes: the site's copy may lag."""
+
 T = TypeVar("T")
+
+
+class AtSite(Protocol):
+    """What the view needs of a session."""
+
+    @property
+    def site(self) -> str: ...
+
+    async def read(self, method: str, params: Mapping[str, Any] | None = None) -> Any: ...
 
 
 class OldCoreNode(TryLater):
@@ -105,10 +118,19 @@ class Cached(Generic[T]):
 class RegistryView:
     """The registry as one log-in, or one job that starts jobs, sees it."""
 
-    def __init__(self, cda: CdaClient, *, keeps_connection: bool, clock_s: Callable[[], float] = time.monotonic) -> None:
+    def __init__(
+        self,
+        cda: CdaClient,
+        *,
+        keeps_connection: bool,
+        session: AtSite | None = None,
+        clock_s: Callable[[], float] = time.monotonic,
+    ) -> None:
         """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together."""
         self._keeps_connection = keeps_connection
         self._cda = cda
+        self._session = session
+        self._changed_s = -math.inf
         self._answering = ""
         """The endpoint of the core node that has answered last, which is asked first."""
         self._line: Line | None = None
@@ -212,6 +234,7 @@ class RegistryView:
 
     def forget(self) -> None:
         """Ask again at the next use: this log-in has just changed the registry."""
+        self._changed_s = time.monotonic()
         self._nodes.forget()
         self._standing.forget()
         self._images.forget()
@@ -249,6 +272,20 @@ class RegistryView:
         return bool(answer and answer["text"].strip())
 
     async def _call(self, method: str) -> Any:
+        """Ask the heads of the session's site."""
+        if self._session is None or self._session.site == CORE_SITE:
+            return await self._call_core(method)
+        if time.monotonic() - self._changed_s < COPY_S:
+            with contextlib.suppress(NoConnection):  # then the site's copy is the best there is
+                return await self._call_core(method)
+        try:
+            return await self._session.read(method.removeprefix("cda."))
+        except XosError as error:
+            raise NoConnection(
+                f"no head of site {self._session.site} says which nodes may be used: {error.message}", error.hint
+            ) from error
+
+    async def _call_core(self, method: str) -> Any:
         """Call the core nodes until one answers; None if all are of an earlier version, which does not offer the method to this caller."""
         async with self._turn:
             self._used_s = time.monotonic()

@@ -68,4 +68,4 @@ class Advertising(Component):
             "generation": GENERATION,
         }
         is_reserved = self._reservations.is_taken(vo)
-        return queries.answer(message.data, self._jobs.facts(vo), me, members=len(runtime.nodes), is_reserved=is_reserved)
+        return queries.answer(message.data, self._jobs.facts(vo), me, members=runtime.site_size, is_reserved=is_reserved)

@@ -45,10 +45,13 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NATS_PORT, NodePaths
+from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.sites import copying
+from xtreemos.node.sites.connecting import connect_as_head
+from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
@@ -63,7 +66,7 @@ from xtreemos.vo.document import Trust, open_document
 from xtreemos.vo.end_dates import Expiry
 from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
-from xtreemos.vo.grid import VoEntry
+from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.model import (
     Closing,
     Isolation,
@@ -80,7 +83,8 @@ from xtreemos.vo.model import (
 from xtreemos.vo.programs import ProgramLog
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
-from xtreemos.vo.site_calls import ASK_S, SiteCalls
+from xtreemos.vo.site_access import SiteAccess
+from xtreemos.vo.site_calls import ASK_S, SiteCalls, connect_head
 from xtreemos.vo.sites import CORE_SITE, Site
 from xtreemos.vo.temporary import Reaper
 from xtreemos.vo.temporary_view import TemporaryView
@@ -99,6 +103,7 @@ LEASE_S = 5
 RETRY_S = 60.0
 DUE_LOOK_S = 10.0
 CUT_S = 10.0
+CORE_IDLE_S = 10.0
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
@@ -154,6 +159,12 @@ class VoRuntime:
         self.folder = folder
         self.issued = issued
         self.fabric = fabric
+        """The fabric of this node's site."""
+        self.core_fabric = fabric
+        """On a node of another site it rests unless it is held: for topics, former jobs, and a head's copy of the registry."""
+        self._site_access: SiteAccess | None = None
+        self._site_nodes: frozenset[str] | None = None
+        self._has_manager = asyncio.Event()
         self.port = FabricPort(fabric)
         """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
@@ -201,11 +212,36 @@ class VoRuntime:
         fabric = await connect_fabric(node, entry, issued, secrets, wait_s=None)
         runtime = cls(node=node, entry=entry, folder=folder, issued=issued, fabric=fabric, secrets=secrets)
         fabric.set_credentials(runtime.fabric_credentials)
+        if secrets is None and entry.site is not None:
+            await runtime._enter(entry.site)
         if secrets is not None:  # the CA of the document may have ended, and nobody could sign another one without the fabric
             runtime._trust_fabric(load_grid(NodePaths(folder.parents[2]).private).fabric_ca_pem)
             if secrets.document != issued.trust.signed:
                 runtime.take_secrets(msgspec.structs.replace(secrets, document=issued.trust.signed))
         return runtime
+
+    async def _enter(self, site: SiteEntry) -> None:
+        """Use the fabric of a site. A head that has lost its keys is a plain node there."""
+        record = HeadFiles(self.folder).load() if site.is_head else None
+        if record is not None and record.id == site.id:
+            self.fabric, self.is_head = await connect_as_head(self.node, site, record.keys), True
+        else:
+            access = self._site_access = SiteAccess(site, lambda: self.issued)
+            self.fabric = await Fabric.connect(access.settings, access.credentials, wait_s=None)
+        self.site, self.port = site.name, FabricPort(self.fabric)
+
+    def note_site(self, site: SiteEntry | None) -> None:
+        """Take what the grid file says of this node's site. Other heads count at once, another fabric after a restart."""
+        before, self.entry = self.entry.site, msgspec.structs.replace(self.entry, site=site)
+        if site is not None and before is not None and site.id == before.id:
+            self.fabric.set_servers(site.servers)
+            if self._site_access is not None:
+                self._site_access.go_by(site)
+
+    @property
+    def uplink(self) -> Fabric:
+        """The connection by which changes of the registry reach this machine."""
+        return self.core_fabric if self.is_head else self.fabric
 
     def tell(self, *, users: Callable[[str | None], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
         """Call these when a public record changes (with its key; None: all were read), when something is revoked, and when this node has new credentials."""
@@ -214,13 +250,13 @@ class VoRuntime:
     def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
         """Look for the VO's core nodes at these places."""
         self.entry = msgspec.structs.replace(self.entry, endpoints=endpoints, fabric=fabric)
-        self.fabric.set_servers(tuple(fabric))
+        self.core_fabric.set_servers(tuple(fabric))
         if self.cda is not None:
             self.cda.desk.go_by(endpoints)
 
     def _trust_fabric(self, ca_pem: str) -> None:
         """Accept the fabric's servers by this certificate of its CA, too."""
-        self.fabric.settings.tls.load_verify_locations(cadata=ca_pem)
+        self.core_fabric.settings.tls.load_verify_locations(cadata=ca_pem)
 
     def fabric_credentials(self) -> FabricCredentials:
         """What this node shows to the fabric, now."""
@@ -262,8 +298,13 @@ class VoRuntime:
             node=self.node,
             node_extra=node_extra,
         )
+        self.cda.desk.ask_nodes_by(self._ask_node)
         self._served.set()
         self.backup_schedule = Schedule(vo, self.node, functools.partial(run_in_process, NodePaths(self.folder.parents[2]), self.vo))
+        self.serve_manager(vo)
+
+    def serve_manager(self, vo: Bucket) -> ManagerDriver:
+        """On a head: make the candidate for the site's manager, whose lease is in the bucket `vo`. The caller runs it."""
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
@@ -285,6 +326,18 @@ class VoRuntime:
             audit=self._audit_kill,
             clock_s=boot_clock_s,
         )
+        self._has_manager.set()
+        return self.manager
+
+    async def wait_manager(self) -> ManagerDriver:
+        """Return this head's candidate for the manager as soon as it exists."""
+        await self._has_manager.wait()
+        assert self.manager is not None
+        return self.manager
+
+    async def _ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:
+        with contextlib.closing(await connect_head(node.attested.site, {node.name: node.addresses[0]}, self.issued)) as peer:
+            return await peer.call(method, dict(params), timeout_s=ASK_S)
 
     def require_core(self) -> None:
         """Raise NotFound unless this node is a core node of the VO."""
@@ -407,7 +460,9 @@ class VoRuntime:
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
         while True:
             try:
-                pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=self.secrets is None)
+                pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
+                if self.site != CORE_SITE:
+                    await copying.wait_complete(pub)
                 async with asyncio.TaskGroup() as tasks:
                     revocations: asyncio.Queue[WatchEvent] = asyncio.Queue(REVOCATIONS_MAX)
                     tasks.create_task(follow(revocations.get, self.revoked, self._was_revoked))
@@ -477,6 +532,8 @@ class VoRuntime:
         table = tables.get(kind)
         if table is None:
             return
+        if kind != "user":
+            self._site_nodes = None
         if isinstance(event, Deleted):
             table.pop(name, None)
             return
@@ -498,6 +555,25 @@ class VoRuntime:
     def site_of(self, node: str) -> str:
         """Return the name of a node's site by the registry."""
         return sites.site_of(node, self.nodes, self.sites)
+
+    @property
+    def site_nodes(self) -> frozenset[str]:
+        """The nodes that belong on this daemon's fabric."""
+        if self._site_nodes is None:
+            self._site_nodes = frozenset(name for name in self.nodes if self.site_of(name) == self.site)
+        return self._site_nodes
+
+    @property
+    def site_size(self) -> int:
+        """The number of `site_nodes`."""
+        return len(self.site_nodes if self.sites else self.nodes)
+
+    @property
+    def head_endpoints(self) -> list[str]:
+        """`host:port` of the heads that this node depends on: its site's, or for a head the core nodes."""
+        if self.entry.site is None or self.is_head:
+            return self.entry.endpoints
+        return [f"{address}:{RPC_PORT}" for address in self.entry.site.heads.values()]
 
     def heads_of(self, site: str) -> list[PublicNode]:
         """Return the heads of a site; none if there is no such site."""
@@ -616,7 +692,8 @@ class VoRuntime:
                 continue
             self._take(with_newest(issued, self.issued.trust))  # a core node of an earlier version may have an older document
             if self.secrets is None:
-                self.fabric.renew()
+                self.core_fabric.renew()
+                self.uplink.renew()
 
     async def _wait_due(self) -> None:
         """Wait until the credentials are to be renewed, a second at least; a node that is cut off asks whether that is because the VO has other keys.
@@ -630,7 +707,7 @@ class VoRuntime:
                 if self.node in self.nodes and self.attested(self.node) != self.issued.attested:
                     return
             client = self.core()
-            if self.fabric.cut_s() > CUT_S and await client.learn():
+            if self.uplink.cut_s() > CUT_S and await client.learn():
                 self.take_trust(client.trust)
             else:
                 with contextlib.suppress(TimeoutError):
@@ -672,7 +749,7 @@ class VoRuntime:
     async def close(self) -> None:
         """End the connection."""
         self._site_calls.close()
-        await self.fabric.close()
+        await asyncio.gather(*(fabric.close() for fabric in {self.fabric, self.core_fabric}))
         self.audit.close()
         self.programs.close()
 
@@ -681,6 +758,7 @@ async def connect_fabric(node: str, entry: VoEntry, issued: Issued, secrets: VoS
     """Connect to a VO's account: with `secrets` as a service (core nodes), else as this node."""
     if secrets is None:
         settings = fabric_settings(entry, issued, subjects.node_inbox(node), f"xosd {node}")
+        settings = dataclasses.replace(settings, idle_s=CORE_IDLE_S if entry.site else None)
         return await Fabric.connect(settings, lambda: FabricCredentials(issued.credentials.nats, issued.keys.nats), wait_s=wait_s)
     settings = dataclasses.replace(
         fabric_settings(entry, issued, subjects.service_inbox(node), f"xosd {node}"), renew_s=SERVICE_LINK_S

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import dataclasses
 import functools
 import os
 import time
@@ -10,12 +12,15 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import AWAY_S, Cause, Ended
+from xtreemos.aem.manager.model import AWAY_S, Capacity, Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.aem.scheduling.tenants import Absence
 from xtreemos.errors import RemoteError
+from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import clocks
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
@@ -24,6 +29,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.facts import MachineFacts
 from xtreemos.node.jobs.arrays import Arrays, may_share
+from xtreemos.node.jobs.detached import former
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd
@@ -59,6 +65,8 @@ class Launcher(JobHook, Component):
         self._arrays = Arrays(jobs)
         self._absence = Absence(AWAY_S)
         self.by_vo: dict[str, NodeJobs] = {}
+        self._former: dict[tuple[str, str], NodeJobs] = {}
+        """By VO and manager: the jobs from before this node changed its site."""
         jobs.ledger.follow_demand(lambda: {vo: detached.wanted() for vo, detached in self.by_vo.items()}, self._has_line)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
@@ -68,7 +76,7 @@ class Launcher(JobHook, Component):
             admit=self._admit,
             launch=functools.partial(self._launch, runtime),
             signal=functools.partial(self._signal, vo),
-            capacity=functools.partial(jobs.ledger.capacity, vo),
+            capacity=functools.partial(self._capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
             draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo),
             clock_s=clocks.boot_clock_s,
@@ -79,12 +87,49 @@ class Launcher(JobHook, Component):
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
         )
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        contact = ContactFile(jobs.paths.private / f"contact-{vo}", boot)
-        port = FabricPort(runtime.fabric)
-        self.by_vo[vo] = NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact)
+        own = runtime.entry.site.id if runtime.entry.site else ""
+        self.by_vo[vo] = self._connect(vo, own, runtime.fabric, hooks)
+        draining = dataclasses.replace(
+            hooks, draining=lambda: True, capacity=functools.partial(jobs.ledger.capacity, vo), told_time=lambda _at, _s: None
+        )
+        for manager in jobs.store.managers(vo) - {own}:
+            fabric = await former.fabric_of(runtime, manager)
+            left = self._former[vo, manager] = self._connect(vo, manager, fabric, draining)
+            done = functools.partial(self._forget, vo, manager)
+            self._node.spawn(former.finish(runtime, manager, left, fabric, done), f"former jobs {vo}")
         self._node.spawn(self.by_vo[vo].run(), f"detached {vo}")
         await jobs.tell_jobd_again()
+
+    def _connect(self, vo: str, manager: str, fabric: Fabric, hooks: Hooks) -> NodeJobs:
+        jobs, boot = self._jobs, Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        port, contact = FabricPort(fabric), ContactFile(self._contact_path(vo, manager), boot)
+        return NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact, manager=manager)
+
+    def _contact_path(self, vo: str, manager: str) -> Path:
+        return self._node.vo_folder(vo) / f"contact-{manager}" if manager else self._jobs.paths.private / f"contact-{vo}"
+
+    async def _forget(self, vo: str, manager: str) -> None:
+        del self._former[vo, manager]
+        await self._jobs.commit.do(self._jobs.store.forget_manager, vo, manager)
+        self._contact_path(vo, manager).unlink(missing_ok=True)
+
+    def _former_of(self, vo: str) -> list[NodeJobs]:
+        return [left for (of, _manager), left in self._former.items() if of == vo]
+
+    def _capacity(self, vo: str) -> Capacity:
+        whole, taken = self._jobs.ledger.capacity(vo), sum(len(left.held) for left in self._former_of(vo))
+        return msgspec.structs.replace(whole, slots=max(0, whole.slots - taken)) if taken else whole
+
+    def holder_of(self, running: Running) -> NodeJobs:
+        """Return the `NodeJobs` that reports a job to the manager that has placed it."""
+        key = running.job, running.attempt
+        return next((left for left in self._former_of(running.vo) if key in left.held), self.by_vo[running.vo])
+
+    async def wait_idle(self, vo: str) -> None:
+        """Wait until the node holds no detached job of a VO, and the managers know how each has ended."""
+        await self.by_vo[vo].wait_idle()
+        while self._former_of(vo):
+            await asyncio.sleep(former.LOOK_S)
 
     async def run(self) -> None:
         await self._arrays.tidy()
@@ -113,7 +158,7 @@ class Launcher(JobHook, Component):
         return vo in self.by_vo and self.by_vo[vo].manager_knows_programs
 
     async def recover(self, known: KnownToJobd, life: str) -> None:
-        for detached in self.by_vo.values():
+        for detached in (*self.by_vo.values(), *self._former.values()):
             await detached.recover(known, life)
 
     async def ended(self, running: Running, cause: Cause) -> None:
@@ -121,7 +166,7 @@ class Launcher(JobHook, Component):
             assert running.exit is not None
             record = running.exit | self._remarks(running)
             if running.vo in self.by_vo:
-                await self.by_vo[running.vo].ended(running.job, running.attempt, record, cause)
+                await self.holder_of(running).ended(running.job, running.attempt, record, cause)
             else:  # jobd still had a job of a VO that this node has left, or cannot serve now
                 end = Ended(running.job, running.attempt, cause, str(record.get("reason") or ""), record)
                 await self._jobs.commit.do(self._jobs.store.ended, [end], time.time())

@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -54,7 +54,7 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.node.jobs.detached.contact import Contact
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
-from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, attempts_to_fence, plan_recovery
+from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, attempts_to_fence, fence_name, plan_recovery
 
 logger = logging.getLogger(__name__)
 
@@ -165,11 +165,17 @@ class NodeJobs:
         *,
         clock_id: str,
         contact: Contact,
+        manager: str = "",
     ) -> None:
-        """`hooks.clock_s` must be CLOCK_BOOTTIME (it counts while the machine sleeps) and `clock_id` the boot id."""
+        """`hooks.clock_s` must be CLOCK_BOOTTIME (it counts while the machine sleeps) and `clock_id` the boot id.
+
+        `manager`: the id of the site whose manager `port` reaches; "" for the core's.
+        """
         self._port = port
         self._node = node
         self._vo = vo
+        self._manager = manager
+        self._fence_name = fence_name(vo, manager)
         self._store = store
         self._commit = commit
         self._hooks = hooks
@@ -211,7 +217,7 @@ class NodeJobs:
         self._contact_s = self._contact.load()
         now_at = self._hooks.wall_at()
         await self._commit.do(self._store.prune, now_at)
-        plan = plan_recovery(self._store.live("sub", self._vo), known_to_jobd, life)
+        plan = plan_recovery(self._store.live("sub", self._vo, self._manager), known_to_jobd, life)
         lost = [Ended(a.job, a.attempt, Cause.LOST, self._went_down) for a in plan.lost]
         await self._commit.do(self._store.ended, lost, now_at)
         for attempt in plan.alive:
@@ -278,6 +284,17 @@ class NodeJobs:
         first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
         return told if first is None else (Wanted(Request.of(first.spec).resources, len(self._pending)), *told)
 
+    @property
+    def held(self) -> Collection[Key]:
+        """The attempts that have not ended."""
+        return self._held.keys()
+
+    async def is_settled(self, *, is_manager_gone: bool) -> bool:
+        """Tell whether no attempt is held, and the manager, unless it is gone, answers and has confirmed every end."""
+        if self._held or not self._recovered.is_set():
+            return False
+        return is_manager_gone or (self.knows_demand and not await self._commit.do(self._store.outbox, self._vo, 1, self._manager))
+
     async def wait_idle(self) -> None:
         """Wait until no attempt is held and the manager has confirmed how each ended; for a node that drains: else new ones come."""
         self._idle.clear()
@@ -323,11 +340,11 @@ class NodeJobs:
 
     async def _carry_out(self, orders: Orders) -> OrdersReply:
         if orders.store != self._store.store_id or orders.clock_id != self._clock_id:
-            return OrdersReply(self._store.fence(self._vo), valid=False)
+            return OrdersReply(self._store.fence(self._fence_name), valid=False)
         submissions: dict[Key, Submission] = {}
         offers = await self._offers(orders.starts, submissions)
-        if not await self._commit.do(self._store.raise_fence, self._vo, orders.fence):
-            return OrdersReply(self._store.fence(self._vo), valid=False)
+        if not await self._commit.do(self._store.raise_fence, self._fence_name, orders.fence):
+            return OrdersReply(self._store.fence(self._fence_name), valid=False)
         self._hear(orders.seen_s)
         answers: list[Answer] = []
         if self._hooks.clock_s() - orders.seen_s > model.LEASE_S:
@@ -377,7 +394,9 @@ class NodeJobs:
             refusal = (Said.FULL, error.line()[:300])
         except XosError as error:
             refusal = (Said.REFUSED, error.line()[:300])
-        return Offer(start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors)
+        return Offer(
+            start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors, self._manager
+        )
 
     def _check_arrived(self, start: Start) -> None:
         if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):
@@ -422,7 +441,9 @@ class NodeJobs:
         if held is None and kill.signal != model.SIGKILL:
             return False
         if kill.signal == model.SIGKILL or (held and not held.launched and kill.signal in model.ENDING_SIGNALS):
-            running = await self._commit.do(self._store.call_off, self._vo, kill.job, kill.attempt, self._hooks.wall_at())
+            running = await self._commit.do(
+                self._store.call_off, self._vo, kill.job, kill.attempt, self._hooks.wall_at(), self._manager
+            )
             if not running:
                 self._held.pop(key, None)
                 self.wake()
@@ -532,8 +553,8 @@ class NodeJobs:
         raw = await self._port.ask_manager(subjects.beat(self._node), encode(report), REPORT_S_MAX)
         now_s, now_at = self._hooks.clock_s(), self._hooks.wall_at()
         reply = decode(raw, ReportReply)
-        known = reply.fence == self._store.fence(self._vo)
-        if not known and not await self._commit.do(self._store.raise_fence, self._vo, reply.fence):
+        known = reply.fence == self._store.fence(self._fence_name)
+        if not known and not await self._commit.do(self._store.raise_fence, self._fence_name, reply.fence):
             return False  # an older manager than one that we heard of
         self._hear(report.clock_s)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
@@ -561,7 +582,7 @@ class NodeJobs:
         if not self._held and now_s - self._empty_s < OUTBOX_LOOK_S:
             return []
         self._empty_s = now_s
-        ended = await self._commit.do(self._store.outbox, self._vo, model.REPORT_ENDED_MAX)
+        ended = await self._commit.do(self._store.outbox, self._vo, model.REPORT_ENDED_MAX, self._manager)
         if ended or self._held:
             self._empty_s = -math.inf
         elif self._empty_s == now_s:  # else something ended while the store was asked
@@ -613,7 +634,7 @@ class NodeJobs:
         age_s = self._hooks.clock_s() - self._contact_s
         if age_s <= model.LEASE_S:
             return
-        keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo), age_s)
+        keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo, self._manager), age_s)
         if not keys:
             return
         await self.give_up(keys, f"node {self._node} was cut off from the VO for {model.LEASE_S:g} s")
