@@ -167,6 +167,7 @@ class StandIn:
         self.grid, self.name, self.fabric, self.line = grid, name, fabric, line
         self.facts: dict[str, Any] = {**grid.facts, "node": name}
         self.free = SLOTS
+        self.card: dict[str, Any] = {}
         self.disk = OsdRecord(node=name, address="127.0.0.1:0", total_bytes=1 << 40, free_bytes=1 << 39, boot="b" * 36, keeps=True)
         folder, secrets = grid.folder / name / "node" / "vo" / VO, grid.secrets if name == CORE else None
         self.runtime = VoRuntime(
@@ -174,6 +175,7 @@ class StandIn:
         )
         self.runtime.ask_core = self._ask_core  # type: ignore[method-assign]  # no TLS
         self.directory = DirService({VO: self.runtime}, name)
+        self._advertiser = self._advertising()
         self._store = NodeStore(":memory:")
         commit, contact = GroupCommit(self._store, None), ContactFile(folder / "contact", name)
         self.jobs = NodeJobs(FabricPort(fabric), name, VO, self._store, commit, self._hooks(), clock_id=name, contact=contact)
@@ -199,6 +201,7 @@ class StandIn:
             clock_s=boot_clock_s,
             wall_at=time.time,
             told_time=self.runtime.hear_time,
+            card=lambda: self._advertiser.card(VO) | self.card,
         )
 
     def _advertising(self) -> Advertising:
@@ -229,7 +232,7 @@ class StandIn:
         """Return when the node has read `pub` and answers queries."""
         self.spawn(self.runtime.run(lambda work, _name: work.close()), "records")  # without renewals and audit, which call the CDA
         await until(self.runtime.synced.is_set)
-        await self._advertising().serve_vo(self.runtime)
+        await self._advertiser.serve_vo(self.runtime)
         await self.jobs.recover({}, "life")
         self.spawn(self.jobs.run(), "reports")
 

@@ -4,8 +4,9 @@ Inside a VO's account:
 
 | subject | who publishes | who listens |
 |---|---|---|
-| `node.<node>.<method>` | service | that node |
-| `nodes.<method>` | service, nodes; members only the methods of MEMBER_SCATTER | every node |
+| `node.<node>.<method>` | service; the method `query` also members and nodes | that node |
+| `nodes.<method>` | service, nodes; members only the methods of MEMBER_SCATTER | every node; of `sample` one, by a queue group |
+| `jobs.nodes` | members, nodes | service (the manager) |
 | `cda.<kind>.<name>.<method>` | node and member, only as itself (`kind` is node, user or core) | service, queue group `cda` |
 | `beat.<node>` | that node | service |
 | `jobs.submit.<user>.<job>` | that member; captured by stream JOBSUB | service, from the stream |
@@ -41,7 +42,12 @@ NEW_MANAGER = "jobs.manager"
 BEATS_FILTER = "beat.*"
 CDA_QUEUE = "cda"
 INBOX = "_INBOX."
-MEMBER_SCATTER = ("query",)
+QUERY = "query"
+MEMBER_SCATTER = (QUERY, "sample")
+SAMPLE = "nodes.sample"
+SAMPLE_QUEUE = "sample"
+DIRECTORY = "jobs.nodes"
+_FINDING = (DIRECTORY, f"node.*.{QUERY}")
 
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _KEY = re.compile(r"[A-Za-z0-9_=/-]+(\.[A-Za-z0-9_=/-]+)*")
@@ -224,7 +230,7 @@ def kv_subject(bucket: str, key: str) -> str:
 
 def _member() -> Permissions:
     return Permissions(
-        pub_allow=("jobs.submit.{{name()}}.>", "jobs.q.{{name()}}.>", "cda.user.{{name()}}.>", *(nodes(m) for m in MEMBER_SCATTER)),
+        pub_allow=("jobs.submit.{{name()}}.>", "jobs.q.{{name()}}.>", "cda.user.{{name()}}.>", *map(nodes, MEMBER_SCATTER), *_FINDING),
         sub_allow=("_INBOX.user.{{tag(sid)}}.>", NEW_MANAGER),
         pub_deny=("$JS.>", "$KV.>", "$SYS.>"),
         sub_deny=("$JS.>", "$KV.>", "$SYS.>"),
@@ -239,6 +245,7 @@ def _node() -> Permissions:
             "jobs.ended.{{name()}}.>",
             "cda.node.{{name()}}.>",
             NODES_FILTER,
+            *_FINDING,
             f"$JS.API.STREAM.INFO.{stream}",
             f"$JS.API.STREAM.MSG.GET.{stream}",
         ),

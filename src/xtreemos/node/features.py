@@ -307,8 +307,10 @@ class Features:
             availability=self.availability,
             reservations=self.reservations,
             see_folder=self.files.see_folder,
+            card=lambda vo: self.advertising.card(vo),  # noqa: PLW0108  # it is built next
         )
-        self.advertising = Advertising(
+        self.reservations.announce_by(self.detached.announce)
+        self.advertising: Advertising = Advertising(
             node,
             jobs=jobs,
             availability=self.availability,

@@ -35,7 +35,7 @@ from xtreemos.vo.revocation import nats_revocations, subject_key
 from xtreemos.vo.tokens import Token
 from xtreemos.vo.topicrights import account_key
 
-ACCOUNT_FORM: Final = 2
+ACCOUNT_FORM: Final = 3
 """Of the VO's NATS account: higher whenever `Account.mint` writes something new into all of them."""
 USER_FREE_ATTEMPTS: Final = 10
 ADDRESS_FREE_ATTEMPTS: Final = 50
@@ -211,6 +211,12 @@ class Desk:
             if latest and latest.record.jwt == state.jwt:
                 break
         await self.publish_topics()
+
+    async def upgrade_account(self) -> None:
+        """Publish the account if an earlier release has made it. Those whose permissions change are disconnected, and return at once."""
+        held = await self.registry.account.get("jwt")
+        if held is None or held.record.form < ACCOUNT_FORM or self._topics_shown is None:
+            await self.publish_account()
 
     async def publish_topics(self) -> None:
         """Make the account of the VO's topics say what the registry says. Of two who do so at once the later one looks again, as above."""

@@ -48,8 +48,10 @@ from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder
+from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate, gather
+from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
@@ -124,6 +126,7 @@ class Agent:
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
             locality=self.locality, away=Away(self.pool, self._confirm) if session.roams else None,
         )  # fmt: skip
+        self.pool.discount(self.core.lines.calls_on)
         if attached:
             self.core.imaging.forbid_imports()
         elif not local.name:
@@ -234,7 +237,8 @@ class Agent:
 
     def _desk(self) -> Desk:
         async def survey(fact: str) -> list[Candidate]:
-            return [candidate(one) for one in await gather(self.fabric, "", SURVEYED_MAX, GATHER_S, (fact,))]
+            need = Need(more=(fact,), limit=SOME, distinct=True) if fact == "programs" else Need(more=(fact,), from_table=True)
+            return [candidate(one) for one in await gather_on(self.fabric)("", SURVEYED_MAX, GATHER_S, need=need)]
 
         folder, user = Folder(self.directory, self.core.vo), self.core.user
         learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.read("settings"))
@@ -370,7 +374,7 @@ class Agent:
         return self.session.is_over or self._is_refused()
 
     async def _gather(
-        self, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None
+        self, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None, need: Need = ANY_NEED
     ) -> list[dict[str, Any]]:
         """Ask the nodes, if this session still may."""
         if self.session.roams and not self.fabric.state.connected:
@@ -383,7 +387,7 @@ class Agent:
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
             )
-        return await gather(self.fabric, where, wanted, wait_s, attendance=attendance)
+        return await gather_on(self.fabric)(where, wanted, wait_s, attendance=attendance, need=need)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
         return await self.api.resume(token, hello)
@@ -431,7 +435,7 @@ class Agent:
     async def _isolate(self) -> Any:
         """Isolate the VO, unless a core node would not obey. The answer also names the `old_nodes` that are up."""
         await self.registry.check_cores_know("cda.isolation", "go on sharing volumes and topics")
-        old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S) if ISOLATION_FACT not in one.facts)
+        old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S, LISTING) if ISOLATION_FACT not in one.facts)
         return {**await self.session.cda.call("set_isolation", {"isolated": True}), "old_nodes": old}
 
     async def _usage(self, call: ServerCall) -> Any:

@@ -36,6 +36,7 @@ from xtreemos.aem.agent.runs.saved import SavedCopies
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
 from xtreemos.aem.discovery.attendance import Absent, Attendance
+from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown
@@ -451,7 +452,9 @@ class JobsApi:
         pool, registry, attendance = self._core.pool, self._core.registry, attendance or Attendance()
         await pool.check_query(where)
         found = await (
-            self._finder.answering_nodes(where or "", attendance) if tolerant else pool.ask_all(where, finding.ASK_S, attendance)
+            self._finder.answering_nodes(where or "", attendance, LISTING)
+            if tolerant
+            else pool.ask_all(where, finding.ASK_S, attendance, LISTING)
         )
         return with_attested(found, await registry.attested_to_show() if registry else {})
 

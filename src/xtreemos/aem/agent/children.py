@@ -34,8 +34,9 @@ from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.agent.temporary import AskCda, Holder
+from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import NodePool, gather
+from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.options import RunOptions
@@ -230,9 +231,7 @@ class JobAgent:
         self._fabric = fabric
         kin = Kin(parent)
         self._registry = RegistryView(session.cda, keeps_connection=False, session=session)
-        self.pool = NodePool(
-            session.issued.trust, lambda: session.identity, functools.partial(gather, fabric), registry=self._registry.attested
-        )
+        self.pool = NodePool(session.issued.trust, lambda: session.identity, gather_on(fabric), registry=self._registry.attested)
         tickets = Tickets(session, self.pool)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)

@@ -35,6 +35,8 @@ class Attendance:
 
     heard: set[str] = field(default_factory=set)
     """The nodes that have answered some query under their name."""
+    node_count: int = 0
+    """How many nodes there are, by the answers to the last query that went to all."""
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
     _failed: set[str] = field(default_factory=set)
@@ -43,8 +45,14 @@ class Attendance:
         """Note who has answered a query. None stands for a node of an earlier version that does not match: it gives no name."""
         named = {name for name in answers if name is not None}
         self.heard |= named
+        self.node_count = node_count
         if not answers or len(named) + answers.count(None) < node_count:
             self._short.append(answers)
+
+    def note_asked(self, heard: Collection[str], silent: Collection[str]) -> None:
+        """Note the outcome of a query that went only to the nodes that may match."""
+        self.heard.update(heard)
+        self._failed.update(silent)
 
     def note_failure(self, node: str) -> None:
         """Note a node that has answered a query, but not the call that followed."""

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery.need import Question
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import (
@@ -133,6 +134,7 @@ class _Leader:
             share=self._owner.share,
             is_member=self._owner.is_member,
             erased=self._owner.erased,
+            members=self._owner.members,
             usage=self._usage,
         )
         for job, reason in rejected.items():
@@ -145,6 +147,7 @@ class _Leader:
             tasks.create_task(self._hear(subjects.BEATS_FILTER, self._reported))
             tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, self._asked))
             tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
+            tasks.create_task(self._name_nodes(self.machine))
             tasks.create_task(self._port.tell_new_manager())
             await self._turns(self.machine, tasks)
 
@@ -282,6 +285,21 @@ class _Leader:
         finally:
             await listening.close()
 
+    async def _name_nodes(self, machine: Machine) -> None:
+        """Answer from the table of nodes. That changes no job, so it need not wait for a turn and for the log."""
+        listening = await self._port.listen(subjects.DIRECTORY)
+        try:
+            while True:
+                incoming = await listening.next()
+                try:
+                    data = encode(machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s()))
+                except XosError as error:
+                    data = encode(QueryReply(error=error.to_wire()))
+                await _answer(incoming, data)
+                await asyncio.sleep(0)  # a flood of questions must not starve the reports and the lease
+        finally:
+            await listening.close()
+
     def _reported(self, incoming: Incoming) -> Event | None:
         try:
             report = decode(incoming.data, Report)
@@ -315,7 +333,7 @@ class _Leader:
         while True:
             await pace.wait()
             await self._turn(machine, tasks)
-            if self._last - self._first >= COMPACT_AFTER + 2 * len(machine.rows()) // ROWS_PER_BATCH:
+            if self._last - self._first >= COMPACT_AFTER + 2 * machine.statistics()["jobs"] // ROWS_PER_BATCH:
                 await self._compact(machine)
             if not self._inbox:
                 self._wake.clear()
@@ -435,6 +453,7 @@ class ManagerDriver:
         share: Callable[[str], Share] = Share,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
+        members: Callable[[], Collection[str]] = tuple,
         audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,
@@ -455,6 +474,7 @@ class ManagerDriver:
             share: the share under which a user is served.
             is_member: whether the VO has a user of that name.
             erased: the users whose ended jobs are forgotten at once; it only grows.
+            members: the nodes that the registry has for this fabric.
             audit: records that an administrator has signalled another user's job.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
@@ -471,6 +491,7 @@ class ManagerDriver:
         self.share = share
         self.is_member = is_member
         self.erased = erased
+        self.members = members
         self.audit = audit
         self.lost_after_s = lost_after_s
         self.clock_s = clock_s

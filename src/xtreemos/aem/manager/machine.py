@@ -35,6 +35,7 @@ from xtreemos.aem.manager import model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
+from xtreemos.aem.manager.directory import Directory
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerNode,
@@ -76,9 +77,11 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
+from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.spreading import Spreading
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.steps import Steps
+from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.manager.turns import Turns
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
@@ -161,6 +164,7 @@ class Machine:
         usage: model.Usage | None = None,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
+        members: Callable[[], Collection[str]] = tuple,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -168,16 +172,18 @@ class Machine:
         may be silent before its jobs are lost, where their users say nothing of it. `allows` tells whether a node's name and
         attested values permit a query. `now_at` tells the time of day, for start times and for the age of `usage`, the
         last one in the log. `share` returns the share under which a user is served. Nodes can charge only who `is_member`.
-        The ended jobs of the users in `erased`, which only grows, are forgotten at once.
+        The ended jobs of the users in `erased`, which only grows, are forgotten at once. For `members` see `Directory`.
         """
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
         self._erased, self._erased_count = erased, 0
-        self.epoch, self.seq = epoch, seq
+        self.epoch, self.seq, self._since_s = epoch, seq, now_s
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._revocations, self._revocations_seen = revocations, 0
         self._now_s, self._now_at = now_s, now_at
         self._jobs: dict[str, Job] = {}
         self._nodes: dict[str, NodeView] = {}
+        self.table = NodeTable(self._nodes)
+        self.directory = Directory(self.table, members, now_s)
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
         self._queue = FairQueue[Job](self._accounts.priority)
@@ -199,13 +205,10 @@ class Machine:
         self._all_waiters: deque[_Waiter] = deque()
         self._woken: list[_Waiter] = []
         self._due: dict[str, None] = {}
-        self._since_s = now_s
         self._without_folder: dict[str, None] = {}  # jobs that some node had no folder for, perhaps some that run elsewhere by now
         self._gentle: dict[str, None] = {}  # jobs with `gentle`, perhaps some that have none any more
-        self._dirty = True
-        self._next_look_s = now_s
-        self._compared: tuple[float, float | None] = (float("-inf"), None)
-        """When the nodes' clocks were compared last, and by how much most are ahead of ours."""
+        self._dirty, self._next_look_s = True, now_s
+        self._compared: tuple[float, float | None] = (float("-inf"), None)  # when, and by how much most clocks are ahead of ours
         self._live_count = 0
         self._waiting = Counter[str]()  # queued rows, by user
         self._rows: list[Row] = []
@@ -361,6 +364,8 @@ class Machine:
             return f"the VO has {model.LIVE_JOBS_MAX} jobs that did not end"
         if spec is not None and (why := model.why_too_many(spec.count, self._room(spec.user))):
             return why
+        if spec is not None and self._waiting[spec.user] + self._accounts.held(spec.user).slots + spec.count > model.USER_JOBS_MAX:
+            return f"a user may have {model.USER_JOBS_MAX} jobs that did not end"
         try:
             if spec is not None and spec.where is not None:
                 self._matches(spec.where, {})  # placement must never meet a query that cannot be read
@@ -413,7 +418,7 @@ class Machine:
     def _node(self, name: str) -> NodeView:
         if name not in self._nodes:
             allows = functools.partial(self._allows, name)
-            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts)
+            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts, touch=self.table.touch)
         return self._nodes[name]
 
     def _on_reported(self, report: Report, reply: Any) -> None:
@@ -433,6 +438,7 @@ class Machine:
         self._due[node.name] = None
         want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
         message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
+        message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s))
         self._send.append(AnswerNode(reply, message))
 
     def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
@@ -466,9 +472,8 @@ class Machine:
         node.capacity, node.draining, node.book = report.capacity, report.draining, report.book
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
-        if report.facts is not None:
-            node.facts, node.facts_id, node.matched = report.facts, report.facts_id, {}
-            self._dirty = True
+        self._dirty |= node.take_facts(report)
+        self.table.set_live(node, True)
 
     def _current(self, node: NodeView, job_id: str, attempt: int) -> Job | None:
         """Return the job if this attempt on this node is the one that counts."""
@@ -671,6 +676,8 @@ class Machine:
         self._turns.expire(self._now_s)
         self._starting.expire(self._now_s)
         for node in self._nodes.values():
+            if not node.is_fresh(self._now_s) or self._is_removed(node.name):
+                self.table.set_live(node, False)
             if not node.is_fresh(self._now_s):
                 node.charge_foreground({})
             if not (node.jobs or node.has_foreground):
@@ -772,17 +779,26 @@ class Machine:
                 self._forget.append(job.row.job)
 
     def _live_nodes(self) -> dict[str, NodeView]:
+        if self.table.is_large:
+            return self.table.live  # as of the last look at the clock
         return {name: node for name, node in self._nodes.items() if node.is_fresh(self._now_s) and not self._is_removed(name)}
+
+    def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
+        if not self.table.is_large:
+            return Shortlist(nodes)
+        return shortlist(self.table, job, request, held=held, now_s=self._now_s, ahead=self._ahead.slots)
 
     def _choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
         held = self._holding.against(job, nodes)
-        if job.parts is not None and (waiting := parallel.too_few(job, job.parts, nodes, held)) is not None:
+        if job.parts is not None and (waiting := parallel.too_few(job, job.parts, self._shortlist(job, job.part, nodes, held).nodes, held)) is not None:
             return waiting
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
             return parallel.BOOKING
-        found = choose(job, nodes, self._now_s, ahead=self._ahead.slots, held=held)
+        few = self._shortlist(job, job.request, nodes, held)
+        found = choose(job, few.nodes, self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
-            return choose(job, nodes, self._now_s, held=held, is_overdue=True)
+            few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
+            return choose(job, few.nodes, self._now_s, held=held, is_overdue=True, full=few.full)
         return found
 
     def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
@@ -812,7 +828,8 @@ class Machine:
     def _put(self, job: Job, node: NodeView, among: int) -> None:
         if job.parts is not None:
             nodes = self._live_nodes()
-            self._starting.book(job, node, nodes, self._holding.against(job, nodes), self._now_s)
+            held = self._holding.against(job, nodes)
+            self._starting.book(job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s)
         if job.is_foreground:
             self._turns.grant(job, node)
             self._holding.granted(job, node)
@@ -973,7 +990,8 @@ class Machine:
             question = msgspec.convert(params, Question)
         except msgspec.ValidationError as error:
             raise model.BadMessage(f"the question about placements cannot be read: {error}") from error
-        return dict(msgspec.to_builtins(self._access.answer(question, self._nodes.values(), self._now_s)))
+        self.table.update()
+        return dict(msgspec.to_builtins(self._access.answer(question, self.table.earlier.values(), self._now_s)))
 
     def _moving(self, params: dict[str, Any]) -> dict[str, Any]:
         """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""
@@ -986,7 +1004,9 @@ class Machine:
 
     def _serving(self, user: str, service: str) -> list[str]:
         """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off or are past their time."""
-        placed = (job for node in self._nodes.values() for job in node.jobs.values() if (job.row.user, job.request.service) == (user, service))
+        self.table.update()
+        nodes = (self._nodes[name] for name in self.table.groups.by_word("services").get(service, ()))
+        placed = (job for node in nodes for job in node.jobs.values() if (job.row.user, job.request.service) == (user, service))
         return sorted({job.row.node for job in placed if not job.row.cancelled and self._access.lasts(job, self._now_s)})
 
     def _mine(self, event: Asked, job_id: Any) -> Job:

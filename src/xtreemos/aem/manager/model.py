@@ -84,6 +84,8 @@ MESSAGE_BYTES_MAX = 900_000
 LIVE_JOBS_MAX = 200_000
 WAITING_JOBS_MAX = 50_000
 """Of one user, so that nobody can fill LIVE_JOBS_MAX alone. It is five arrays of the largest size."""
+USER_JOBS_MAX = LIVE_JOBS_MAX // 2
+"""Of one user, waiting or running: a large grid has more slots than LIVE_JOBS_MAX."""
 NAME_CHARS_MAX = 160
 REASON_CHARS_MAX = 1000
 EXIT_BYTES_MAX = 8192
@@ -432,6 +434,14 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """What the foreground jobs of the VO's users hold there, for their accounts."""
 
 
+class FactChanges(msgspec.Struct, frozen=True, array_like=True):
+    """How a node's facts differ from those with the number `base_id`; see `facts.py`."""
+
+    base_id: int
+    changed: dict[str, Any]
+    gone: list[str]
+
+
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A node's heartbeat and outbox. `clock_s` is the node's own clock when sent, good only with `clock_id` (= its boot)."""
 
@@ -449,6 +459,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The fence of a manager, and by how many seconds the node's clock was ahead of that manager's; None: not compared yet."""
     book: Book | None = None
     """If it has reservations."""
+    changes: FactChanges | None = None
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
@@ -470,6 +481,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """It adds `Live.frozen_s` to the time for which a job with `--time` has its files."""
     knows_programs: bool = False
     """It understands the refusals of NOT_EXECUTED."""
+    is_large: bool = False
+    """Askers find the node through the manager's table, which wants `Report.changes`."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):

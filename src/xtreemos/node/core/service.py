@@ -11,6 +11,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
@@ -34,6 +35,7 @@ from xtreemos.vo.founding import load_grid
 
 log = logging.getLogger(__name__)
 
+ACCOUNT_LOOK_S = 30.0
 CDA_METHODS = (
     "challenge", "login", "renew", "logout", "whoami", "sessions", "revoke_session", "invite", "accept", "set_password", "members",
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
@@ -113,6 +115,17 @@ class CoreService(Component):
         node.spawn(backups.back_up_for_ever(runtime.fabric, node.paths.backups(runtime.vo)), f"backups {runtime.vo}")
         runtime.manage(node.spawn)
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
+        node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
+
+    async def _upgrade_account(self, runtime: VoRuntime) -> None:
+        """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""
+        while True:
+            try:
+                if len(runtime.nodes) > SMALL_MAX and not runtime.is_out:
+                    await (await runtime.wait_cda()).desk.upgrade_account()
+            except XosError as error:
+                log.info("VO %s: its account is not upgraded yet: %s", runtime.vo, error)
+            await asyncio.sleep(ACCOUNT_LOOK_S)
 
     async def _serve_providers(self, runtime: VoRuntime) -> None:
         cda = await runtime.wait_cda()

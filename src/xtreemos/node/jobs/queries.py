@@ -9,10 +9,19 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.scheduling import holds
+from xtreemos.fabric import subjects
+from xtreemos.fabric.connection import Fabric, Handler
 from xtreemos.foundation import attested, attributes, programs, query
 
 MORE: dict[str, Callable[[], object]] = {"programs": programs.installed, "loads": os.getloadavg}
 """Facts that are told only if they are asked for."""
+
+
+async def serve(fabric: Fabric, node: str, handler: Handler) -> None:
+    """Take the queries to this node, to a sample of nodes, and to all nodes."""
+    await fabric.subscribe(subjects.node(node, subjects.QUERY), handler)
+    await fabric.subscribe(subjects.SAMPLE, handler, queue=subjects.SAMPLE_QUEUE)
+    await fabric.subscribe(subjects.nodes(subjects.QUERY), handler, concurrency=4)
 
 
 def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bool] = lambda name: name in programs.installed()) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import Request
@@ -37,12 +38,13 @@ class Restarting:
         def has_room(nodes: list[Candidate]) -> bool:
             return any(one.free and fits(Request.of(spec), one.state()) is None for one in nodes)
 
+        need = Need.of(Request.of(spec))
         async with self._leaving.pool(running.vo) as pool:
-            is_welcome = has_room(await self._leaving.others(pool, spec.where))
+            is_welcome = has_room(await self._leaving.others(pool, spec.where, need))
             if is_welcome:  # any other error may pass, and the next migration succeed
                 is_to_restart = isinstance(error, CannotMove)
             else:  # a node that takes no migrating job takes no checkpoint either
-                is_to_restart = spec.keep_s is None and has_room(await pool.ask(spec.where, ALL_NODES, GATHER_S))
+                is_to_restart = spec.keep_s is None and has_room(await pool.ask(spec.where, ALL_NODES, GATHER_S, need))
         if is_to_restart and running.is_frozen:
             why = f"the owner of node {self._jobs.node} took it back, and the job could not migrate"
             await self._detached[running.vo].give_up([(running.job, running.attempt)], why)

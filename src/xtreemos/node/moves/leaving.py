@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import logging
 import secrets
 import time
@@ -15,7 +14,9 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested, gather
+from xtreemos.aem.discovery.asking import gather_on
+from xtreemos.aem.discovery.need import SOME, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import MovedTo
@@ -70,15 +71,16 @@ class Leaving:
     async def pool(self, vo: str) -> AsyncIterator[NodePool]:
         """Yield the way to the VO's other nodes."""
         runtime = self._vos[vo]
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), registry=runtime.all_attested)
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_on(runtime.fabric), registry=runtime.all_attested)
         try:
             yield pool
         finally:
             await pool.close()
 
-    async def others(self, pool: NodePool, where: str | None = None) -> list[Candidate]:
-        """Return the nodes that match and take running programs from this one, the least loaded first."""
-        return pool.ordered(await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S), ())
+    async def others(self, pool: NodePool, where: str | None = None, need: Need | None = None) -> list[Candidate]:
+        """Return the nodes that match and take running programs from this one, the least loaded first; in a large fabric, some of them."""
+        need = need or Need(limit=SOME, is_optional=True)
+        return pool.ordered(await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S, need), ())
 
     async def others_differ(self, vo: str) -> bool:
         """Tell whether a node that could go on with this node's jobs has other software. Raises XosError."""
@@ -149,7 +151,7 @@ class Leaving:
             raise NotMoved(why, refusals[-1][1].hint if node else "", refusals=[error for _node, error in refusals])
 
     async def _choose(self, pool: NodePool, running: Running, spec: JobSpec) -> list[str]:
-        request, found = Request.of(spec), await self.others(pool, spec.where)
+        request, found = Request.of(spec), await self.others(pool, spec.where, Need.of(Request.of(spec)))
         reasons = {one.node: f"it {refusal.reason}" for one in found if (refusal := fits(request, one.state())) is not None}
         for one in found:
             if not one.free:  # it may be paused, and a lent slot is no reason to move there

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
-import functools
 import logging
 import os
 import socket
@@ -18,8 +17,9 @@ from collections.abc import Mapping
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
 
+from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.dialing import Dialer, Proofs
-from xtreemos.aem.discovery.nodes import NodePool, gather
+from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import PermissionRefused, UsageError, XosError
 from xtreemos.foundation import jobnet, tcptable
 from xtreemos.foundation.cancelling import Tasks
@@ -85,7 +85,7 @@ class Reaching(JobHook, Component):
         """Return the way to a VO's services, made anew when the VO has another document."""
         runtime = self._vos[vo]
         if vo not in self._dialers or self._dialers[vo][0] is not runtime.issued.trust:
-            pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric))
+            pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_on(runtime.fabric))
             self._dialers[vo] = runtime.issued.trust, Dialer(pool, self._jobs.node, runtime.ask_core)
         return self._dialers[vo][1]
 

@@ -323,6 +323,7 @@ class VoRuntime:
             share=self.share,
             is_member=lambda user: user in self.users,
             erased=self.erased,
+            members=lambda: self.site_nodes,
             audit=self._audit_kill,
             clock_s=boot_clock_s,
         )

@@ -81,7 +81,7 @@ class Agent(core.AgentCore):
     async def _list(self, *_words, **_named):
         return {"jobs": []}
 
-    async def _gather(self, where, wanted, _wait_s, attendance=None):
+    async def _gather(self, where, wanted, _wait_s, attendance=None, need=None):
         if attendance is not None:
             attendance.note_query(list(self.facts), len(self.facts) + 1)
         rows = [

@@ -422,9 +422,12 @@ class AgentCore:
                 placement, refusals = None, await self._silence(spec, silence, patience)
             else:
                 placement, refusals = await self._try_each(spec, attempt, found, say, place.order, unable)
-                if placement is None and (further := await self._look_further(spec, found, avoid)):
-                    placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
-                    found, refusals = found + further, refusals + more
+                for every in (False, True):  # all nodes of a large fabric are asked only for a job that would fail otherwise
+                    if placement is not None or (every and any(error.code in FULL for _node, error in refusals)):
+                        break
+                    if further := await self._look_further(spec, found, avoid, every=every):
+                        placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
+                        found, refusals = found + further, refusals + more
             if placement is not None:
                 placing.note_start(placement.node, refusals)
                 return placement
@@ -471,10 +474,12 @@ class AgentCore:
             return found
         return found + await self._look_further(spec, found, frozenset())
 
-    async def _look_further(self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str]) -> list[Candidate]:
+    async def _look_further(
+        self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str], *, every: bool = False
+    ) -> list[Candidate]:
         """Return more nodes to try, after those that answered first have all refused."""
         try:
-            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid)
+            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid, every=every)
         except Unreachable as error:
             log.info("no further nodes for %s: %s", spec.job, error)
             return []

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery.need import VISITS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import AWAY_S, Capacity, Cause, Ended
@@ -37,6 +38,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.visits import Visits
 from xtreemos.node.vo.runtime import VoRuntime
 
 FROZEN_S_MAX = 23 * 3600.0
@@ -44,7 +46,7 @@ FROZEN_S_MAX = 23 * 3600.0
 
 
 class Launcher(JobHook, Component):
-    """Owns the `NodeJobs` of each VO. `see_folder`: see `Files.see_folder`."""
+    """Owns the `NodeJobs` of each VO. `see_folder`: see `Files.see_folder`. `card`: see `Advertising.card`."""
 
     def __init__(
         self,
@@ -55,7 +57,10 @@ class Launcher(JobHook, Component):
         availability: Availability,
         reservations: Reservations,
         see_folder: Callable[[JobSpec], Awaitable[None]],
+        card: Callable[[str], dict[str, Any]],
     ) -> None:
+        self._card = card
+        self._visits: dict[str, Visits] = {}
         self._node = node
         self._jobs = jobs
         self._machine = machine
@@ -71,6 +76,7 @@ class Launcher(JobHook, Component):
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         jobs, vo = self._jobs, runtime.vo
+        visits = self._visits[vo] = Visits(jobs.store.last_ends(vo))
         hooks = Hooks(
             verify=runtime.verify_submission,
             admit=self._admit,
@@ -86,6 +92,7 @@ class Launcher(JobHook, Component):
             may_offer=self._may_offer,
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
+            card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
         )
         own = runtime.entry.site.id if runtime.entry.site else ""
         self.by_vo[vo] = self._connect(vo, own, runtime.fabric, hooks)
@@ -139,6 +146,11 @@ class Launcher(JobHook, Component):
         for detached in self.by_vo.values():
             detached.wake()
 
+    async def announce(self, vo: str) -> None:
+        """Return when those who look for this node by its present facts will find it."""
+        if vo in self.by_vo:
+            await self.by_vo[vo].announce()
+
     def _may_offer(self) -> bool:
         is_known = [vo in self.by_vo and self.by_vo[vo].knows_demand for vo in self._node.config.vos]
         return self._absence.may_offer(is_known, clocks.boot_clock_s())
@@ -162,6 +174,8 @@ class Launcher(JobHook, Component):
             await detached.recover(known, life)
 
     async def ended(self, running: Running, cause: Cause) -> None:
+        if running.vo in self._visits:
+            self._visits[running.vo].note(running.user, time.time())
         if running.detached and running.is_attempt:
             assert running.exit is not None
             record = running.exit | self._remarks(running)
@@ -175,6 +189,11 @@ class Launcher(JobHook, Component):
     async def before_start(self, running: Running) -> None:
         if not running.detached:
             self._wake_waiting()
+        if (visits := self._visits.get(running.vo)) is not None:
+            visits.note(running.user, time.time())
+            if not visits.is_announced(running.user):  # else `xos ps` could miss a job that has started
+                await self.announce(running.vo)
+                visits.announced(running.user)
 
     def _wake_waiting(self) -> None:
         """Tell the managers whose jobs wait that the free room has changed. The others hear it with the next heartbeat."""

@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, Ancestor, BadSpec
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.facts import Teller
 from xtreemos.aem.manager.model import (
     Answer,
     Capacity,
@@ -60,6 +61,7 @@ logger = logging.getLogger(__name__)
 
 REPORT_S_MAX = 3.0
 GATHER_S = 0.02  # ends of short jobs are reported together; one that comes alone at once
+ANNOUNCE_S_MAX = 1.0
 FENCE_LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # while nothing is held; what comes meanwhile comes with a word of the manager, which is good for LEASE_S
 PRUNE_S = 600.0
@@ -83,7 +85,7 @@ class Hooks:
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
     `may_offer()`: whether the next report may offer room; see `tenants.Absence`.
-    `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts).
+    `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts); `card()`: see `discovery.need`.
     """
 
     verify: Verify
@@ -100,6 +102,7 @@ class Hooks:
     book: Callable[[], Book | None] = lambda: None
     may_offer: Callable[[], bool] = lambda: True
     frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
+    card: Callable[[], dict[str, Any]] = dict
 
 
 @dataclass(slots=True, eq=False)
@@ -189,7 +192,8 @@ class NodeJobs:
         self._wake_report = asyncio.Event()
         self._wake_launch = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
-        self._want_facts = True
+        self._teller = Teller()
+        self._announcing: set[asyncio.Event] = set()
         self._manager_moves = False
         self._wanted: tuple[Wanted, ...] = ()
         self._replied_s = -math.inf
@@ -262,6 +266,19 @@ class NodeJobs:
         self._empty_s = -math.inf
         self._wake_report.set()
         self._wake_launch.set()
+
+    async def announce(self) -> None:
+        """In a large fabric, return when the manager's table has the node's present facts. Without a manager, askers need no table."""
+        if not self._teller.is_large or self._hooks.clock_s() - self._replied_s >= model.AWAY_S:
+            return
+        self._announcing.add(known := asyncio.Event())
+        self._wake_report.set()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ANNOUNCE_S_MAX):
+                    await known.wait()
+        finally:
+            self._announcing.discard(known)
 
     @property
     def may_move(self) -> bool:
@@ -549,7 +566,7 @@ class NodeJobs:
         """Send one report; return whether more waits in the outbox."""
         ended = await self._look_for_ends()
         offers = self._hooks.may_offer()
-        report = self._report(ended, offers=offers)
+        report, announcing = self._report(ended, offers=offers), list(self._announcing)
         raw = await self._port.ask_manager(subjects.beat(self._node), encode(report), REPORT_S_MAX)
         now_s, now_at = self._hooks.clock_s(), self._hooks.wall_at()
         reply = decode(raw, ReportReply)
@@ -558,7 +575,10 @@ class NodeJobs:
             return False  # an older manager than one that we heard of
         self._hear(report.clock_s)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
-        self._want_facts, self._manager_moves, self._wanted = reply.want_facts, reply.moves, reply.wanted
+        self._manager_moves, self._wanted = reply.moves, reply.wanted
+        self._teller.hear(reply)
+        for waiting in () if reply.want_facts else announcing:
+            waiting.set()
         self._is_in_dialogue, self._replied_s = now_s - self._replied_s < model.AWAY_S, now_s
         self.manager_credits_freezes, self.manager_knows_programs = reply.credits_freezes, reply.knows_programs
         if reply.acks:
@@ -590,7 +610,7 @@ class NodeJobs:
         return ended
 
     def _report(self, ended: list[Ended], *, offers: bool) -> Report:
-        facts_id, facts = self._hooks.facts()
+        told = self._teller.tell(*self._hooks.facts(), self._hooks.card, self._hooks.clock_s())
         capacity = self._hooks.capacity()
         slots = capacity.slots if offers else 0
         ahead = min(slots, AHEAD_MAX)
@@ -601,8 +621,9 @@ class NodeJobs:
             clock_s=self._hooks.clock_s(),
             capacity=msgspec.structs.replace(capacity, slots=slots + ahead, ahead=ahead),
             draining=self._hooks.draining(),
-            facts_id=facts_id,
-            facts=facts if self._want_facts else None,
+            facts_id=told.facts_id,
+            facts=told.facts,
+            changes=told.changes,
             live=[
                 Live(job, number, held.started_at, self._hooks.frozen_s(job, number)) for (job, number), held in self._held.items()
             ],

@@ -447,6 +447,12 @@ class NodeStore:
         )
         return self._select(where, (vo, user, since_at, limit))
 
+    def last_ends(self, vo: str) -> dict[str, float]:
+        """Return when the last attempt of each user of a VO has ended."""
+        query = "SELECT user, MAX(ended_at) FROM attempt WHERE vo = ? AND state = 'ended' AND ended_at IS NOT NULL GROUP BY user"
+        with self._lock:
+            return dict(self._db.execute(query, (vo,)))
+
     def _select(self, where: str, values: tuple[Any, ...]) -> list[Attempt]:
         with self._lock:
             return [_attempt(row) for row in self._db.execute(f"SELECT {_COLUMNS} FROM attempt WHERE {where}", values)]  # noqa: S608  # our own text
