@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from xtreemos import names
+from xtreemos.aem.manager.model import Query, encode
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import (
     protocol_ahead,
@@ -78,6 +79,7 @@ REFUSALS = {
 
 VOLUME, FILE, SERVICE, TOPIC = "guarded", b"secret", "guarded", "guarded"
 MANIFEST = protocol_backup.Manifest(name=VOLUME, owner="nobody", kind="shared", policy=VolumePolicy())
+QUESTION = encode(Query(method=""))
 RESERVATION = "r" + "a" * 12
 NOW_NS = time.time_ns()
 
@@ -235,6 +237,12 @@ XOSD = (
     Row("service.connect",      "F N + P F P F + B", lambda s: {"name": SERVICE, **s.answers["service.proof"]}, then="try-later: has not opened port"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": "@ports", **{key: s.asked_for_job[key] for key in ("job", "submission")}}, variant="ports"),
     Row("port.connect",         "F F F F F F F + B", lambda s: {"address": "10.244.0.2", "port": 80, **s.answers["service.proof"]}, then="port-closed"),
+    Row("site.jobs",            "F F F F F F F F +", then="usage"),
+    Row("site.jobs",            "F F F F F F F F F", lambda s: {"from": "other/1", "to": "core/", "message": b""}, variant="as another site"),
+    Row("site.ask",             "F F + F + F F F F", lambda s: {"subject": f"jobs.q.{s.member}.list", "data": QUESTION}),
+    Row("site.ask",             "F F F F F F F F +", lambda s: {"subject": "jobs.q.system.whereabouts", "data": QUESTION}, variant="placements"),
+    Row("site.ask",             "F F F F F F F F F", lambda s: {"subject": "jobs.q.system.site", "data": QUESTION}, variant="as a manager"),
+    Row("site.submit",          "F F + F + F F F F", lambda s: {"record": s.asked_for_job["submission"]}),
     Row("usage.report",         "F F F F F F F + +", then=BAD),
     Row("usage.summary",        "F 0 + 0 F + F F F", lambda s: {"first": 20_000, "last": 20_000}, shows=lambda s: s.member),
     Row("usage.budgets",        "F + + + F + F F F"),
@@ -359,6 +367,8 @@ MANAGER = (
     Row("parts",                "X J + J + + J P +", lambda s: {"job": s.job, "attempt": 0, "how": "ended"}),
     Row("turn",                 "X + + + + + + P +", lambda s: {"job": s.job, "is_over": True}),
     Row("placed",               "X Y Y Y Y Y Y P +", lambda s: {"claims": [[s.member, "n1"]]}),
+    Row("whereabouts",          "X Y Y Y Y Y Y P +", lambda s: {"user": s.member, "job": s.job}),
+    Row("serving",              "X Y Y Y Y Y Y P +", lambda s: {"user": s.member, "name": SERVICE}),
     Row("moving",               "X Y Y Y Y Y Y P +", lambda s: {"job": s.job, "node": "n1", "target": ""}),
 )
 """The manager of detached jobs, over NATS. Users ask in their own name, nodes in the member's; the core node asks about placements as `system`."""
@@ -547,6 +557,8 @@ OSD_SOCKET = (
 
 # The cells' columns:           nobody member node sitenode head core
 AT_A_HEAD = (
+    Row("site.jobs",            "F F F F F +", lambda s: {"from": "core/", "to": f"s2/{s.site_id}", "message": b""}, then="usage"),
+    Row("site.ask",             "F F F F + +", lambda s: {"subject": "jobs.q.system.whereabouts", "data": QUESTION}),
     Row("site.token",           "F + F + + F", lambda s: s.token_request),
     Row("site.token",           "F + F + + F", lambda s: s.token_request | {"has_left": True}, variant="a former node"),
     Row("site.token",           "F + F F F F", lambda s: s.token_request | {"certificate": s.members_certificate}, variant="another's certificate"),
@@ -556,6 +568,9 @@ AT_A_HEAD = (
     Row("cda.issuing_keys",     "N N N N N N"),
 )
 AT_THE_CORE = (
+    Row("site.jobs",            "F F F F + F", lambda s: {"from": f"s2/{s.site_id}", "to": "core/", "message": b""}, then="usage"),
+    Row("site.ask",             "F F F F F F", lambda s: {"subject": "jobs.q.admin.kill", "data": QUESTION}),
+    Row("site.submit",          "F + F F F F", then="usage"),
     Row("cda.issuing_keys",     "A A A A A +"),
     Row("cda.own_site",         "A A + + + +"),
     *(Row(f"cda.{name}", "A A A A A A") for name in ("create_site", "replace_head", "remove_site", "attest_node", "resource_invite")),

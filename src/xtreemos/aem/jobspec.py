@@ -261,6 +261,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How long its node should keep a foreground job whose agent is away, if it `may_wait`. Nodes of earlier releases ignore it."""
     outbox: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
+    origin: Annotated[str, msgspec.Meta(max_length=64)] = "core"
+    """The site at which a detached job was submitted. Other sites accept the job only from that site's heads."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

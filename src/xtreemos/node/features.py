@@ -41,6 +41,7 @@ from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.node.jobs.detached.sites import SiteJobs
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.guard import Guard
@@ -128,6 +129,7 @@ class Features:
             self.reachability,
             self.lending,
             self.selection,
+            SiteJobs(node.vos, self.selection.of),
             MemberAttributes(node.vos, jobs, self._wake_detached),
             # Admission. A user gets the first refusal.
             self.availability,

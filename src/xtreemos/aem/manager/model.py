@@ -184,6 +184,8 @@ class State(StrEnum):
 
     QUEUED = "queued"
     PLACED = "placed"
+    HANDED = "handed"
+    """Another site has it. A manager of an earlier release cannot decode this, so it cannot start the job a second time."""
     ENDED = "ended"
 
 
@@ -216,6 +218,34 @@ class Said(StrEnum):
     REFUSED = "refused"
     FULL = "full"
     EXPIRED = "expired"
+
+
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """The origin's record of the latest time that it gave a job to another site. `number` counts these times."""
+
+    site: str
+    number: int
+    lease_s: float
+    is_taken: bool = False
+    """The host has confirmed the job."""
+    signal: int = 0
+    """The user has called the job off with this signal."""
+    arrival: MovedTo | None = None
+
+
+class Guest(msgspec.Struct, frozen=True, array_like=True):
+    """The host's record of a `Handover` from `site`."""
+
+    site: str
+    number: int
+    lease_s: float
+    until_at: float
+    """The lease lasts at least until then."""
+    ends: str = ""
+    """See `Start`."""
+    end: str = ""
+    """If the end of the row is not the end of the job: the final state of `sites.wire.Update`."""
+    is_released: bool = False
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -269,6 +299,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     won_by: tuple[str, str] | None = None
     ended_by: str = ""
     outbox: str = ""
+    handover: Handover | None = None
+    guest: Guest | None = None
 
     @property
     def rank(self) -> int:
@@ -568,6 +600,8 @@ class QueryReply(msgspec.Struct, frozen=True, array_like=True):
 
     result: Any = None
     error: dict[str, Any] | None = None
+    has_sites: bool = False
+    """The VO has other sites, whose managers may have further jobs of the user."""
 
 
 T = TypeVar("T")

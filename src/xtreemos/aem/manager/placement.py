@@ -182,12 +182,17 @@ class Job:
         """Whether `why_nowhere` may find a reason."""
         return bool(self.without_folder or self.without_image or self.cannot_restore)
 
+    def is_refused_for_good(self, node: str) -> bool:
+        """Tell whether a node lacks the job's folder or image, or cannot restore it."""
+        return node in self.without_folder or node in self.without_image or node in self.cannot_restore
+
     def line(self) -> tuple[str, Request, Parts | None, str, bool]:
         """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
         request = self.request
         if request.wall_s is not None or request.data is not None:
             request = request._replace(wall_s=None, data=None)
-        return self.row.user, request, self.parts, self.row.job if self.excluded else "", self.is_foreground
+        apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
+        return self.row.user, request, self.parts, apart, self.is_foreground
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,7 +61,7 @@ class Authority(Component):
         if record is None:
             return {"nodes": []}
         nodes = await JobsClient(runtime.port, record.user, clock_s=time.monotonic).service(name)
-        return {} if nodes is None else {"nodes": nodes}
+        return {} if nodes is None else {"nodes": sorted({*nodes, *await runtime.managers.serving_elsewhere(record.user, name)})}
 
     async def _proof(self, call: ServerCall) -> Any:
         """`service.proof {name, job?, submission?, ticket?, node?}` of a node: `{proof}`, by which a node that runs a user's program calls that service for 10 minutes; with the name `@ports`, the ports of that user. Core nodes only.

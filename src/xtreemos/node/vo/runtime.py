@@ -55,6 +55,7 @@ from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
+from xtreemos.node.vo.managers import Managers
 from xtreemos.node.vo.owner_key import owner_key
 from xtreemos.vo import sites
 from xtreemos.vo.admission import Admission
@@ -190,6 +191,7 @@ class VoRuntime:
         self.first_account_jwt = ""
         self.manager: ManagerDriver | None = None
         self.backup_schedule: Schedule | None = None
+        self.managers = Managers(self)
         self._managing: list[asyncio.Task[Any]] = []
         self._on_users: Callable[[str | None], None] | None = None
         self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
@@ -325,6 +327,7 @@ class VoRuntime:
             erased=self.erased,
             members=lambda: self.site_nodes,
             audit=self._audit_kill,
+            peers=self.managers,
             clock_s=boot_clock_s,
         )
         self._has_manager.set()
@@ -377,7 +380,7 @@ class VoRuntime:
 
     async def _is_live(self, user: str, job: str) -> bool | None:
         views = await JobsClient(self.port, user, clock_s=time.monotonic).known([job])
-        return views[0]["state"] != "ended" if views else None
+        return views[0]["state"] != "ended" if views else await self.managers.is_live_elsewhere(user, job)
 
     @property
     def is_isolated(self) -> bool:

@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 ACTOR_MARGIN_S = 30  # an actor is asked for anew so long before its ticket ends
 TICKETS_SHOWN = 4  # of one user, one after the other, if the MRC refuses
+_OF_SITE = "jobs of site"
 _CHILDREN: Final = "children"
 # Principals' numbers end where this begins, as do a node's accounts.
 ABSENT: Final = range(2 * FIRST_PRINCIPAL, 3 * FIRST_PRINCIPAL)
@@ -197,8 +198,8 @@ class Actors:
             try:
                 taken[kind] = await self.show(peer, ticket, root_of)
             except RemoteError as error:
-                if is_busy(error) and not taken:
-                    raise
+                if is_busy(error) and not taken and not any(_kind_of(one).startswith(_OF_SITE) for one in tickets):
+                    raise  # with sites, the manager of another job may answer
                 log.info("a ticket of local user %d is refused: %s", uid, error)
                 refusals.setdefault(kind, []).append(error)
                 if is_of_children and error.code == TicketRefused.code:
@@ -206,6 +207,8 @@ class Actors:
                 continue
             if not kind or root_of:
                 break
+        if not taken and (busy := [error for errors in refusals.values() for error in errors if is_busy(error)]):
+            raise busy[0]
         if not taken:
             raise next(iter(refusals.values()))[-1] if refusals else next(iter(void.values())).with_traceback(None)
         return min(taken.values(), key=lambda acting: acting.expires_at)
@@ -225,6 +228,8 @@ def _kind_of(record: bytes) -> str:
             return f"{_CHILDREN} {ticket.purpose}"
     except TicketRefused:
         return ""
+    if ticket.origin:  # each site has its own manager, and is believed only within a ticket's volumes
+        return f"{_OF_SITE} {ticket.origin} {ticket.purpose}"
     return "jobs" if ticket.job else ticket.purpose
 
 

@@ -110,7 +110,7 @@ class JobFinder:
         of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located))
         try:
             managed = await (
-                self._detached.statuses(everybody=all_users, ended_since=ended_since)
+                self._detached.statuses(everybody=all_users, ended_since=ended_since, attendance=attendance)
                 if jobs is None
                 else self._detached.statuses_of(jobs)
             )
@@ -163,7 +163,7 @@ class JobFinder:
         found = {status.job: status for status in listed}
         for one in named:
             if not found.keys() & set(one.jobs):
-                raise _unknown(one.word)
+                raise self._detached.unless_absent(_unknown(one.word))
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
         return mark_arrays([found[job] for job in jobs if job in found], arrays)
 
@@ -195,7 +195,7 @@ class JobFinder:
             for status in await self.statuses(jobs=[job], ended_since=ended_since):
                 if status.job == job:
                     return status
-        raise _unknown(name or job)
+        raise self._detached.unless_absent(_unknown(name or job))
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""
