@@ -25,6 +25,7 @@ nav:
       - Submitting without a network: use/outbox.md
       - Work from your laptop: use/laptop.md
       - Files: use/files.md
+      - Files at a site: use/site-files.md
       - Copy, mount and synchronize: use/transfers.md
       - The web console: use/console.md
       - Sleep and bad networks: use/away.md

@@ -67,6 +67,8 @@ xos checkpoint $(cat live)
 xos checkpoint --json
 xos fs mkvol data --quota 1G --json
 xos fs volumes --json
+xos fs home --json
+xos fs site-replicas data --json
 xos fs stat --json file
 xos fs copies --json /xos/demo/data
 xos fs quota data --json

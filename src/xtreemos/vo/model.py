@@ -201,6 +201,12 @@ class StorageSettings(Record, frozen=True, kw_only=True):
         return self.member_quotas.get(user, self.member_bytes)
 
 
+class HomeSite(Record, frozen=True, kw_only=True):
+    """The site at which a member's home is created, key `home.USER` in bucket `pub`."""
+
+    site: str
+
+
 class JobSettings(Record, frozen=True, kw_only=True):
     """What administrators set for all jobs of the VO, key `settings.vo` in bucket `pub`.
 

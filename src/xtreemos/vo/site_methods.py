@@ -38,7 +38,7 @@ class CreateParams(SiteParams, forbid_unknown_fields=True):
 
 
 class RemoveParams(SiteParams, forbid_unknown_fields=True):
-    """`force`: also if detached jobs are lost."""
+    """`force`: also if detached jobs or volumes are lost."""
 
     force: bool = False
 
@@ -192,6 +192,11 @@ class SiteMethods:
             raise TryLater(f"the other two heads of site {site.name} must be serving", hint)
 
     async def _check_idle(self, site: Site) -> None:
+        if volumes := await self._desk.registry.volumes_at(site.name):
+            raise NotAllowed(
+                f"the heads of site {site.name} store the metadata of volumes: {', '.join(volumes)[:400]}",
+                "copy their files elsewhere and remove them with `xos fs rmvol`, or give them up: --force",
+            )
         counts = [state.jobs for state in await self._states(site, site.heads) if state.jobs is not None]
         if not counts:
             raise NotAllowed(f"the manager of site {site.name} does not answer, and may have jobs", "to give them up: --force")

@@ -10,7 +10,7 @@ import asyncio
 import errno
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,8 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
-from xtreemos.vo.model import Accepted, Closing, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
+from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
+from xtreemos.vo.sites import Site
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord
@@ -160,10 +161,27 @@ def applied(state: State, key: str, value: Any) -> State:
             if value is None:
                 del revoked[key]
             return msgspec.structs.replace(state, revoked=revoked)
-        return with_record(state, key, value)
+        return _with_site_key(state, kind, name, value) or with_record(state, key, value)
     except msgspec.MsgspecError:
         log.warning("directory: the record %s cannot be read", key)
         return state
+
+
+def _with_site_key(state: State, kind: str, name: str, value: bytes | None) -> State | None:
+    """As `applied`, for the keys about sites; None if the key is of another kind."""
+
+    def changed(table: Mapping[Any, Any], key: str | int, decode: Callable[[bytes], object]) -> dict[Any, Any]:
+        return {one: held for one, held in table.items() if one != key} if value is None else {**table, key: decode(value)}
+
+    if kind == "site":
+        return msgspec.structs.replace(state, heads=changed(state.heads, name, lambda raw: Site.from_bytes(raw).heads))
+    if kind == "home":
+        return msgspec.structs.replace(state, home_sites=changed(state.home_sites, name, lambda raw: HomeSite.from_bytes(raw).site))
+    if kind == "nodesite":
+        return msgspec.structs.replace(state, node_sites=changed(state.node_sites, name, bytes.decode))
+    if kind == "retired" and name.isdecimal():
+        return msgspec.structs.replace(state, retired=changed(state.retired, int(name), bytes.decode))
+    return None
 
 
 def open_directory(path: Path, *, vo: str, node: str) -> Directory:

@@ -52,7 +52,7 @@ CDA_METHODS = (
     "images", "offer_image", "set_default_image",
     "attest_node", "standing_on", "set_standing_on",
     "standing_on_of", "rule_versions", "rule_version", "set_budget",
-    "storage", "set_storage", "shares", "set_share",
+    "storage", "set_storage", "home_site", "shares", "set_share",
     "create_site", "replace_head", "remove_site", "site_list", "site", "own_site",
 )  # fmt: skip
 

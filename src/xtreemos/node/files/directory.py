@@ -1,7 +1,7 @@
 """The directory service of XtreemFS on one node: the VO's public bucket for the file system's processes of this machine.
 
 Core nodes write records themselves; the others ask a core node, which takes from a node only the record of its own OSD. The processes
-ask over the admin socket (root), nodes over TLS.
+ask over the admin socket (root), nodes over TLS. `site_directory` has the part of heads.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.node.files import site_directory
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import standing
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
@@ -28,7 +29,7 @@ from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import OSD_QUIET_S, MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
-KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume")
+KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume", "site", "home", "retired")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
@@ -65,7 +66,11 @@ class DirService:
         await runtime.synced.wait()
         changes: asyncio.Queue[tuple[str, bytes | None]] = asyncio.Queue()
 
+        view = site_directory.SiteView(runtime)
+
         def tell(key: str, value: bytes | None) -> None:
+            for row in view.after(key):
+                changes.put_nowait(row)
             if key.partition(".")[0] in KINDS or key == CLOCK_KEY:
                 changes.put_nowait((key, value))
             elif key.startswith("node.") and (osd := f"osd.{key.partition('.')[2]}") in runtime.public:
@@ -80,6 +85,8 @@ class DirService:
         runtime.watchers.add(tell)
         try:
             for key, value in list(runtime.public.items()):
+                for row in view.after(key):
+                    send(*row)
                 if key.partition(".")[0] in KINDS:
                     send(key, value)
             if runtime.clock_record:
@@ -101,6 +108,8 @@ class DirService:
             key.startswith(("osd.", "mrc.")) and key.partition(".")[2] != self._node
         ):
             raise PermissionRefused(f"{key} is no record of node {self._node}")
+        if key.startswith("volume.") and runtime.secrets is None:
+            return await runtime.ask_core("dir.publish", {"volume": value})
         if key.startswith("osd."):
             value = self._as_others_see(runtime, value)
         if self._is_news(runtime.vo, key, value):
@@ -118,13 +127,16 @@ class DirService:
         return without_new_files(value) if is_far or runtime.clock_off_s else value
 
     async def _change(self, call: ServerCall) -> Any:
-        """`dir.change {vo, key, was, value}` of root on a core node: writes the record `mrc.*` of a metadata server that runs here, if the record `was` (nil: none) is there. Answers `{held}`, the record that is there then."""
+        """`dir.change {vo, key, was, value}` of root on a core node or a head: writes the record `mrc.*` or `sitemrc.*` of a metadata server that runs here, if the record `was` (nil: none) is there. Answers `{held}`, the record that is there then."""
         runtime = self._runtime(str(call.params.get("vo")))
         key, value, was = str(call.params.get("key")), bytes(call.params.get("value") or b""), call.params.get("was")
         _check(key, value)
-        if not key.startswith("mrc.") or msgspec.json.decode(value, type=MrcRecord).node != self._node:
+        if not key.startswith(("mrc.", "sitemrc.")) or (record := msgspec.json.decode(value, type=MrcRecord)).node != self._node:
             raise PermissionRefused(f"{key[:80]} is no record of a metadata server on node {self._node}")
-        if runtime.secrets is None:
+        if record.site:
+            site_directory.check_own(runtime, record)
+            key = site_directory.LOCAL + key
+        elif runtime.secrets is None:
             raise PermissionRefused(f"node {self._node} is no core node of VO {runtime.vo}", "metadata servers run on core nodes")
         return {"held": await change(runtime, key, None if was is None else bytes(was), value)}
 
@@ -177,6 +189,8 @@ def names_of(public: Mapping[str, bytes]) -> list[str]:
     for key, value in public.items():
         if key.startswith("mrc."):
             state = applied(state, key, value)
+        elif key.startswith("local.sitemrc."):  # of this node's own site
+            state = applied(state, key.removeprefix("local."), site_directory.server_record(public, key.removeprefix("local.sitemrc.")))
     return standing.lines(state.mrcs)
 
 
@@ -200,22 +214,27 @@ def _check(key: str, value: bytes) -> None:
 
 
 async def change(runtime: VoRuntime, key: str, was: bytes | None, value: bytes) -> bytes | None:
-    """Write a record on a core node if it is `was`; return what is there then.
+    """Write a record in this head's or core node's own fabric if it is `was`; return what is there then.
 
     Raises:
         TryLater: the other core nodes do not answer, and nothing was written. Unreachable: not known whether it was, unless it is `definite`.
     """
     known = None if was is None else msgspec.json.decode(was, type=MrcRecord)
+    is_local = key.startswith(site_directory.LOCAL)
     while True:
         try:
             async with asyncio.timeout(READ_S):
                 await _check_node(runtime, runtime.node)
-                await runtime.served_cda()  # what is written while the grid grows is lost
+                if not is_local:
+                    await runtime.served_cda()  # what is written while the grid grows is lost
                 bucket, held = await _read_soon(runtime, key)
         except (Unreachable, TimeoutError) as error:
-            raise TryLater("the VO's directory cannot be changed now", "start most core nodes") from error
-        if (None if held is None else msgspec.json.decode(held.value, type=MrcRecord)) != known:
-            return None if held is None else held.value
+            raise TryLater("the VO's directory cannot be changed now", f"start most {'heads' if is_local else 'core nodes'}") from error
+        there = None if held is None else held.value
+        if there is None and is_local:  # a site that was created again goes on from the core's copy
+            there = site_directory.server_record(runtime.public, key.removeprefix("local.sitemrc."))
+        if (None if there is None else msgspec.json.decode(there, type=MrcRecord)) != known:
+            return there
         with contextlib.suppress(KeyExists, RevisionMismatch):  # somebody was faster: look again
             await (bucket.create(key, value) if held is None else bucket.update(key, value, held.revision))
             return value
@@ -266,6 +285,8 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
             old = msgspec.json.decode(held.value, type=VolumeRecord)
             if old.id != record.id and not old.removed:
                 raise FsError(errno.EEXIST, f"a volume {record.name} exists already", "see `xos fs volumes`")
+            if old.site and old.id != record.id:
+                await bucket.put(f"retired.{old.id}", old.site.encode())
             await bucket.update(key, value, held.revision)
             return
         except (KeyExists, RevisionMismatch):

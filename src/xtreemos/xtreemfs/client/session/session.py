@@ -133,7 +133,7 @@ def held_rows(claims: tuple[Claim, ...], inodes: Inodes) -> tuple[protocol.Held,
     return tuple([protocol.Held(row.ino, row.level, epoch(row), row.pin, row.through, row.shared) for row in claims])
 
 
-async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
+async def renewed(peer: Peer, client: str, clock: MrcClock, link: Link) -> bytes:
     """Renew the session `client`; return its new token. RemoteError, Unreachable."""
     sent = now_s()
     answer = calls.answer_of(
@@ -141,7 +141,7 @@ async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
     )
     if answer.now_ns:
         clock.learn(answer.now_ns, sent)
-    return answer.token
+    return link.checked(answer).token
 
 
 class Caches(Protocol):
@@ -212,16 +212,17 @@ class Session:
         *,
         former: tuple[str, ...] = (),
         anew: bool = False,
+        check: Callable[[object], None] | None = None,
     ) -> None:
         """Make it. The MRC is told of `former` (sessions of ended processes in our place) and `anew` (this one was opened by such a one).
 
-        `start` does something on the side.
+        `start` does something on the side. `check`: as for `Link`.
         """
         self.mrc = mrc
         self.client = client
         self.principals = Principals(identities)
         self.actors = Actors(identities, gridtime.now, self.principals)
-        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget)
+        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget, check=check)
         self.clock = MrcClock(time.time_ns, now_s)
         self.holder = Holder(now_s())
         self.outbox = Outbox(self.link, self.actors, self.holder, self.feed, inodes, ledger)
@@ -655,7 +656,7 @@ class Session:
         if peer is None:
             return
         try:
-            self.token = await renewed(peer, self.client, self.clock)
+            self.token = await renewed(peer, self.client, self.clock, self.link)
         except RemoteError as error:
             if is_session_over(error):
                 self.feed(h.SessionOver())
@@ -735,8 +736,8 @@ class Session:
         )
         call = peer.open("mrc.session", calls.params(message))
         try:
-            welcome = await receive_welcome(call)
-            token = await renewed(peer, self.client, self.clock)
+            welcome = self.link.checked(await receive_welcome(call))
+            token = await renewed(peer, self.client, self.clock, self.link)
         except RemoteError as error:
             call.close()
             if is_session_over(error):
@@ -787,7 +788,7 @@ class Session:
             return
         try:
             async for body in events(call):
-                recall = calls.answer_of(body, protocol.Recall)
+                recall = self.link.checked(calls.answer_of(body, protocol.Recall))
                 self._paced.hurry(recall.ino)
                 self.feed(h.Recalled(recall.seq, recall.ino, Level(recall.level), recall.names))
                 # Answers that arrived between this recall and the next are for tasks that must run first.

@@ -277,7 +277,7 @@ class Files(Changing):
         copies = (wish or policy.copies) if self._core.takes_copies.get(client) else 1
         if copies != policy.copies:
             policy = msgspec.structs.replace(policy, copies=copies)
-        barred = self._core.barred(volume)
+        barred = self._core.zones(volume).closed
         allowed = [record for record in self._candidates if record.node not in barred]
         if barred and not allowed:
             record = self._core.volumes[volume]
