@@ -63,6 +63,7 @@ nav:
       - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
+      - Sites: run/sites.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md
   - Understand:

@@ -47,6 +47,7 @@ CASES = (
     Case("routers", f"tools/parallel-clients.sh && XOS_ROUTERS=1 {T5}/test_routers.py", 90),
     Case("console-jupyter", f"tools/jupyterlab.sh && {T5}/test_console_shared.py -m soak -k jupyterlab", 20),
     Case("site-files", f"{T5}/test_site_files.py -m soak", 30),
+    Case("site-heads", f"{T5}/test_site_life.py", 30),
     Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
     Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),

@@ -43,3 +43,17 @@ def core_cut_off(grid: Grid, *heads: str) -> Iterator[None]:
     finally:
         grid.lab("heal", "n1")
         until(lambda: all(vo_status(grid, head).get("core_cut_s") == 0 for head in heads), "the heads reach the core", SETTLE_S)
+
+
+def submit(grid: Grid, node: str, words: str) -> str:
+    """Submit a job that needs no home, from a login on `node`; return its id."""
+    return grid.out(f"cd /; xos sub --files none {words}", node=node).strip()
+
+
+def wait_running(grid: Grid, node: str, job: str) -> None:
+    """Wait until a login on `node` lists a job as running."""
+
+    def is_running() -> bool:
+        return any(row["job"] == job and row["state"] == "running" for row in json.loads(grid.out("xos ps --json", node=node)))
+
+    until(is_running, f"{job} runs", SETTLE_S)

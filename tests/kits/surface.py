@@ -106,6 +106,7 @@ xos vo robot ls --json
 xos vo dissolve demo --undo --json
 xos vo erase carol --yes --json
 xos vo resource list --json
+xos site list --json
 xos vo resource invite --json
 """
 AS_ROOT = """

@@ -13,6 +13,7 @@ from kits import images, released
 from kits.grid import ROOT, Grid, until
 from kits.laptop import added
 from kits.services import furnish
+from kits.sites import wait_on_fabric
 from kits.years import shift_server
 
 EVERYDAY = """
@@ -288,3 +289,19 @@ def test_a_laptop_works_with_a_grid_of_a_released_version(old):
             xos run --cwd copy -- cp a b; xos wait $(xos sub -- cp b c)
             xos fs cp -q c home:; xos fs cp -q home:c d; cat d"""
         assert laptop.out(script, timeout_s=200) == "1\n"
+
+
+@pytest.mark.soak
+def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
+    new = Grid(old.name)
+    for node in ("n1", "n2"):
+        _upgrade(new, node)
+    new.out("xos logout")
+    new.out("xos vo resource set n2 --site lyon; xos vo resource set n3 --site lyon")
+    assert b"earlier version" in new.sh("xos site create lyon --head n3").stderr
+    new.out("xos site allow lyon", node="n2", user=None)
+    new.out("xos site create lyon", timeout_s=150)
+    _check(old, "n3", "n1")
+    _check(new, "n1", "n3")
+    _upgrade(new, "n3")
+    wait_on_fabric(new, "n3", "lyon")

@@ -6,14 +6,32 @@ import json
 
 import pytest
 
-from kits.grid import until
-from kits.sites import site_lab, vo_status
+from kits import direct, methods, site_callers
+from kits.grid import Shell, until
+from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
+from xtreemos.lab import store
 
 
 @pytest.fixture(scope="module")
-def sites():
-    with site_lab("sites", nodes=4, sites=2) as grid:
-        yield grid
+def grown():
+    """The lab, which gains its site while alice is logged in on n4 and a detached job runs there; and that job."""
+    script = "echo begun >> ran-before-site; until [ -e site-is-there ]; do sleep 0.2; done; echo ended >> ran-before-site; exit 7"
+    with site_lab("sites", nodes=4, sites=2, heads=0) as grid:
+        job = grid.out(
+            f"xos sub --node n4 -- sh -c '{script}'; until [ -s ran-before-site ]; do sleep 0.1; done", node="n4"
+        ).strip()
+        if vo_status(grid, "n2")["site"] == "core":  # a lab of XOS_T5_LAB may have the site already
+            grid.out("xos site allow s2", node="n2", user=None)
+            grid.out("xos site create s2", timeout_s=150)
+        wait_on_fabric(grid, "n4", "s2")
+        grid.out("touch site-is-there")
+        grid.sh(f"xos wait {job}")
+        yield grid, job
+
+
+@pytest.fixture(scope="module")
+def sites(grown):
+    return grown[0]
 
 
 def test_a_site_has_its_own_fabric_and_manager_and_none_of_the_vos_keys(sites):
@@ -34,3 +52,40 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
     second = sites.out(f"cd; xos sub --after {first}:any -- sh -c 'cat crossed; rm crossed'", node="n4").strip()
     assert sites.sh(f"xos kill {first}; xos wait {first}", node="n4").returncode == 143
     assert sites.out(f"xos wait {second} && xos logs {second}").strip() in ("n2", "n4")
+
+
+def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
+    grid, job = grown
+    assert grid.sh(f"xos wait {job}").returncode == 7
+    assert grid.out("cat ran-before-site; rm ran-before-site site-is-there") == "begun\nended\n"
+
+
+def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session(sites):
+    nodes = {"core": "n1", "head": "n2", "node": "n3", "sitenode": "n4"}
+    secrets = {caller: sites.file(node, f"{direct.KEYS}/node.secret").read_bytes() for caller, node in nodes.items()}
+    password = json.loads((store.lab_dir(sites.name) / "users.json").read_text())["bob"]
+    found = direct.run_in(sites, "n1", "kits.site_callers", site_callers.Setting(password, secrets), 120)
+    for node, rows in methods.SITE_TABLES.items():
+        assert [(row.method, cells) for row, cells in zip(rows, found[node], strict=True)] == [
+            (row.method, row.cells) for row in rows
+        ]
+
+
+def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):
+    shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
+    try:
+        shell.do("cd /")
+        with core_cut_off(sites, "n2"):
+            for node, service in (("n2", "nats-server"), ("n2", "xosd"), ("n4", "xosd")):
+                sites.out(f"kill -9 {sites.pid(node, service)}", node=node, user=None)
+            for node in ("n2", "n4"):
+                wait_on_fabric(sites, node, "s2")
+            until(lambda: shell.do("xos nodes", SETTLE_S).count("site=s2") == 2, "the login is back", SETTLE_S)
+            assert "n2" in shell.do("xos run --files none --on 'site==s2 and node!=n4' -- hostname", SETTLE_S).split()
+            said = shell.do("job=$(xos sub --files none --retry 1 -- true) && xos wait $job && xos ps $job", SETTLE_S)
+            assert shell.code() == 0, said
+    finally:
+        shell.end()
+    until(
+        lambda: not sites.sh("for n in n2 n3 n4; do xos run --node $n -- ls || exit; done").returncode, "homes are back", SETTLE_S
+    )

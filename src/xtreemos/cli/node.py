@@ -316,10 +316,6 @@ def _ways(row: Mapping[str, Any]) -> list[str]:
         f"relays for {one['node']}: {one['connections']} connections, {one['bytes'] >> 20} MiB so far, at most {one['bytes_per_s_max'] / 2**20:g} MiB/s"
         for one in row.get("relayed", ())
     ]
-    if row.get("site_trouble"):
-        said.append(row["site_trouble"])
-    if row.get("core_cut_s"):
-        said.append(f"the core nodes are unreachable for {row['core_cut_s']:.0f} s; the site goes on, and new logins wait")
     if row.get("shut") or row.get("relays"):
         from xtreemos.node.vo.joining import RELAYED_LINE, shut_line
 

@@ -326,13 +326,13 @@ class Features:
         self.moves = MoveService(
             jobs,
             node.vos,
-            lambda vo: self.detached.by_vo[vo].may_move,
+            self.detached.may_move,
             cut_off=self.parts.cut_off,
             show=self.images.show,
             quiet=self.serving.quiet,
             service_at=self.reaching.name_at,
             evicts=lambda: self.lending.current().evicts,
-            stays=lambda running, error: Restarting(jobs, self.moves.leaving, self.detached.by_vo).consider(running, error),
+            stays=lambda running, error: Restarting(jobs, self.moves.leaving, self.detached.holder_of).consider(running, error),
             has_files=self._has_grid_files,
         )
         self.samples = Samples(jobs)

@@ -53,9 +53,9 @@ class Quiet(Protocol):
 
 
 class Leaving:
-    """Moves jobs of this node. `manager_follows(vo)`: whether the VO's manager of detached jobs would follow one now."""
+    """Moves jobs of this node. `manager_follows(running)`: whether the manager of a detached job would follow it now."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[str], bool], quiet: Quiet) -> None:
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[Running], bool], quiet: Quiet) -> None:
         self._saver = saver
         self._node = saver.jobs.node
         self._vos = vos
@@ -193,8 +193,8 @@ class Leaving:
             raise Unsettled("another part of its job has just begun or ended", "try again")
 
     def _check_followed(self, running: Running) -> None:
-        if running.detached and not self._manager_follows(running.vo):
-            raise NotMoved("the VO's job manager does not answer, or is of an earlier version", "try again")
+        if running.detached and not self._manager_follows(running):
+            raise NotMoved("the VO's job manager does not answer, or is of an earlier version or of this node's former site", "try again")
         if not running.detached and running.follower is None:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 

@@ -49,7 +49,7 @@ class MoveService(JobHook, Component):
         self,
         jobs: LocalJobs,
         vos: Mapping[str, VoRuntime],
-        manager_follows: Callable[[str], bool],
+        manager_follows: Callable[[Running], bool],
         *,
         cut_off: CutOff,
         quiet: Quiet,

@@ -87,6 +87,8 @@ class Follower:
     async def _step(self, wanted: SiteEntry | None) -> None:
         runtime, used = self._runtime, self._runtime.entry.site
         is_named = wanted is not None and runtime.node in wanted.heads
+        if wanted is not None and is_named:  # after a change of address, the registry can be told only once the own server is found
+            wanted = msgspec.structs.replace(wanted, heads=wanted.heads | {runtime.node: self._node.config.address})
         may_head = wanted is not None and is_named and not self.refusal(wanted.name)
         if used is not None and (wanted is None or wanted.id != used.id or (runtime.is_head and not may_head)):
             await self._resign(keeps_data=is_named)

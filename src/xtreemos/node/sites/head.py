@@ -149,6 +149,12 @@ class Head:
                     raise TryLater(f"head {name} has sent malformed keys", "") from error
         if site.founder != runtime.node:
             raise TryLater("no other head has them", "")
+        if (
+            runtime.entry.site is not None and runtime.entry.site.is_head
+        ):  # the nodes' fences would refuse an empty fabric of this id
+            raise TryLater(
+                f"they are lost; begin anew with: xos site replace {site.name} {runtime.node} {runtime.node} --force", ""
+            )
         return SiteKeys.generate(site.id, int(time.time()))
 
     async def make_room(self, joining: str) -> None:
@@ -207,6 +213,8 @@ class Head:
     async def _copy_in_turn(self, vo: Bucket, pub: Bucket) -> None:
         """Copy until the lease or the core's fabric is lost. Another head may still reach that."""
         core, lease = self._runtime.core_fabric, Lease(vo, COPY_LEASE, self._runtime.node, COPY_LEASE_S, sole=True)
+        if not core.state.connected:
+            return
         source = await open_bucket(core, subjects.PUBLIC_BUCKET, follow=True)
         self._troubles.pop("copying the registry", None)
         await lease.acquire_wait()

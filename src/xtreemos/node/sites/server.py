@@ -62,6 +62,6 @@ def keep_running(paths: NodePaths, config: NodeConfig, files: HeadFiles, record:
 
 def stop(paths: NodePaths, files: HeadFiles) -> None:
     """Stop the server for good; its data stays."""
-    if files.server_config.exists():
+    if str(files.server_config) in paths.services.read_text():
         stop_service(paths, "nats-server")
-        files.server_config.unlink()
+    files.server_config.unlink(missing_ok=True)

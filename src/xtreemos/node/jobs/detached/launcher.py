@@ -132,6 +132,10 @@ class Launcher(JobHook, Component):
         key = running.job, running.attempt
         return next((left for left in self._former_of(running.vo) if key in left.held), self.by_vo[running.vo])
 
+    def may_move(self, running: Running) -> bool:
+        """Tell whether a job's manager would follow it to another node. A former manager does not know this site's nodes."""
+        return self.holder_of(running) is self.by_vo[running.vo] and self.by_vo[running.vo].may_move
+
     async def wait_idle(self, vo: str) -> None:
         """Wait until the node holds no detached job of a VO, and the managers know how each has ended."""
         await self.by_vo[vo].wait_idle()
