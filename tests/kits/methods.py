@@ -568,6 +568,11 @@ AT_A_HEAD = (
     Row("site.registry",        "F + F F F F", lambda s: {"method": "standing_on"}),
     Row("site.state",           "F F F F F +"),
     Row("site.keys",            "F F F F + F", lambda s: {"id": s.site_id}),
+    Row("rss.gossip",           "F F F F + +", then="usage"),
+    Row("rss.step",             "F F F F + +"),
+    Row("rss.announce",         "F F F F + +", then="usage"),
+    Row("rss.nodes",            "F + + + + +", then="usage"),
+    Row("service.find",         "F + + + + +", lambda s: {"name": SERVICE}),
     Row("cda.issuing_keys",     "N N N N N N"),
 )
 AT_THE_CORE = (

@@ -58,6 +58,7 @@ xos copies --json
 xos stat --json $(cat ended)
 xos stat --json $(cat live)
 xos nodes --json
+xos attr list --json
 xos whoami --json
 xos services --json
 xos flow --json steps.toml

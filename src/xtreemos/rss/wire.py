@@ -18,6 +18,7 @@ from xtreemos.rss.words import HOLDERS_MAX
 NODES_MAX: Final = 10_000
 FOUND_BYTES_MAX: Final = 3 << 20
 Hash = Annotated[bytes, Meta(min_length=HASH_BITS // 8, max_length=HASH_BITS // 8)]
+Names = Annotated[list[Annotated[str, Meta(pattern=r"^[a-z0-9-]{1,63}\Z")]], Meta(max_length=NODES_MAX)]
 T = TypeVar("T")
 
 
@@ -33,19 +34,25 @@ class Question(msgspec.Struct, frozen=True):
 
     where: str
     count: Annotated[int, Meta(ge=1, le=NODES_MAX)]
+    need: dict[str, Any] = {}
+    """A `discovery.need.Need`: what room means, and whose visits count."""
+    wants_members: bool = False
 
 
 class Found(msgspec.Struct, frozen=True):
     """The answer to a Question: what matching nodes say about themselves, and the names of nodes that could not be asked."""
 
     candidates: Annotated[list[dict[str, Any]], Meta(max_length=NODES_MAX)] = []
-    absent: Annotated[list[str], Meta(max_length=NODES_MAX)] = []
+    absent: Names = []
+    members: Names = []
+    """The nodes of the answering head's own site, if they are wanted."""
 
     def fitted(self) -> Found:
         """Return as much as one message holds. Nodes that are left out count as absent."""
         sizes = itertools.accumulate(len(msgspec.msgpack.encode(one)) for one in self.candidates[:NODES_MAX])
         count = bisect.bisect(list(sizes), FOUND_BYTES_MAX)
-        return Found(self.candidates[:count], [*self.absent, *(one["node"] for one in self.candidates[count:])][:NODES_MAX])
+        absent = [*self.absent, *(one["node"] for one in self.candidates[count:])]
+        return Found(self.candidates[:count], absent[:NODES_MAX], self.members[:NODES_MAX])
 
 
 class Step(msgspec.Struct, frozen=True):

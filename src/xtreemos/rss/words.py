@@ -20,7 +20,7 @@ WORDS_EACH_MAX: Final = 4096
 """The words that one site announces, and that a head stores for one site."""
 WORDS_MAX: Final = 262_144
 HOLDERS_MAX: Final = 8192
-NAMES: Final = ("reservations", "services", "users", "tags", "labels", "owner")
+NAMES: Final = ("reservations", "services", "users", "visitors", "tags", "labels", "owner")
 """The attributes whose values are words, beside those of applications; usually the rarest first."""
 
 

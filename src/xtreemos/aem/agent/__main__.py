@@ -48,11 +48,12 @@ from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder
-from xtreemos.aem.discovery.asking import gather_on
+from xtreemos.aem.discovery.asking import gather_on, has_sites
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
 from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning
@@ -110,7 +111,12 @@ class Agent:
         self.presence: Presence | None = None
         self.registry = RegistryView(session.cda, keeps_connection=True, session=session)
         self.pool = NodePool(
-            session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested, prepare=session.revive
+            session.issued.trust,
+            lambda: session.identity,
+            self._gather,
+            registry=self.registry.attested,
+            prepare=session.revive,
+            has_sites=lambda: has_sites(self.fabric),
         )
         self.tickets = Tickets(
             session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json", roams=session.roams
@@ -156,7 +162,9 @@ class Agent:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets, self.registry, self.learner, self.locality)
         self.core.queueing.use(detached.turn)
-        services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
+        services = Services(
+            self.pool, detached, self.session.cda.call, self.session.ask_head, self.local.name, read=self.session.read
+        )
         finder = JobFinder(self.core, detached)
         copier = None if self._attached else Copier(self.core, detached.statuses)
         self.api = JobsApi(
@@ -387,7 +395,7 @@ class Agent:
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
             )
-        return await gather_on(self.fabric)(where, wanted, wait_s, attendance=attendance, need=need)
+        return await gather_across(self.fabric, self.session.ask_head)(where, wanted, wait_s, attendance=attendance, need=need)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
         return await self.api.resume(token, hello)

@@ -34,10 +34,11 @@ from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.agent.temporary import AskCda, Holder
-from xtreemos.aem.discovery.asking import gather_on
+from xtreemos.aem.discovery.asking import has_sites
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import family
@@ -231,7 +232,13 @@ class JobAgent:
         self._fabric = fabric
         kin = Kin(parent)
         self._registry = RegistryView(session.cda, keeps_connection=False, session=session)
-        self.pool = NodePool(session.issued.trust, lambda: session.identity, gather_on(fabric), registry=self._registry.attested)
+        self.pool = NodePool(
+            session.issued.trust,
+            lambda: session.identity,
+            gather_across(fabric, session.ask_head),
+            has_sites=lambda: has_sites(fabric),
+            registry=self._registry.attested,
+        )
         tickets = Tickets(session, self.pool)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)

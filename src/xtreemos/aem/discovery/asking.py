@@ -1,4 +1,4 @@
-"""Decides whom a query goes to, and asks them. Every `NodePool` gets its answers from `gather_on`.
+"""Decides whom a query goes to, and asks them. Every `NodePool` gets its answers from `gather_on`, and those of other sites from `sites.py`.
 
 | fabric | whom |
 |---|---|
@@ -56,6 +56,7 @@ class _Known:
     members: int | None = None
     is_direct: bool = False
     """It is large, and its nodes take queries one by one."""
+    has_sites: bool = False
     manager_after_s: float = -math.inf
 
 
@@ -71,6 +72,11 @@ def gather_on(fabric: Fabric) -> Gather:
         return await _Asking(fabric, where, wait_s, need.more, attendance or Attendance()).run(wanted, need)
 
     return ask
+
+
+def has_sites(fabric: Fabric) -> bool:
+    """Tell whether the VO has nodes beyond this fabric, by the last answers."""
+    return fabric in _KNOWN and _KNOWN[fabric].has_sites
 
 
 def _named_node(asked: query.Query) -> str | None:
@@ -104,7 +110,7 @@ class _Asking:
             log.info("all nodes are asked, because the VO's account is that of an earlier release: %s", error)
             self._known.is_direct = False
         found = await gather(self._fabric, self._where, wanted, self._wait_s, attendance=self._attendance, need=need)
-        self._known.members = self._attendance.node_count
+        self._known.members, self._known.has_sites = self._attendance.node_count, self._attendance.has_sites
         return found
 
     async def _ask_few(self, need: Need) -> bool:
@@ -184,7 +190,7 @@ class _Asking:
         except msgspec.DecodeError as error:
             log.info("the manager has refused the question for nodes: %s", error)
             return None
-        known.members, known.is_direct = page.members, not page.ask_all
+        known.members, known.is_direct, known.has_sites = page.members, not page.ask_all, page.has_sites
         return page
 
     async def _take(self, page: Page) -> None:
@@ -226,5 +232,6 @@ class _Asking:
     def _note(self, answer: dict[str, Any] | None) -> None:
         if answer is not None and (node := answer.get("candidate", answer).get("node")):
             self._heard.add(node)
+            self._known.has_sites |= bool(answer.get("sites"))
             if "candidate" in answer:
                 self._found[node] = answer["candidate"]

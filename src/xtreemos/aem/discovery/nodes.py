@@ -28,6 +28,7 @@ from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
 from xtreemos.aem.scheduling.rank import (
     Verdict,
+    at_the_own_site,
     at_the_site_of_its_data,
     books_its_gpus,
     by_name,
@@ -74,6 +75,7 @@ CONNECT_S = 3.0
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 SCORERS: tuple[Scorer, ...] = (
     books_its_gpus,
+    at_the_own_site,
     most_room_for_expected_needs,
     at_the_site_of_its_data,
     fewest_jobs_per_core,
@@ -131,6 +133,8 @@ class Candidate:
     facts: dict[str, Any] = field(default_factory=dict)
     relays: list[str] = field(default_factory=list)
     ledger: ReportedLedger | None = None
+    is_remote: bool = False
+    """It belongs to another site than the asker."""
 
     @property
     def is_shut(self) -> bool:
@@ -151,6 +155,8 @@ class Candidate:
         state = state_of_answer(self.node, self.facts, self.free, self.running, self.ledger)
         if self.is_shut:
             state = state._replace(is_open=False)
+        if self.is_remote:
+            state = state._replace(is_remote=True)
         return state._replace(used=state.used + Resources(slots=started)) if started else state
 
 
@@ -220,6 +226,7 @@ async def gather(
     if not found:
         raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
     if attendance is not None:
+        attendance.note_sites(any(one.get("sites") for one in found))
         attendance.note_query([one.get("candidate", one).get("node") for one in found], max(one["members"] for one in found))
     return [one["candidate"] for one in found if "candidate" in one]
 
@@ -275,12 +282,14 @@ class NodePool:
         tune: Tune | None = None,
         registry: Registry = _none_attested,
         prepare: Callable[[], Awaitable[None]] | None = None,
+        has_sites: Callable[[], bool] = bool,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
         `prepare` is awaited before each connection, and may renew the identity.
         """
         self._prepare = prepare
+        self._has_sites = has_sites
         self._pings_seldom = False
         self._ping_due: dict[Peer, asyncio.Event] = {}
         self._used_s: dict[str, float] = {}
@@ -293,7 +302,7 @@ class NodePool:
         self._gather = gather
         self._known: dict[str, tuple[float, list[Candidate]]] = {}
         self._cut_short: set[str] = set()
-        """Queries whose known answers are only the first WANTED."""
+        """Queries whose known answers are only the first WANTED, or only those of some sites."""
         self._all_known: dict[tuple[str, Need], tuple[float, asyncio.Task[list[Candidate]]]] = {}
         self._peers: dict[str, Peer] = {}
         self._connecting: dict[str, asyncio.Task[Peer]] = {}
@@ -466,7 +475,7 @@ class NodePool:
     async def _refresh_now(self, query: str) -> list[Candidate]:
         warm = sorted(self._peers, key=lambda node: (node != self._own, -self._used_s.get(node, 0.0)))[:WANTED]
         answers = await self._gather(query, WANTED, GATHER_S, need=Need(prefer=tuple(warm)))
-        if len(answers) >= WANTED:
+        if len(answers) >= WANTED or self._has_sites():
             self._cut_short.add(query)
         else:
             self._cut_short.discard(query)
@@ -483,7 +492,7 @@ class NodePool:
         self._ours.clear()
         if found and request.node is None:
             self._known[request.where or ""] = time.monotonic(), self.ordered(found, (), request)[:WANTED]
-            if len(found) > WANTED:
+            if len(found) > WANTED or self._has_sites():
                 self._cut_short.add(request.where or "")
 
     def forget(self, query_node: str) -> None:

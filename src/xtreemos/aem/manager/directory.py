@@ -48,6 +48,16 @@ class Directory:
         nodes = self._table.nodes
         return [name for name in names if name not in nodes or not nodes[name].facts]
 
+    def node_facts(self) -> list[dict[str, Any]]:
+        """Return the facts of the fabric's nodes, with the users and services that are about to come, and with their `visitors`."""
+        table, members = self._table, self._read_members()
+        table.update()
+        return [
+            facts | {"visitors": [*facts["users"], *table.nodes[name].card.get(VISITS, ())]}
+            for name, facts in table.expected.items()
+            if name in members and table.nodes[name].facts
+        ]
+
     def answer(self, question: Question, now_s: float) -> Page:
         """Answer a question. Raises BadQuery."""
         table, need = self._table, question.need

@@ -314,7 +314,8 @@ class _Leader:
             while True:
                 incoming = await listening.next()
                 try:
-                    data = encode(machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s()))
+                    page = machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s())
+                    data = encode(msgspec.structs.replace(page, has_sites=self._owner.has_sites()))
                 except XosError as error:
                     data = encode(QueryReply(error=error.to_wire()))
                 await _answer(incoming, data)
@@ -481,6 +482,7 @@ class ManagerDriver:
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
+        has_sites: Callable[[], bool] = bool,
         audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
         peers: Peers = NO_PEERS,
         clock_s: Callable[[], float],
@@ -503,6 +505,7 @@ class ManagerDriver:
             is_member: whether the VO has a user of that name.
             erased: the users whose ended jobs are forgotten at once; it only grows.
             members: the nodes that the registry has for this fabric.
+            has_sites: whether the VO has other fabrics.
             audit: records that an administrator has signalled another user's job.
             peers: the VO's other sites.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
@@ -521,6 +524,7 @@ class ManagerDriver:
         self.is_member = is_member
         self.erased = erased
         self.members = members
+        self.has_sites = has_sites
         self.audit = audit
         self.peers = peers
         self.lost_after_s = lost_after_s
@@ -536,7 +540,7 @@ class ManagerDriver:
     def node_facts(self) -> list[dict[str, Any]]:
         """Return what the nodes have reported about themselves; nothing while standing by."""
         machine = self._leader.machine if self._leader else None
-        return machine.node_facts() if machine else []
+        return machine.directory.node_facts() if machine else []
 
     def submitters(self) -> list[str]:
         """Return the users who have submitted jobs at this site; none while standing by."""

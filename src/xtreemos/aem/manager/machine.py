@@ -335,10 +335,6 @@ class Machine:
         needed = (job.row.seq for job in self._jobs.values() if job.row.state is not State.ENDED or (job.row.seq > latest and has_failed(job.row)))
         return min(needed, default=self.seq + 1)
 
-    def node_facts(self) -> list[dict[str, Any]]:
-        """Return the last facts of each node that has reported some."""
-        return [node.facts for node in self._nodes.values() if node.facts]
-
     def submitters(self) -> list[str]:
         """Return the users of whose jobs this site is the origin."""
         return list(+self._submitters)

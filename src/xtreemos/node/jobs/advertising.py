@@ -59,7 +59,14 @@ class Advertising(Component):
             return None
         vo = runtime.vo
         is_reserved = self._reservations.is_taken(vo)
-        return queries.answer(message.data, self._jobs.facts(vo), self._me(vo), members=runtime.site_size, is_reserved=is_reserved)
+        return queries.answer(
+            message.data,
+            self._jobs.facts(vo),
+            self._me(vo),
+            members=runtime.site_size,
+            is_reserved=is_reserved,
+            has_sites=bool(runtime.sites),
+        )
 
     def card(self, vo: str) -> dict[str, Any]:
         """Return what the manager needs, beside the facts, to list this node and to send askers here."""

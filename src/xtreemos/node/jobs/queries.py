@@ -31,13 +31,13 @@ def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bo
     return attested.judge(asked, {**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
-def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False) -> bytes | None:
+def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False, has_sites: bool = False) -> bytes | None:
     """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match.
 
     A question with `all` is answered also then, with the node's name in place of a candidate. `more` names facts of MORE. A node that `is_reserved` has room only for who asks for a reservation.
     """
     asked = msgspec.msgpack.decode(question)
-    found: dict[str, Any] = {"members": max(1, members)}
+    found: dict[str, Any] = {"members": max(1, members)} | ({"sites": True} if has_sites else {})
     try:
         is_match = matches(asked.get("where"), facts)
     except query.BadQuery:

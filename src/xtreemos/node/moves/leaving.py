@@ -14,7 +14,6 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested
 from xtreemos.aem.jobspec import JobSpec, both
@@ -35,6 +34,7 @@ from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.rss.pools import gather_for
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -71,7 +71,7 @@ class Leaving:
     async def pool(self, vo: str) -> AsyncIterator[NodePool]:
         """Yield the way to the VO's other nodes."""
         runtime = self._vos[vo]
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_on(runtime.fabric), registry=runtime.all_attested)
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), registry=runtime.all_attested)
         try:
             yield pool
         finally:

@@ -13,7 +13,6 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import PARTS_MAX, Part
 from xtreemos.aem.manager.model import Cause, moved_to
@@ -36,6 +35,7 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.parts import layout
 from xtreemos.node.parts.carrier import Carrier, tune
 from xtreemos.node.parts.direct import Direct
+from xtreemos.node.rss.pools import gather_for
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -145,7 +145,7 @@ class Parts(JobHook, Component):
             return
         self._note(running, part.count, roster)
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_on(runtime.fabric), tune=tune)
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), tune=tune)
         network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
         folder = self._jobs.paths.jobs / running.key
         direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), lambda: runtime.reach.is_shut, self._jobs.ranges)

@@ -3,16 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from msgspec.structs import replace
+
+from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, gather
+from xtreemos.aem.discovery.need import ANYBODY, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
+from xtreemos.aem.discovery.sites import has_room
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks
-from xtreemos.foundation.query import Query, parse
+from xtreemos.foundation.query import Group, Query, Test, parse
 from xtreemos.node.rss.announcing import Announcing
 from xtreemos.node.rss.gossip import CALL_S, Gossip
 from xtreemos.node.rss.searching import Searching, SiteOffer
@@ -28,7 +34,17 @@ from xtreemos.vo.sites import CORE_SITE
 log = logging.getLogger(__name__)
 
 TICK_S: Final = 1.0
+JOIN_S: Final = 1.5
 FOLLOW_S: Final = 3.0
+
+
+def route(asked: Query, need: Need) -> Query:
+    """Return the query by which sites are chosen: it also demands the size of the job, and the visitor."""
+    sizes = {"cpus": need.resources.cpus, "memory": need.resources.memory_bytes, "gpus": need.resources.gpus}
+    tests = [Test(name, ">=", str(int(size))) for name, size in sizes.items() if size]
+    if need.visitor:
+        tests.append(Test("visitors", "truthy" if need.visitor == ANYBODY else "==", need.visitor))
+    return Group(True, (asked, *tests))
 
 
 class SiteDirectory:
@@ -40,6 +56,8 @@ class SiteDirectory:
         self._heads = SiteCalls(lambda: runtime.issued, self._address_of)
         self.gossip = Gossip(runtime, self._tasks)
         self._announcing = Announcing(runtime, self.gossip, self._heads, self._tasks)
+        self._joined = asyncio.Event()
+        """Set when the first exchanges have had their time. A search with empty tables would say that nothing matches."""
         self._announced: set[str] = set()
         self._of_nodes: set[str] = set()
         self._sources: list[Callable[[], Iterable[str]]] = []
@@ -50,6 +68,7 @@ class SiteDirectory:
         """Return other sites with nodes that match, the most room first, until `count` nodes have room. Raises BadQuery."""
         if not self._runtime.sites:
             return []
+        await self._wait_joined()
         question = wire.Question(where or "", max(1, min(count, wire.NODES_MAX)))
         searching = Searching(self._runtime, self.gossip, self._search_for(question), question)
         await searching.run(self._tasks, frozenset(without))
@@ -59,6 +78,7 @@ class SiteDirectory:
         """Return the other sites that have announced a word lately. Some may no longer have it."""
         if not self._runtime.sites:
             return []
+        await self._wait_joined()
         lookup = self.gossip.peer.lookup(word, time.monotonic())
         await Searching(self._runtime, self.gossip, lookup).run(self._tasks)
         return sorted(filter(self.gossip.is_registered, lookup.holders - {self._runtime.site}))
@@ -82,18 +102,23 @@ class SiteDirectory:
 
     async def nodes(self, question: wire.Question) -> wire.Found:
         """Search the other sites for an agent or a node."""
+        await self._wait_joined()
         runtime, search = self._runtime, self._search_for(question)
         searching = Searching(runtime, self.gossip, search, question)
         await searching.run(self._tasks)
-        found = sorted((one for offer in searching.offers for one in offer.candidates), key=lambda one: not one.get("free"))
+        found = sorted(
+            (one for offer in searching.offers for one in offer.candidates), key=lambda one: not has_room(one, searching.need)
+        )
         if question.count < wire.NODES_MAX:
-            return wire.Found(found[: question.count])
+            return wire.Found(found[: question.count]).fitted()
         expected = search.asked | (self.gossip.suspects.keys() if search.space else set())
-        if not searching.is_complete or not question.where:
+        if not searching.is_complete or not (question.where or searching.need.visitor):
             expected = {CORE_SITE, *runtime.sites}
         silent = expected - searching.judged - {runtime.site}
         absent = [node for node in runtime.nodes if runtime.site_of(node) in silent] if silent else []
-        return wire.Found(found, [*searching.absent, *absent]).fitted()
+        return wire.Found(
+            found, [*searching.absent, *absent], sorted(runtime.site_nodes) if question.wants_members else []
+        ).fitted()
 
     async def step(self, step: wire.Step) -> wire.Stepped:
         """Answer one step of another head's search."""
@@ -106,19 +131,19 @@ class SiteDirectory:
 
     async def _own_nodes(self, question: wire.Question) -> wire.Found | None:
         runtime, attendance = self._runtime, Attendance()
+        need = replace(wire.read(question.need, Need), limit=question.count if question.count < wire.NODES_MAX else None)
         try:
-            found = await gather(runtime.fabric, question.where, ALL_NODES, GATHER_S, attendance=attendance)
+            found = await gather_on(runtime.fabric)(question.where, ALL_NODES, GATHER_S, attendance=attendance, need=need)
         except Unreachable as error:
             log.info("the nodes of site %s cannot be asked: %s", runtime.site, error)
             return None
-        ours = [node for node in runtime.nodes if runtime.site_of(node) == runtime.site] if attendance.needs_registry else []
-        return wire.Found(found, list(attendance.absent(ours).names)).fitted()
+        return wire.Found(found, list(attendance.absent(runtime.site_nodes).names)).fitted()
 
     def _search_for(self, question: wire.Question) -> Search:
         asked = parse(question.where)
         if (named := self._named_sites(asked)) is not None:
             return Search(sorted(named - {self._runtime.site}))
-        return self.gossip.peer.search(asked, time.monotonic())
+        return self.gossip.peer.search(route(asked, wire.read(question.need, Need)), time.monotonic())
 
     def _named_sites(self, asked: Query) -> set[str] | None:
         """Return the sites to which a query is bound by the names of nodes or sites, which need no search."""
@@ -140,6 +165,7 @@ class SiteDirectory:
         if not runtime.sites:
             await has_sites.wait()
         self._tasks.start(self._follow_leader(), "the site's kinds")
+        asyncio.get_running_loop().call_later(JOIN_S, self._joined.set)
         try:
             while not runtime.is_out:
                 if runtime.sites:
@@ -150,6 +176,12 @@ class SiteDirectory:
         finally:
             await self._tasks.close()
             self._heads.close()
+
+    async def _wait_joined(self) -> None:
+        if not self._joined.is_set() and (self._runtime.sites or not self._runtime.synced.is_set()):
+            with contextlib.suppress(TimeoutError):  # the registry is not read yet; the search then finds nobody
+                async with asyncio.timeout(2 * JOIN_S):
+                    await self._joined.wait()
 
     @property
     def _leads(self) -> bool:

@@ -9,7 +9,8 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.discovery.nodes import plausible
+from xtreemos.aem.discovery.need import Need
+from xtreemos.aem.discovery.sites import has_room, is_plausible
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested
 from xtreemos.foundation.cancelling import Tasks
@@ -22,7 +23,7 @@ from xtreemos.rss.search import Demand, Search
 WAVE_S: Final = 0.3
 """The next wave starts after this time, even if answers are outstanding."""
 SUSPECT_WAIT_S: Final = 1.0
-SEARCH_S: Final = 8.0
+SEARCH_S: Final = 7.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +44,7 @@ def believed(runtime: VoRuntime, site: str, question: wire.Question, found: wire
 
     asked = parse(question.where)
     named = {one["node"]: one for one in found.candidates if is_theirs(one.get("node"))}
-    kept = [
-        one
-        for node, one in named.items()
-        if attested.allows(asked, node, runtime.attested(node))
-        and plausible(msgspec.msgpack.encode({"members": 1, "candidate": one}), asked)
-    ]
+    kept = [one for node, one in named.items() if attested.allows(asked, node, runtime.attested(node)) and is_plausible(one, asked)]
     return wire.Found(kept, list(filter(is_theirs, found.absent)))
 
 
@@ -62,6 +58,7 @@ class Searching:
         self._step = wire.Step(search.space, None if search.word is None else wire.hash_bytes(search.word), question)
         count = question.count if question else wire.NODES_MAX
         self._demand = Demand(count, is_listing=count == wire.NODES_MAX)
+        self.need = wire.read(question.need if question else {}, Need)
         self.offers: list[SiteOffer] = []
         self.absent: list[str] = []
         self.judged: set[str] = set()
@@ -78,7 +75,8 @@ class Searching:
         due_s: dict[asyncio.Task[None], float] = {}
         while not demand.is_met and not demand.is_given_up and (now_s := time.monotonic()) < end_s:
             wave = {site: tasks.start(self._ask(site, site in without), f"ask site {site}") for site in self._search.wave()}
-            due_s |= {task: now_s + SUSPECT_WAIT_S if site in self._gossip.suspects else end_s for site, task in wave.items()}
+            suspects = self._gossip.suspects if self._search.space else ()  # a site that the query names gets its full time
+            due_s |= {task: now_s + SUSPECT_WAIT_S if site in suspects else end_s for site, task in wave.items()}
             due_s = {task: at_s for task, at_s in due_s.items() if not task.done() and at_s > now_s}
             if wave:
                 await asyncio.wait(wave.values(), timeout=WAVE_S)
@@ -103,7 +101,6 @@ class Searching:
             found = believed(self._runtime, site, step.question, answer.found)
             self.judged.add(site)
             self.absent += found.absent
-            if best := sorted(found.candidates, key=lambda one: not one.get("free"))[: step.question.count]:
-                free = [one.get("free", 0) for one in best]
-                self.offers.append(SiteOffer(site, len(best), sum(free), best))
-                self._demand.note_offer(len(best), sum(map(bool, free)))
+            if best := sorted(found.candidates, key=lambda one: not has_room(one, self.need))[: step.question.count]:
+                self.offers.append(SiteOffer(site, len(best), sum(one.get("free", 0) for one in best), best))
+                self._demand.note_offer(len(best), sum(has_room(one, self.need) for one in best))

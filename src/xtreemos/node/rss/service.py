@@ -72,6 +72,6 @@ class Selection(Component):
         return {}
 
     async def _nodes(self, call: ServerCall) -> Any:
-        """`rss.nodes {where, count, need?}` of a user or node: `{candidates, absent}`, matching nodes of the other sites. Heads only."""
+        """`rss.nodes {where, count, need?, wants_members?}` of a user or node: `{candidates, absent, members}`, matching nodes of the other sites. Heads only."""
         self._allowances[call.method].spend(str(call.caller), time.monotonic())
         return wire.written(await self.of(call.caller.vo).nodes(wire.read(call.params, wire.Question)))

@@ -10,7 +10,7 @@ import msgspec
 
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import budgets, isolation, machines, sites
-from xtreemos.vo.model import Budget, R, StandingOn, VoImages
+from xtreemos.vo.model import Budget, R, Service, StandingOn, VoImages
 
 
 def _record(runtime: VoRuntime, key: str, kind: type[R]) -> R | None:
@@ -34,12 +34,18 @@ def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
     }
 
 
+def _services(runtime: VoRuntime, _user: str) -> dict[str, Any]:
+    keys = sorted(key for key in runtime.public if key.startswith("service."))
+    return {"services": [msgspec.structs.asdict(Service.from_bytes(runtime.public[key])) for key in keys]}
+
+
 ANSWERS: Final[dict[str, Callable[[VoRuntime, str], Any]]] = {
     "standing_on": _standing_on,
     "node_list": lambda runtime, _user: {"nodes": [machines.node_row(one) for _name, one in sorted(runtime.nodes.items())]},
     "images": lambda runtime, _user: msgspec.to_builtins(msgspec.structs.asdict(_images(runtime))),
     "rules": lambda runtime, _user: {"text": isolation.without_guard(runtime.rules)},
     "settings": lambda runtime, _user: msgspec.structs.asdict(runtime.settings()),
+    "services": _services,
     "site_list": lambda runtime, _user: {"sites": sites.rows(runtime.nodes, runtime.sites)},
 }
 """By the name of the CDA's method: (runtime, user) -> its answer."""

@@ -326,6 +326,7 @@ class VoRuntime:
             is_member=lambda user: user in self.users,
             erased=self.erased,
             members=lambda: self.site_nodes,
+            has_sites=lambda: bool(self.sites),
             audit=self._audit_kill,
             peers=self.managers,
             clock_s=boot_clock_s,
