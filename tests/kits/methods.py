@@ -34,8 +34,8 @@ from typing import Any
 
 from xtreemos import names
 from xtreemos.aem.manager.model import Query, encode
-from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs import (
+    heartbeat,
     protocol_ahead,
     protocol_backup,
     protocol_copies,
@@ -44,7 +44,8 @@ from xtreemos.xtreemfs import (
     protocol_snapshots,
     protocol_standby,
 )
-from xtreemos.xtreemfs.model import Standby, VolumePolicy
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs.model import OsdRecord, Standby, VolumePolicy
 from xtreemos.xtreemfs.osd.blocks import sums_of
 
 CALLERS = ("nobody", "guest", "member", "other", "job", "admin", "adminjob", "node", "core")
@@ -184,6 +185,8 @@ XOSD = (
     Row("site.registry",        "F + + + + + + F F", then="try-later: head of a site"),
     Row("site.state",           "F F F F F F F F +"),
     Row("site.keys",            "F F F F F F F F F"),
+    Row("dir.mark",             "F F F F F F F + +"),
+    Row("dir.heartbeats",       "F F F F F F F P +", lambda s: {"beats": heartbeat.encode([heartbeat.of(OsdRecord(node="nowhere", address=""))])}),
     Row("relay.line",           "F F F F F F F + +"),
     Row("relay.list",           "F + + + F + F F F"),
     Row("relay.open",           "F + + + + + + + +", lambda s: {"node": "nowhere", "door": "rpc"}, then="no-connection: no line"),
@@ -528,7 +531,7 @@ XOSD_SOCKET = (
     Row("backup.unschedule",    "+ X X", lambda s: {"vo": "demo", "volume": "", "location": "/none"}, then="not-found"),
     Row("backup.schedules",     "+ X X", lambda s: {"vo": "demo"}),
     Row("vo.backup",            "+ X X", lambda s: {"vo": "demo"}),
-    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change")),
+    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change", "dir.current")),
     *(Row(method, "+ X X", lambda s: {"vo": "No name"}, then="bad-name") for method in ("vo.create", "vo.joined", "vo.recover", "vo.renew", "vo.dissolve", "vo.rescue", "leave")),
 )
 GUESTS_SOCKET = (

@@ -18,6 +18,7 @@ import contextlib
 import dataclasses
 import functools
 import resource
+import tempfile
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
@@ -32,7 +33,7 @@ from kits.nats import NatsGrid
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import Capacity
 from xtreemos.errors import TryLater
-from xtreemos.fabric import subjects
+from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.kv import open_bucket
@@ -53,12 +54,13 @@ from xtreemos.vo.credentials import Issuer, SessionKeys
 from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.model import Node, PublicNode
 from xtreemos.xtreemfs.model import OsdRecord
+from xtreemos.xtreemfs.nodedirectory import NodeDirectory
 
 Fake: Any = SimpleNamespace
 VO = "demo"
 CORE = "core"
 SLOTS = 8
-WAIT_S = 120
+WAIT_S = 100
 AT_ONCE = 20  # nodes that start side by side
 
 
@@ -67,6 +69,11 @@ async def until(holds: Callable[[], object]) -> None:
     async with asyncio.timeout(WAIT_S):
         while not holds():
             await asyncio.sleep(0.01)
+
+
+def disk_of(name: str) -> OsdRecord:
+    """Return the first record of a node's object server."""
+    return OsdRecord(node=name, address="127.0.0.1:0", total_bytes=1 << 40, free_bytes=1 << 39, boot="b" * 36, keeps=True)
 
 
 class Counts:
@@ -168,7 +175,7 @@ class StandIn:
         self.facts: dict[str, Any] = {**grid.facts, "node": name}
         self.free = SLOTS
         self.card: dict[str, Any] = {}
-        self.disk = OsdRecord(node=name, address="127.0.0.1:0", total_bytes=1 << 40, free_bytes=1 << 39, boot="b" * 36, keeps=True)
+        self.disk = disk_of(name)
         folder, secrets = grid.folder / name / "node" / "vo" / VO, grid.secrets if name == CORE else None
         self.runtime = VoRuntime(
             node=name, entry=grid.entry, folder=folder, issued=grid.issue(name), fabric=fabric, secrets=secrets
@@ -176,9 +183,11 @@ class StandIn:
         self.runtime.ask_core = self._ask_core  # type: ignore[method-assign]  # no TLS
         self.directory = DirService({VO: self.runtime}, name)
         self._advertiser = self._advertising()
+        self.heartbeats = self.directory.add_vo(self.runtime)
         self._store = NodeStore(":memory:")
         commit, contact = GroupCommit(self._store, None), ContactFile(folder / "contact", name)
         self.jobs = NodeJobs(FabricPort(fabric), name, VO, self._store, commit, self._hooks(), clock_id=name, contact=contact)
+        self._stack = contextlib.AsyncExitStack()
         self._tasks: list[asyncio.Task[Any]] = []
 
     def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
@@ -225,13 +234,15 @@ class StandIn:
     async def _ask_core(self, method: str, params: Any) -> Any:
         self.grid.counts.outgoing[self.name, f"tls.{method}"] += 1
         self.grid.counts.incoming[CORE, f"tls.{method}"] += 1
-        handlers = {"dir.put": self.grid.core.directory.put_remote}
+        core = self.grid.core.directory
+        handlers = {"dir.put": core.put_remote, "dir.mark": core.mark, "dir.heartbeats": core.exchange}
         return await handlers[method](Fake(caller=Caller("node", vo=VO, name=self.name), params=params))
 
     async def start(self) -> None:
         """Return when the node has read `pub` and answers queries."""
         self.spawn(self.runtime.run(lambda work, _name: work.close()), "records")  # without renewals and audit, which call the CDA
-        await until(self.runtime.synced.is_set)
+        self.spawn(self.heartbeats.run(), "heartbeats")
+        await until(self.heartbeats.loaded.is_set)
         await self._advertiser.serve_vo(self.runtime)
         await self.jobs.recover({}, "life")
         self.spawn(self.jobs.run(), "reports")
@@ -242,11 +253,21 @@ class StandIn:
         params = {"vo": VO, "key": f"osd.{self.name}", "value": msgspec.json.encode(self.disk)}
         await self.directory.local_methods()["dir.put"](Fake(params=params))
 
+    async def view(self) -> NodeDirectory:
+        """Return the directory as a metadata server or a mount on this node sees it, through a real socket."""
+        path = Path(self._stack.enter_context(tempfile.TemporaryDirectory())) / "admin.sock"
+        self._stack.push_async_callback((await rpc.serve_unix(path, self.directory.local_methods())).close)
+        view = NodeDirectory(path, vo=VO, node=self.name)
+        self.spawn(view.run(), "view")
+        await view.wait_synced()
+        return view
+
     async def stop(self) -> None:
         """Switch the node off; it stays in the registry."""
         self.grid.nodes.pop(self.name, None)
         ended = [task for task in self._tasks if task.done() and not task.cancelled()]
         await cancel_all(self._tasks)
+        await self._stack.aclose()
         await self.runtime.close()
         self._store.close()
         if self.line is not None:
@@ -283,10 +304,13 @@ class StandIns:
         """Connect as a member's agent does. Its messages count under the member's name."""
         return await self.nats.connect("member", user, sid=user)
 
-    async def register(self, name: str) -> None:
-        """Enter a node into the registry."""
+    async def register(self, name: str, *, has_run: bool = False) -> None:
+        """Enter a node into the registry. One that `has_run` also has its mark and its object server's record, as after a restart."""
         record = PublicNode(name=name, addresses=("127.0.0.1",), core=name == CORE, joined_at=1)
         await self.pub.put(f"node.{name}", record.to_bytes())
+        if has_run:
+            await self.pub.put(f"heartbeats.{name}", b"1")
+            await self.pub.put(f"osd.{name}", msgspec.json.encode(disk_of(name)))
 
     async def _connect(self, name: str, round_trip_s: float | None = None) -> StandIn:
         role, line = "service" if name == CORE else "node", None
@@ -311,7 +335,8 @@ class StandIns:
             founding.found_grid("grid", int(time.time())), await self.nats.system_account(), None, first=True
         )
         self.pub = await open_bucket(core.fabric, subjects.PUBLIC_BUCKET)
-        await self.register(CORE)
+        if await self.pub.get(f"node.{CORE}") is None:
+            await self.register(CORE, has_run=True)
         await core.start()
         core.spawn(core.runtime.manager.run(), "manager")
 
@@ -319,12 +344,11 @@ class StandIns:
         """Register and start nodes until there are `size`, and wait until the manager has answered each of them twice."""
         names = [name for index in range(1, size) if (name := f"s{index}") not in self.nodes]
         groups = [names[at : at + AT_ONCE] for at in range(0, len(names), AT_ONCE)]
-        for step in (self.register, self.start):
+        for step in (functools.partial(self.register, has_run=True), self.start):
             for group in groups:
                 await asyncio.gather(*map(step, group))
         for node in self.nodes.values():
-            node.jobs.wake()
-        await until(lambda: all(node.jobs.knows_demand for node in self.nodes.values()))
+            await until(lambda: node.jobs.knows_demand or node.jobs.wake())  # noqa: B023  # awaited at once
 
     async def settle(self) -> None:
         """Return when all that was sent so far has arrived: one round trip for the senders, and one for the receivers."""

@@ -115,6 +115,14 @@ MOVING = "moving"
 MOVING_FILTER = f"cda.node.*.{MOVING}"
 
 
+HEARTBEAT = "heartbeat"
+"""The method by which a node sends its object server's heartbeat to all core nodes, or to all heads of its site."""
+HEARTBEAT_FILTER = f"cda.*.*.{HEARTBEAT}"
+HEARTBEATS = "heartbeats"
+"""The method by which a node fetches the last heartbeats of all object servers."""
+HEARTBEATS_FILTER = f"cda.node.*.{HEARTBEATS}"
+
+
 SNAPSHOT = "snapshot"
 """The method by which a node fetches the bucket `pub` in pages."""
 SNAPSHOT_FILTER = f"cda.node.*.{SNAPSHOT}"

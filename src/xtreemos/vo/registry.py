@@ -301,6 +301,8 @@ class Registry:
         if not is_kept:
             await self._pub.delete(f"mrc.{node}")
         await self._pub.delete(f"osd.{node}")
+        if await self._pub.get(f"heartbeats.{node}") is not None:
+            await self._pub.delete(f"heartbeats.{node}")
         if is_kept:
             return []
         places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]

@@ -98,6 +98,9 @@ class Directory(Protocol):
     async def wait_synced(self) -> None:
         """Wait until the whole directory was seen once: `run` runs."""
 
+    async def current(self) -> State:
+        """Return `state` with the object servers' last heartbeats, for listings: in a large VO only core nodes and heads receive these."""
+
     async def put(self, record: AnyRecord) -> None:
         """Write the record of the calling service. Returns when it is durable.
 
@@ -179,6 +182,10 @@ class FolderDirectory:
 
     async def wait_synced(self) -> None:
         """See `Directory`: the folder was read when this was made."""
+
+    async def current(self) -> State:
+        """See `Directory`: each heartbeat is a write of the record."""
+        return self.state
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""

@@ -443,7 +443,7 @@ Untold = dict[int, Annotated[int, msgspec.Meta(ge=0)]]
 
 
 class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """DIR: an object server, key `osd.NODE`, written again every `OSD_BEAT_S` with what it has left."""
+    """DIR: an object server, key `osd.NODE`, which it reports every `OSD_BEAT_S`. `heartbeat` names the fields that may be old in a large VO."""
 
     node: str
     address: str

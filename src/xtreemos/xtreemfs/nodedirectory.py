@@ -7,6 +7,7 @@ away at any time: what was seen last stays true until it is back, and then every
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import time
@@ -23,6 +24,7 @@ from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
 from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
 from xtreemos.vo.sites import Site
+from xtreemos.xtreemfs import heartbeat
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord
@@ -31,6 +33,7 @@ log = logging.getLogger(__name__)
 
 AGAIN_S = 0.5
 PUT_S = 10.0
+CURRENT_S = 3.0
 CHANGE_S = 20.0  # xosd itself gives up before
 
 
@@ -45,6 +48,8 @@ class NodeDirectory:
         self._calls: list[Callable[[State], None]] = []
         self._synced = asyncio.Event()
         self._clock = DayClock()
+        self._has_heartbeats = False
+        """Whether heartbeats travel apart from the records."""
 
     def now(self) -> float:
         """See `Directory`."""
@@ -57,6 +62,21 @@ class NodeDirectory:
     async def wait_synced(self) -> None:
         """See `Directory`."""
         await self._synced.wait()
+
+    async def current(self) -> State:
+        """See `Directory`. While this node is cut off, the records stay as old as they are."""
+        beats: list[heartbeat.Heartbeat] = []
+        try:
+            while self._has_heartbeats:
+                with contextlib.closing(await rpc.connect_unix(self.socket)) as peer:
+                    params = {"vo": self.vo, "after": beats[-1].node if beats else ""}
+                    page = heartbeat.decode((await peer.call("dir.current", params, timeout_s=CURRENT_S))["beats"])
+                beats += page
+                if len(page) < heartbeat.PAGE_ROWS:
+                    break
+        except XosError as error:
+            log.info("directory: the last heartbeats are not known: %s", error)
+        return heartbeat.applied(self.state, beats)
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""
@@ -94,7 +114,7 @@ class NodeDirectory:
     async def _follow(self) -> None:
         peer = await rpc.connect_unix(self.socket)
         try:
-            call = peer.open("dir.watch", {"vo": self.vo})
+            call = peer.open("dir.watch", {"vo": self.vo, "heartbeats": True})
             state: State | None = State()  # until "synced" what was known before stays in force
             fresh = State()
             while True:
@@ -109,7 +129,11 @@ class NodeDirectory:
                 if key == CLOCK_KEY:
                     self._clock.adopt(float(value))
                     continue
-                fresh = applied(fresh, str(key), value)
+                if key == heartbeat.EVENT_KEY:
+                    self._has_heartbeats = True
+                    fresh = heartbeat.applied(fresh, heartbeat.decode(value))
+                else:
+                    fresh = applied(fresh, str(key), value)
                 if state is None:
                     self._set(fresh)
         except RemoteError as error:

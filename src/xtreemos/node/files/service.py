@@ -32,6 +32,7 @@ class FileService(Component):
         self._root_mounts = RootMounts(node.paths)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
+        self._node.spawn(self._directory.add_vo(runtime).run(), f"heartbeats {runtime.vo}")
         if self._node.config.files == "grid":
             self._node.spawn(self._files.follow(runtime.vo, runtime.watchers), f"homes {runtime.vo}")
             if runtime.is_head and runtime.secrets is None:
@@ -48,6 +49,8 @@ class FileService(Component):
         return {
             "dir.put": guarded(frozenset({"node"}), self._directory.put_remote),
             "dir.publish": guarded(frozenset({"node"}), Publishing(self._node.vos).publish),
+            "dir.mark": guarded(frozenset({"node"}), self._directory.mark),
+            "dir.heartbeats": guarded(frozenset({"node"}), self._directory.exchange),
             "files.delegate": guarded(user, self._delegate),
             "files.ask": guarded(user, self._files.ask),
             "files.roots": guarded(user, self._root_mounts.serve),

@@ -398,7 +398,7 @@ class VolumeService:
         if (wanted := call.params.get("disks")) is not None:
             await self._ask(record.mrc, "mrc.setdisks", uid, partial(SetDisks, name=record.name, disks=str(wanted)))
             record = msgspec.structs.replace(record, policy=msgspec.structs.replace(record.policy, disks=str(wanted).strip()))
-        return disks.describe(record, self._client.directory.state, self._client.directory.now())
+        return disks.describe(record, await self._client.directory.current(), self._client.directory.now())
 
     async def _health(self, call: ServerCall) -> Any:
         """Report on the files of the VO, with {paths} if that is true: `xtreemfs.health.Report` by its fields' names."""
@@ -413,8 +413,9 @@ class VolumeService:
                     raise
                 log.debug("%s does not report on its files: %s", mrc, error)
 
-        await asyncio.gather(*map(ask, self._client.directory.state.mrcs_in_use()))
-        return msgspec.to_builtins(health.report(self._client.directory.state, answers, self._client.directory.now()))
+        directory = self._client.directory
+        current, _asked = await asyncio.gather(directory.current(), asyncio.gather(*map(ask, directory.state.mrcs_in_use())))
+        return msgspec.to_builtins(health.report(current, answers, directory.now()))
 
     async def _paths(self, call: ServerCall) -> Any:
         """Return rows (inode, VOLUME/FOLDER/NAME) of the files {inos}, to root of a core node; see `AskHealth`."""
@@ -541,7 +542,7 @@ class VolumeService:
     async def _tell_status(self, call: ServerCall) -> Any:
         """Numbers of this mount, and what its object servers have."""
         self._uid(call)
-        osds = [msgspec.to_builtins(record) for record in self._client.directory.state.osds.values()]
+        osds = [msgspec.to_builtins(record) for record in (await self._client.directory.current()).osds.values()]
         return {**self._status(), "osd_records": osds}
 
     async def _events(self, call: ServerCall) -> Any:
