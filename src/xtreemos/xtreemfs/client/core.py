@@ -193,6 +193,7 @@ class Core:
             session = self.sessions[mrc] = Session(
                 mrc, self.id, self._dial(mrc), self.identities, self.caches, self.inodes, self.ledger, self.start,
                 former=self._former, anew=bool(self.ledger.generation), check=Confinement(self.directory, self._authority, mrc).check,
+                osd_count=lambda: len(self.directory.state.osds),
             )  # fmt: skip
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session

@@ -167,6 +167,7 @@ class Link:
     `ungreeted` tells whether a refusal means that the greeting does not count any more, and nothing was done: the call is made again on a new connection.
     `forget_actors` makes callers show their tickets anew; a call of an actor that is unknown is made again then, once.
     `check` raises FsError for an answer that this server may not give.
+    `on_use` is called before each call.
     """
 
     def __init__(
@@ -179,10 +180,12 @@ class Link:
         ungreeted: Callable[[RemoteError], bool] | None = None,
         forget_actors: Callable[[], None] | None = None,
         check: Callable[[object], None] | None = None,
+        on_use: Callable[[], None] = lambda: None,
     ) -> None:
         self._check = check
         self.label = label
         self._dial = dial
+        self._on_use = on_use
         self._greet = greet
         self._probe = probe
         self._ungreeted = ungreeted
@@ -274,6 +277,7 @@ class Link:
     async def _made(
         self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, waits: bool = False
     ) -> Done:
+        self._on_use()
         began = asyncio.get_running_loop().time()
         if self._silent_since is None:
             self._silent_since = began
@@ -369,6 +373,7 @@ class Link:
 
     async def wait_peer(self) -> Peer:
         """Return the connection, made if need be. FuseError(ETIMEDOUT)."""
+        self._on_use()
         return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
 
     async def wait_up(self) -> None:
