@@ -588,6 +588,7 @@ AT_THE_CORE = (
     *(Row(f"cda.{name}", "A A A A A A") for name in ("create_site", "replace_head", "remove_site", "attest_node", "resource_invite")),
     Row("cda.remove_node",      "A A A A A A", lambda s: {"node": "nowhere"}),
     Row("site.state",           "F F F F F +"),
+    Row("dir.heartbeats",       "F F P P P +", lambda s: {"beats": heartbeat.encode([heartbeat.of(OsdRecord(node="nowhere", address=""))])}),
 )
 # fmt: on
 

@@ -247,6 +247,12 @@ class StandIn:
         await self.jobs.recover({}, "life")
         self.spawn(self.jobs.run(), "reports")
 
+    def has_reported(self) -> bool:
+        """Tell whether the manager has answered twice in a row; if not, report now."""
+        if not self.jobs.knows_demand:
+            self.jobs.wake()
+        return self.jobs.knows_demand
+
     async def beat(self, **changes: Any) -> None:
         """Do what the node's object server does every 10 s, with these fields of its record changed."""
         self.disk = msgspec.structs.replace(self.disk, **changes)
@@ -348,7 +354,7 @@ class StandIns:
             for group in groups:
                 await asyncio.gather(*map(step, group))
         for node in self.nodes.values():
-            await until(lambda: node.jobs.knows_demand or node.jobs.wake())  # noqa: B023  # awaited at once
+            await until(node.has_reported)
 
     async def settle(self) -> None:
         """Return when all that was sent so far has arrived: one round trip for the senders, and one for the receivers."""
@@ -372,7 +378,8 @@ async def standins(folder: Path, size: int, *, ping_s: float = 60) -> AsyncItera
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(_soft, min(hard, 4 * size + 200)), hard))
     async with NatsGrid(folder) as nats:
         grid = StandIns(nats, ping_s)
-        with mock.patch("xtreemos.fabric.connection.Link", _counted_link(grid)):
+        patient = mock.patch("xtreemos.node.vo.runtime.LEASE_S", 600)  # the manager shares its event loop with all nodes
+        with patient, mock.patch("xtreemos.fabric.connection.Link", _counted_link(grid)):
             try:
                 await grid.start_core()
                 await grid.grow(size)

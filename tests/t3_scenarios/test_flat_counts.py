@@ -16,6 +16,7 @@ from xtreemos.node.files import directory, heartbeats
 CHANGES = "kv.pub.>"
 PAGES = "cda.node.*.snapshot"
 SINGLE_READS = "$JS.API.STREAM.MSG.GET.KV_pub"
+pytestmark = pytest.mark.timeout(600)
 numbers = itertools.count(1)
 
 
