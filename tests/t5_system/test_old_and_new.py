@@ -292,6 +292,7 @@ def test_a_laptop_works_with_a_grid_of_a_released_version(old):
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
     new = Grid(old.name)
     for node in ("n1", "n2"):

@@ -10,7 +10,7 @@ import pytest
 from kits.grid import own_lab, until
 from kits.sites import SETTLE_S, site_lab, submit, vo_status, wait_on_fabric, wait_running
 
-pytestmark = pytest.mark.soak
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
 SITE_FOLDER = "/var/lib/xtreemos/node/vo/demo/site"
 

@@ -11,22 +11,27 @@ from kits.grid import Shell, until
 from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
 from xtreemos.lab import store
 
+pytestmark = pytest.mark.timeout(600)
+
 
 @pytest.fixture(scope="module")
 def grown():
-    """The lab, which gains its site while alice is logged in on n4 and a detached job runs there; and that job."""
+    """The lab, which gains its site while alice waits on n4 for a detached job there; and the result of that wait."""
     script = "echo begun >> ran-before-site; until [ -e site-is-there ]; do sleep 0.2; done; echo ended >> ran-before-site; exit 7"
     with site_lab("sites", nodes=4, sites=2, heads=0) as grid:
         job = grid.out(
             f"xos sub --node n4 -- sh -c '{script}'; until [ -s ran-before-site ]; do sleep 0.1; done", node="n4"
         ).strip()
+        waiting = Shell(grid, node="n4")
+        waiting.sendline(f"xos wait {job}")
         if vo_status(grid, "n2")["site"] == "core":  # a lab of XOS_T5_LAB may have the site already
             grid.out("xos site allow s2", node="n2", user=None)
             grid.out("xos site create s2", timeout_s=150)
         wait_on_fabric(grid, "n4", "s2")
         grid.out("touch site-is-there")
-        grid.sh(f"xos wait {job}")
-        yield grid, job
+        said, code = waiting.answer(SETTLE_S), waiting.code()
+        waiting.end()
+        yield grid, (code, said)
 
 
 @pytest.fixture(scope="module")
@@ -55,8 +60,8 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
 
 
 def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
-    grid, job = grown
-    assert grid.sh(f"xos wait {job}").returncode == 7
+    grid, (code, said) = grown
+    assert code == 7, said
     assert grid.out("cat ran-before-site; rm ran-before-site site-is-there") == "begun\nended\n"
 
 

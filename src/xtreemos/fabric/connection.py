@@ -21,7 +21,7 @@ from typing import Self
 
 from xtreemos.errors import InternalError, RemoteError, XosError
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import BadKey, FabricClosed, NoResponders, Unreachable
+from xtreemos.fabric.errors import BadKey, FabricChanged, FabricClosed, NoResponders, Unreachable
 from xtreemos.fabric.link import Credentials, Link, Message
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.cancelling import Tasks
@@ -136,6 +136,7 @@ class Fabric:
         self._closed = False
         self._used_s = time.monotonic()
         self._holders = 0
+        self._pinned: set[asyncio.Timeout] = set()
         self._wanted = asyncio.Event()
         self._wanted.set()
         self.server_address = ""
@@ -404,6 +405,25 @@ class Fabric:
         self.settings, self._credentials, self._servers = settings, credentials, list(settings.servers)
         self.drop_link("changing to another fabric")
         self.renew()  # a link that is being opened is replaced, too
+        while self._pinned:
+            self._pinned.pop().reschedule(0)
+
+    @contextlib.asynccontextmanager
+    async def pinned(self, settings: Settings) -> AsyncIterator[None]:
+        """Raise FabricChanged as soon as the connection has other settings, so that no retry goes to another fabric."""
+        if settings is self.settings:
+            limit = asyncio.timeout(None)
+            try:
+                async with limit:
+                    self._pinned.add(limit)
+                    yield
+                    return
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+            finally:
+                self._pinned.discard(limit)
+        raise FabricChanged("this machine has just changed to the fabric of another site", "see `xos ps` before you try again")
 
     def renew(self) -> None:
         """Change to a new link with fresh credentials; requests under way are answered over the old one."""

@@ -350,8 +350,12 @@ class Agent:
             except XosError:  # it is down: to ask costs nothing, and the next answer may be the home
                 pause_s = HOME_AGAIN_S
             is_there = False
-            whereabouts.go_by_file(self.session, self.fabric, self.core.grid)  # xosd restarts when the node changes its site
+            self.go_by_grid_file()  # xosd restarts when the node changes its site
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # no secret
+
+    def go_by_grid_file(self) -> None:
+        """Use the fabric that the grid file names now."""
+        whereabouts.go_by_file(self.session, self.fabric, self.core.grid)
 
     async def _before_ssh(self, node: str | None, pid: int) -> None:
         """A log-in by ssh begins: the node must have the ticket for the user's files before the shell starts."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import time
@@ -20,7 +21,7 @@ from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.fabricport import FabricPort
+from xtreemos.aem.manager.fabricport import PinnedPort
 from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, TurnWish, features_needed
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
@@ -28,8 +29,12 @@ from xtreemos.aem.manager.sites.client import AllSitesClient
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.errors import NotFound, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.errors import FabricChanged
 from xtreemos.names import task_index
 from xtreemos.vo.sites import CORE_SITE
+
+FIND_AGAIN_S = 120.0
+"""After a change of site, the new heads know the former site's jobs within this time."""
 
 
 class Detached:
@@ -51,8 +56,19 @@ class Detached:
         self._session = session
         self._tickets = tickets
         self._origins = Origins(session, registry)
-        self._client = AllSitesClient(
-            FabricPort(fabric),
+        self._line = self._connect()
+
+    @property
+    def _client(self) -> AllSitesClient:
+        """A client knows positions in the log of one fabric, so it is replaced when this machine changes its site."""
+        if not self._line[0].is_current:
+            self._line = self._connect()
+        return self._line[1]
+
+    def _connect(self) -> tuple[PinnedPort, AllSitesClient]:
+        port, session = PinnedPort(self._fabric), self._session
+        return port, AllSitesClient(
+            port,
             session.credentials.name,
             self._origins,
             clock_s=time.monotonic,
@@ -73,7 +89,8 @@ class Detached:
         await self._client.check_room(spec.count)
         spec = await within_standing(self._registry, await entered(self._registry, spec))
         is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
-        if elsewhere := self._client.site_for(spec):
+        client = self._client  # it refuses the job if this machine changes its site meanwhile
+        if elsewhere := client.site_for(spec):
             await self._origins.check_allowed(elsewhere, spec.where)
         origin = elsewhere or self._session.site
         named = spec.job if origin == CORE_SITE else f"{spec.job}@{origin}"  # see `Ticket.origin`
@@ -83,7 +100,7 @@ class Detached:
         if self._locality is not None:
             spec = await self._locality.with_data(spec, is_urgent=False)
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
-        job = await self._client.submit_at(elsewhere, record)
+        job = await client.submit_at(elsewhere, record)
         if self._learner is not None:
             self._learner.submitted(spec)
         return job
@@ -169,5 +186,19 @@ class Detached:
             for line in silence.lines(silent, time.monotonic()):
                 await say(line)
 
-        ended = self._client.wait_jobs(jobs, every=True, hear=hear)
-        return {view["job"]: self._seen([view])[0].exit or {} async for view in ended}
+        names = list(jobs)
+        while True:
+            try:
+                ended = self._client.wait_jobs(names, every=True, hear=hear)
+                return {view["job"]: self._seen([view])[0].exit or {} async for view in ended}
+            except FabricChanged:
+                await self._find_again(names)
+
+    async def _find_again(self, jobs: list[str]) -> None:
+        """Look up jobs from this machine's new site. Those that are not found make the next wait fail."""
+        end_s = time.monotonic() + FIND_AGAIN_S
+        while time.monotonic() < end_s:
+            with contextlib.suppress(NoManager, FabricChanged):
+                if len(await self._client.known(jobs)) == len(jobs):
+                    return
+            await asyncio.sleep(1.0)
