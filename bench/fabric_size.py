@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import itertools
 import os
 import statistics
@@ -118,7 +119,11 @@ async def measure(sizes: list[int]) -> list[Figures]:
     with tempfile.TemporaryDirectory() as folder:
         async with standins(Path(folder), 1) as grid:
             for size in sizes:
+                gc.disable()  # a collection would walk the records of all nodes, and stall them all
                 await grid.grow(size)
+                gc.freeze()
+                gc.enable()
+                print(f"{size} nodes run, after {time.process_time():.0f} s of CPU time", flush=True)
                 columns.append(await far_node(grid) | await one_change(grid) | await at_rest(grid))
     return columns
 

@@ -186,7 +186,9 @@ class StandIn:
         self.heartbeats = self.directory.add_vo(self.runtime)
         self._store = NodeStore(":memory:")
         commit, contact = GroupCommit(self._store, None), ContactFile(folder / "contact", name)
-        self.jobs = NodeJobs(FabricPort(fabric), name, VO, self._store, commit, self._hooks(), clock_id=name, contact=contact)
+        self._port: Any = FabricPort(fabric)
+        self._port.ask_manager, self._answered = self._ask_manager, asyncio.Event()
+        self.jobs = NodeJobs(self._port, name, VO, self._store, commit, self._hooks(), clock_id=name, contact=contact)
         self._stack = contextlib.AsyncExitStack()
         self._tasks: list[asyncio.Task[Any]] = []
 
@@ -245,13 +247,25 @@ class StandIn:
         await until(self.heartbeats.loaded.is_set)
         await self._advertiser.serve_vo(self.runtime)
         await self.jobs.recover({}, "life")
-        self.spawn(self.jobs.run(), "reports")
+        self.spawn(self._report_for_ever(), "reports")
 
-    def has_reported(self) -> bool:
-        """Tell whether the manager has answered twice in a row; if not, report now."""
-        if not self.jobs.knows_demand:
+    async def _report_for_ever(self) -> None:
+        async with self.grid.growing:  # reports would slow down the start of the others
+            pass
+        await self.jobs.run()
+
+    async def report(self) -> None:
+        """Return when the manager has answered two more reports, and so has all that it asks of a node."""
+        for _turn in range(2):
+            self._answered.clear()
             self.jobs.wake()
-        return self.jobs.knows_demand
+            await asyncio.wait_for(self._answered.wait(), WAIT_S)
+
+    async def _ask_manager(self, subject: str, data: bytes, _timeout_s: float) -> bytes:
+        """All nodes share the manager's event loop: on a slow machine, retries after the usual timeout would swamp it."""
+        answer = await FabricPort.ask_manager(self._port, subject, data, WAIT_S / 3)
+        self._answered.set()
+        return answer
 
     async def beat(self, **changes: Any) -> None:
         """Do what the node's object server does every 10 s, with these fields of its record changed."""
@@ -289,6 +303,7 @@ class StandIns:
         self.nats, self.folder, self._ping_s = nats, nats.folder, ping_s
         self.counts = Counts()
         self.nodes: dict[str, StandIn] = {}
+        self.growing = asyncio.Lock()
         self.secrets = founding.found_vo(VO, int(time.time()) - 60).secrets
         self.keys = founding.IssuingKeys(self.secrets)
         trust = self.keys.trust
@@ -350,11 +365,11 @@ class StandIns:
         """Register and start nodes until there are `size`, and wait until the manager has answered each of them twice."""
         names = [name for index in range(1, size) if (name := f"s{index}") not in self.nodes]
         groups = [names[at : at + AT_ONCE] for at in range(0, len(names), AT_ONCE)]
-        for step in (functools.partial(self.register, has_run=True), self.start):
-            for group in groups:
-                await asyncio.gather(*map(step, group))
-        for node in self.nodes.values():
-            await until(node.has_reported)
+        async with self.growing:
+            for step in (functools.partial(self.register, has_run=True), self.start):
+                for group in groups:
+                    await asyncio.gather(*map(step, group))
+        await asyncio.gather(*(node.report() for node in self.nodes.values()))
 
     async def settle(self) -> None:
         """Return when all that was sent so far has arrived: one round trip for the senders, and one for the receivers."""
