@@ -93,7 +93,8 @@ def test_a_head_relays_for_its_nodes_and_a_node_that_leaves_the_site_finishes_it
 
 def test_a_site_has_topics_follows_new_keys_of_the_vo_and_ends_when_its_head_leaves():
     with site_lab("keys", nodes=2, sites=2) as grid:
-        talk = "xos topic -n 1 news & while kill -0 $! 2>&-; do xos run --node n2 -- xos pub news hello; done"
+        publish = "xos run --node n2 -- python3 /run/xos/app/xtreemos/topics.py pub news hello"
+        talk = f"timeout 50 xos topic -n 1 news & while kill -0 $! 2>&-; do {publish}; done"
         assert "hello" in grid.out(talk, node="n2")
         grid.out("xos vo renew demo --new-keys", user=None)
         until(lambda: grid.sh("xos nodes", node="n2").returncode, "the old session is void at the site", SETTLE_S)
@@ -101,7 +102,8 @@ def test_a_site_has_topics_follows_new_keys_of_the_vo_and_ends_when_its_head_lea
         until(
             lambda: not grid.sh("cd /; xos run --files none --node n2 -- true", node="n2").returncode, "a new one works", SETTLE_S
         )
-        grid.out("xos leave demo", node="n2", user=None)
+        grid.out("xos leave demo --purge --discard-data --yes", node="n2", user=None)
         until(lambda: not grid.pid("n2", "nats-server"), "its server stops")
+        assert not grid.file("n2", SITE_FOLDER).exists()
         grid.sh("xos logout")
         assert [row["site"] for row in json.loads(grid.out("xos site list --json"))] == ["core"]

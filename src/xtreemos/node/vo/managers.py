@@ -13,7 +13,7 @@ import msgspec
 
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import SYSTEM, BadMessage, NoManager, Query, QueryReply, decode, encode
-from xtreemos.aem.manager.sites.client import SitePort
+from xtreemos.aem.manager.sites.client import UNREACHABLE, SitePort
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Message, Serving, Whereabouts, name_of, word_of
 from xtreemos.errors import RemoteError, Unreachable, XosError
@@ -42,6 +42,7 @@ class Runtime(Protocol):
     revoked: RevocationSet
 
     def site_of(self, node: str) -> str: ...
+    def is_cut_from(self, site: str) -> bool: ...
     def head_addresses(self, site: str) -> dict[str, str]: ...
     async def ask_site(self, site: str, method: str, params: Mapping[str, Any], *, timeout_s: float = ...) -> Any: ...
 
@@ -106,7 +107,8 @@ class Managers(Peers):
 
     async def origins(self, user: str, /) -> dict[str, dict[str, str]]:
         sites = await self._directory().sites_with(word_of(user)) if self.has_others() else []
-        return {site: heads for site in sites if (heads := self._runtime.head_addresses(site))}
+        found = {site: heads for site in sites if (heads := self._runtime.head_addresses(site))}
+        return found | {site: dict.fromkeys(heads, UNREACHABLE) for site, heads in found.items() if self._runtime.is_cut_from(site)}
 
     async def ask(self, site: str, method: str, params: dict[str, Any], kind: type[T]) -> T:
         """Ask the manager of the site with this name once, as SYSTEM. Raises XosError."""

@@ -38,6 +38,7 @@ from xtreemos.fabric.kv import Bucket, Deleted, Entry, WatchEvent, ensure_bucket
 from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
+from xtreemos.fabric.rpc import NoConnection
 from xtreemos.fabric.stream import Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import attested, query
@@ -105,6 +106,7 @@ RETRY_S = 60.0
 DUE_LOOK_S = 10.0
 CUT_S = 10.0
 CORE_IDLE_S = 10.0
+CORE_DOWN_S = 3.0  # a change to another core node's server takes less
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
@@ -592,8 +594,14 @@ class VoRuntime:
         """Return the site of which a TLS caller is a head, or None."""
         return sites.headed_by(caller, self.nodes, self.sites) if caller.vo == self.vo else None
 
+    def is_cut_from(self, site: str) -> bool:
+        """Tell whether a call to a site would only wait for its timeout. A head knows that of the core, to which it keeps a connection."""
+        return site == CORE_SITE != self.site and self.is_head and self.core_fabric.cut_s() > CORE_DOWN_S
+
     async def ask_site(self, site: str, method: str, params: Mapping[str, Any], *, timeout_s: float = ASK_S) -> Any:
         """Call any head of a site once, as this node. Raises Unreachable, which is definite if nothing was sent, or the head's error."""
+        if self.is_cut_from(site):
+            raise NoConnection(f"site {self.site} is cut off from the core nodes", "see `xos status` on a head")
         return await self._site_calls.ask(site, method, params, timeout_s)
 
     @property

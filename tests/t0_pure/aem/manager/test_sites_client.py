@@ -11,7 +11,7 @@ from xtreemos.aem.agent.runs.origins import Origins
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import BadSubmission, NoManager, Query, QueryReply, decode, encode
-from xtreemos.aem.manager.sites.client import AllSitesClient
+from xtreemos.aem.manager.sites.client import UNREACHABLE, AllSitesClient
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.foundation.attested import Attested
@@ -100,3 +100,13 @@ def test_an_agent_submits_at_no_site_that_the_jobs_on_excludes():
     asyncio.run(origins.check_allowed("b", "node==b2 and cpus>=2"))
     with pytest.raises(PermissionRefused):
         asyncio.run(origins.check_allowed("b", "site==a"))
+
+
+def test_a_listing_does_not_wait_for_a_site_from_which_the_own_one_is_cut_off():
+    async def work(client, sites):
+        sites["a"].changes["sites"], sites["b"].is_away = {"b": {"b1": UNREACHABLE}}, True
+        began_s = asyncio.get_running_loop().time()
+        assert [view["node"] for view in await client.list_jobs()] == ["a1"]
+        assert (asyncio.get_running_loop().time(), client.absent()) == (began_s, {"b": ["b1"]})
+
+    with_sites(work)

@@ -31,6 +31,8 @@ ASK_METHOD: Final = "site.ask"
 SUBMIT_METHOD: Final = "site.submit"
 SITE_S: Final = 3.0
 """A look-up waits so long for another site, and then leaves it out for as long again."""
+UNREACHABLE: Final = "unreachable"
+"""In an answer to ORIGINS, this stands for the address of a head from which the own site is cut off."""
 LIST_S: Final = 30.0
 PLACES_MAX: Final = 50_000
 View = dict[str, Any]
@@ -105,6 +107,9 @@ class AllSitesClient(JobsClient):
     async def _origins(self, *, everybody: bool = False) -> list[str]:
         sites = (await self.ask(ORIGINS, {"all": everybody}))["sites"] if self.has_sites else {}
         for site, heads in sites.items():
+            if UNREACHABLE in heads.values():
+                self._failed[site] = self._clock_s(), list(heads)
+                continue
             port, self._heads[site] = self._reach.port(site, heads), list(heads)
             self._clients.setdefault(site, JobsClient(port, self._user, clock_s=self._clock_s, role=self._role))
         return list(sites)
