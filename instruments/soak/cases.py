@@ -64,6 +64,7 @@ CASES = (
     Case("client-aarch64", f"{INSTALLS_PACKAGES} && {PLATFORMS} -k aarch64", 60),
     Case("client-wheels", f"{INSTALLS} -k has_wheels", 20),
     Case("selection-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/rss", 10),
+    Case("site-jobs-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/aem/manager/test_sites.py", 10),
     Case("client-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t1_wire/foundation/test_other_systems.py", 10),
 
     # Jobs and services under faults.
@@ -71,6 +72,7 @@ CASES = (
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
     Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),
     Case("laptop-outbox", f"{T5}/test_laptop_outbox.py", 20),
+    Case("site-jobs", f"{T5}/test_site_jobs.py", 30),
     Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
     Case("service-faults", f"XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300> {T5}/test_service_faults.py", 90, 30),
     Case("laptop-copy", f"{T5}/test_laptop_copy.py tests/t2_conformance/transfer/test_copies.py -m soak", 30),

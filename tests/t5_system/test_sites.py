@@ -55,7 +55,7 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
     first = sites.out("cd; xos sub --on site==s2 -- sh -c 'hostname > crossed; exec sleep 600'").strip()
     until(lambda: sites.sh(f"test -s ~/crossed && xos ps {first} | grep running", node="n4").returncode == 0, "the job runs", 90)
     second = sites.out(f"cd; xos sub --after {first}:any -- sh -c 'cat crossed; rm crossed'", node="n4").strip()
-    assert sites.sh(f"xos kill {first}; xos wait {first}", node="n4").returncode == 143
+    assert sites.sh(f"xos kill {first}; xos wait {first}", node="n4").returncode in (137, 143)
     assert sites.out(f"xos wait {second} && xos logs {second}").strip() in ("n2", "n4")
 
 

@@ -374,7 +374,7 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
 class MovedTo(msgspec.Struct, frozen=True):
     """Where the copy of a job waits to be its next attempt: `moved` in the exit record of the attempt that has left. `store`: see `Row`."""
 
-    node: str
+    node: Annotated[str, msgspec.Meta(min_length=1)]
     store: str
     arrives: str
 

@@ -2,6 +2,8 @@
 
 import msgspec
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from kits.manager import Bench, accept, answer_of, job_name, orders_of
 from xtreemos.aem.jobspec import JobSpec
@@ -32,6 +34,10 @@ class Others(Peers):
 
 @pytest.fixture
 def bench():
+    return started()
+
+
+def started():
     made = Bench(Others())
     made.wait(model.AWAY_S)
     made.beat("a1")
@@ -166,6 +172,45 @@ def test_a_guest_whose_program_is_missing_goes_back(bench):
     bench.wait(1)
     [update] = answer_of(bench.on(SiteAsked("b", Sync(), (), "head"))).result.updates
     assert (update.state, update.exit["code"]) == ("unfit", 127)
+
+
+NODES = st.sampled_from(["a1", "a9", "b1", "c1"])
+MOVES = st.builds(model.MovedTo, NODES, st.just("s1"), st.sampled_from(["", "word"]))
+ABOUT = {
+    "number": st.integers(1, 2),
+    "history": st.builds(wire.History, *[st.sampled_from([0, 1, wire.COUNT_MAX])] * 4, st.just(())),
+}
+UPDATES = st.fixed_dictionaries(
+    ABOUT | {"state": st.sampled_from(["queued", "running", "away", "ended", "returned", "unfit", "lost"])},
+    optional={
+        "node": NODES,
+        "cancelled": st.booleans(),
+        "exit": st.just({"code": "x"}) | MOVES.map(lambda to: {"moved": msgspec.to_builtins(to)}),
+    },
+)
+ORDERS = st.fixed_dictionaries(
+    ABOUT | {"record": st.sampled_from([0, 0, 5, None])},
+    optional={
+        "arrival": MOVES,
+        "signal": st.sampled_from([9, 15]),
+        "is_recalled": st.booleans(),
+        "lease_s": st.just(0.0),
+        "released": st.just([(JOB, 1)]),
+    },
+)
+
+
+@given(st.booleans(), st.lists(st.tuples(st.sampled_from("bc"), UPDATES | ORDERS, st.sampled_from([0, 1, 4000])), max_size=8))
+def test_no_sequence_of_messages_breaks_the_manager_or_its_orders_to_nodes(is_origin, steps):
+    bench = started()
+    if is_origin:
+        hand_to_b(bench)
+    for site, fields, pause_s in steps:
+        sent = (says if "state" in fields else sync)(bench, site, **fields) + bench.wait(pause_s) + bench.beat("a1")
+        for message in orders_of(sent) + [one.message for one in sent if isinstance(one, SendSync)]:
+            model.decode(model.encode(message), type(message))
+        assert answer_of(bench.ask("list", ended=True)).error is None
+        assert bench.machine.statistics()["live"] == sum(row.state is not State.ENDED for row in bench.rows.values())
 
 
 # ---- tickets

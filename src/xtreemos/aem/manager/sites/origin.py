@@ -29,6 +29,8 @@ POLL_S: Final = (0.05, 1.0)
 LOOK_S: Final = 0.25
 FRESH_S: Final = 0.5
 """Jobs go only to a site that has answered within this time: a job that was sent to a dead site is stuck for its whole lease."""
+UNSEEN_ATTEMPTS: Final = 1000
+"""So many attempt numbers are skipped after a site's silence, because that site may have used them."""
 MARGIN_S: Final = 90.0
 """Added to the lease of a job that may run again: the lease of the host's nodes, and the skew between its heads' clocks."""
 
@@ -138,6 +140,8 @@ class Origin:
                 if self._left_s(job, link) <= 0 or (is_gone and not job.row.retry):
                     what = "was removed" if is_gone else f"has been away for {span(_handover(job).lease_s)}"
                     self._table.lose(job, f"site {name_of(link.site)} {what}")
+                    if job.row.state is State.QUEUED:
+                        self._table.write(job, attempt=job.row.attempt + UNSEEN_ATTEMPTS)
             if not (link.jobs or link.is_calling) and now_s - link.heard_s > model.LEASE_S:
                 del self._links[link.site]
         if not self._table.peers.has_others():
