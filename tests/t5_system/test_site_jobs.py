@@ -62,7 +62,9 @@ def test_jobs_of_two_origins_keep_their_files_on_one_node_and_one_migrates_throu
 
 
 def test_a_service_a_parallel_job_and_a_repeated_job_work_from_another_site(sites):
-    service = at(sites, "n2", "cd; echo hello > page; xos sub --on site==s3 --always --name web --port 8080 -- python3 -m http.server 8080")
+    service = at(
+        sites, "n2", "cd; echo hello > page; xos sub --on site==s3 --always --name web --port 8080 -- python3 -m http.server 8080"
+    )
     until(lambda: sites.sh("xos run -- curl -s web:8080/page", node="n4").stdout == b"hello\n", "the service answers", 90)
     assert sites.sh(f"xos kill {service}; xos wait {service}", node="n4").returncode == 143
     failed = at(sites, "n2", "cd; xos sub -- test -e mended")
