@@ -40,6 +40,7 @@ nav:
       - Usage: use/usage.md
       - Learned needs and data locality: use/needs.md
       - Temporary and isolated VOs: use/temporary.md
+      - Your own attributes of nodes: use/attributes.md
       - Reservations: use/reservations.md
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
@@ -84,6 +85,7 @@ nav:
   - Protocols:
       - Frames and calls: protocols/rpc.md
       - Jobs: protocols/jobs.md
+      - Resource selection between sites: protocols/selection.md
       - Messages and credentials: protocols/services.md
       - Files: protocols/files.md
       - Leases: protocols/leases.md

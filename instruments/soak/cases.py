@@ -68,6 +68,7 @@ CASES = (
     Case("client-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t1_wire/foundation/test_other_systems.py", 10),
 
     # Jobs and services under faults.
+    Case("selection", f"{T5}/test_selection_soak.py", 15),
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
     Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),

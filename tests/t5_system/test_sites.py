@@ -59,6 +59,20 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
     assert sites.out(f"xos wait {second} && xos logs {second}").strip() in ("n2", "n4")
 
 
+def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
+    def printed(command):
+        return sites.sh(command, node="n4").stdout.decode()
+
+    until(lambda: printed("xos nodes").count("site=") == 4, "the nodes of both sites", SETTLE_S)
+    sites.out("xos run --node n3 -- xos attr set speed=7")
+    try:
+        job = until(lambda: printed("xos run --on 'attr.alice.speed>5' -- sh -c 'echo $XOS_JOB'").strip(), "the job", SETTLE_S)
+        until(lambda: [job, "n3"] in [row.split()[:2] for row in printed("xos ps -a").splitlines()], "its row", SETTLE_S)
+    finally:
+        sites.out("xos attr rm speed --node n3", node="n4")
+    assert json.loads(sites.out("xos attr list --json")) == []
+
+
 def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
     grid, (code, said) = grown
     assert code == 7, said
