@@ -18,6 +18,7 @@ from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
+from xtreemos.names import check_node
 from xtreemos.vo import pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
@@ -29,6 +30,7 @@ from xtreemos.vo.model import (
     Consent,
     Issue,
     Node,
+    NodeListParams,
     Proofs,
     PublicKeys,
     PublicNode,
@@ -381,10 +383,14 @@ class Machines:
                 f"start {silent[0]}, or give its place to another machine first; to take {name} out all the same: --force",
             )
 
-    async def node_list(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
+    async def node_list(self, _caller: Caller, params: NodeListParams) -> dict[str, Any]:
         """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name."""
-        found = await self.desk.registry.public_nodes.all()
-        return {"nodes": [node_row(node) for node in found]}
+        shelf = self.desk.registry.public_nodes
+        if params.nodes is None:
+            found = await shelf.all()
+        else:
+            found = [held.record for name in sorted(set(params.nodes)) if (held := await shelf.get(check_node(name)))]
+        return {"nodes": [node_row(node) for node in found if node.core or not params.core]}
 
     async def trust(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{vo, document, ca_pem, root_sha256}`; a caller who knows the fingerprint can check the rest."""
@@ -440,7 +446,7 @@ def table(desk: Desk, node_extra: NodeExtra | None) -> dict[str, Method]:
         "renew_node": Method(node, RenewParams, machines.renew_node),
         "move_node": Method(node, MoveParams, machines.move_node),
         "remove_node": Method(reader, RemoveParams, machines.remove_node, admin=True),
-        "node_list": Method(reader, NoParams, machines.node_list, audited=False),
+        "node_list": Method(reader, NodeListParams, machines.node_list, audited=False),
         "trust": Method(anybody, NoParams, machines.trust, audited=False),
         "issuing_keys": Method(node, NoParams, machines.issuing_keys),
     }

@@ -395,6 +395,20 @@ class TopicLinks(Record, frozen=True, kw_only=True):
     """Counts them: a core node knows by it whether what it told the servers is the newest."""
 
 
+NAMED_NODES_MAX = 64
+
+
+class NodeListParams(msgspec.Struct, forbid_unknown_fields=True):
+    """With `nodes` only those are listed, and with `core` only the core nodes."""
+
+    nodes: list[str] | None = None
+    core: bool = False
+
+    def __post_init__(self) -> None:
+        if len(self.nodes or ()) > NAMED_NODES_MAX:
+            raise ValueError(f"at most {NAMED_NODES_MAX} nodes can be named")
+
+
 class PublicNode(Record, frozen=True, kw_only=True):
     """What everybody in the VO may know of a node, key `node.NAME` in bucket `pub`."""
 

@@ -48,7 +48,7 @@ from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder
-from xtreemos.aem.discovery.asking import gather_on, has_sites
+from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
@@ -109,7 +109,7 @@ class Agent:
         self.directory = directory
         self.fabric: Fabric
         self.presence: Presence | None = None
-        self.registry = RegistryView(session.cda, keeps_connection=True, session=session)
+        self.registry = RegistryView(session.cda, keeps_connection=True, session=session, is_large=lambda: is_large(self.fabric))
         self.pool = NodePool(
             session.issued.trust,
             lambda: session.identity,
@@ -119,7 +119,12 @@ class Agent:
             has_sites=lambda: has_sites(self.fabric),
         )
         self.tickets = Tickets(
-            session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json", roams=session.roams
+            session,
+            self.pool,
+            own_node=local.name,
+            kept_at=directory / f"tickets-{session.entry.vo}.json",
+            roams=session.roams,
+            core_nodes=self.registry.core_nodes,
         )
         self.local = local
         catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.read("settings"))

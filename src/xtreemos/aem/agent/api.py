@@ -456,7 +456,7 @@ class JobsApi:
             if tolerant
             else pool.ask_all(where, finding.ASK_S, attendance, LISTING)
         )
-        return with_attested(found, await registry.attested_to_show() if registry else {})
+        return with_attested(found, await registry.attested_to_show([one.node for one in found]) if registry else {})
 
     async def absent(self, attendance: Attendance) -> Absent:
         """Return the nodes whose answers the listings that were made with `attendance` lack."""

@@ -34,7 +34,7 @@ from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.agent.temporary import AskCda, Holder
-from xtreemos.aem.discovery.asking import has_sites
+from xtreemos.aem.discovery.asking import has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
@@ -231,7 +231,7 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         kin = Kin(parent)
-        self._registry = RegistryView(session.cda, keeps_connection=False, session=session)
+        self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
         self.pool = NodePool(
             session.issued.trust,
             lambda: session.identity,
@@ -239,7 +239,7 @@ class JobAgent:
             has_sites=lambda: has_sites(fabric),
             registry=self._registry.attested,
         )
-        tickets = Tickets(session, self.pool)
+        tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)
         self._beside = Tasks()

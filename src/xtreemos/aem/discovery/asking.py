@@ -79,6 +79,11 @@ def has_sites(fabric: Fabric) -> bool:
     return fabric in _KNOWN and _KNOWN[fabric].has_sites
 
 
+def is_large(fabric: Fabric) -> bool:
+    """Tell whether a fabric has more than SMALL_MAX nodes, as far as earlier queries have shown."""
+    return fabric in _KNOWN and (_KNOWN[fabric].members or 0) > SMALL_MAX
+
+
 def _named_node(asked: query.Query) -> str | None:
     """Return the only node that can match a query, if it names one."""
     tests = (one for one in query.conditions(asked) if isinstance(one, query.Test))

@@ -177,8 +177,8 @@ class _UsedFacts(msgspec.Struct):
 Tune = Callable[[socket.socket], None]
 Connected = Callable[[str, Peer], Awaitable[object]]
 """Does something with a connection (node, its peer); must not raise."""
-Registry = Callable[[], Awaitable[Mapping[str, Attested]]]
-"""Returns the current attested values of the VO's nodes; raises Unreachable."""
+Registry = Callable[[Collection[str]], Awaitable[Mapping[str, Attested]]]
+"""Returns the current attested values of at least these nodes; raises Unreachable."""
 
 
 class Gather(Protocol):
@@ -189,7 +189,7 @@ class Gather(Protocol):
     ) -> Awaitable[list[dict[str, Any]]]: ...
 
 
-async def _none_attested() -> Mapping[str, Attested]:
+async def _none_attested(_nodes: Collection[str]) -> Mapping[str, Attested]:
     return {}
 
 
@@ -437,7 +437,7 @@ class NodePool:
         return found
 
     async def _attest(self, found: list[Candidate], asked: Query) -> list[Candidate]:
-        return with_attested(found, await self._registry()) if found and attested.named(asked) else found
+        return with_attested(found, await self._registry([one.node for one in found])) if found and attested.named(asked) else found
 
     async def verify(self, node: str, where: str | None) -> None:
         """Make sure that a node may have a job with this `--on`. Call it directly before sending a program, input or a ticket.
@@ -449,7 +449,7 @@ class NodePool:
         """
         asked = parse(where)
         needs_values = bool(attested.named(asked))
-        values = (await self._registry()).get(node, Attested()) if needs_values else Attested()
+        values = (await self._registry([node])).get(node, Attested()) if needs_values else Attested()
         if not attested.allows(asked, node, values):
             raise NotAttested(
                 f"node {node} does not match {where!r}", f"the VO attests {values}" if needs_values else "see `xos nodes`"

@@ -32,6 +32,7 @@ from xtreemos.node.vo.other_vos import OtherVos
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.node.vo.web import Web
 from xtreemos.vo.founding import load_grid
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
@@ -138,7 +139,10 @@ class CoreService(Component):
         runtime = self._node.vos.get(call.caller.vo)
         if runtime is None or runtime.secrets is None:
             raise NotFound(f"node {self._node.config.name} is no core node of VO {call.caller.vo}", "ask a core node")
-        return await (await runtime.served_cda()).call(name, call.caller, call.params)
+        params = call.params
+        if name == "node_list" and params == {"core": True} and runtime.synced.is_set():  # the CDA would read all records for them
+            params = {"core": True, "nodes": [one.name for one in runtime.heads_of(CORE_SITE)]}
+        return await (await runtime.served_cda()).call(name, call.caller, params)
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before."""

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.discovery.need import SOME, Need
+from xtreemos.aem.discovery.need import SMALL_MAX, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.keep import GONE_MEANWHILE
@@ -76,6 +76,10 @@ class Leaving:
             yield pool
         finally:
             await pool.close()
+
+    def is_large(self, vo: str) -> bool:
+        """Tell whether a VO has so many nodes that their searches add up."""
+        return vo in self._vos and len(self._vos[vo].nodes) > SMALL_MAX
 
     async def others(self, pool: NodePool, where: str | None = None, need: Need | None = None) -> list[Candidate]:
         """Return the nodes that match and take running programs from this one, the least loaded first; in a large fabric, some of them."""

@@ -39,6 +39,11 @@ def _services(runtime: VoRuntime, _user: str) -> dict[str, Any]:
     return {"services": [msgspec.structs.asdict(Service.from_bytes(runtime.public[key])) for key in keys]}
 
 
+def named_nodes(runtime: VoRuntime, names: list[Any]) -> dict[str, Any]:
+    """Answer `node_list {nodes}`."""
+    return {"nodes": [machines.node_row(runtime.nodes[name]) for name in sorted(set(map(str, names))) if name in runtime.nodes]}
+
+
 ANSWERS: Final[dict[str, Callable[[VoRuntime, str], Any]]] = {
     "standing_on": _standing_on,
     "node_list": lambda runtime, _user: {"nodes": [machines.node_row(one) for _name, one in sorted(runtime.nodes.items())]},

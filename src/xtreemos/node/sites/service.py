@@ -112,6 +112,8 @@ class Sites(Component):
         method = str(call.params.get("method"))
         if method not in (registry.FOR_JOBS if call.caller.job else registry.ANSWERS):
             raise NotForYou(f"a head does not answer {method[:40]!r} to {call.caller}")
+        if method == "node_list" and isinstance(names := call.params.get("nodes"), list):
+            return registry.named_nodes(self._node.vos[call.caller.vo], names)
         return registry.ANSWERS[method](self._node.vos[call.caller.vo], call.caller.name)
 
     async def _state(self, call: ServerCall) -> Any:

@@ -14,7 +14,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -551,9 +551,9 @@ class VoRuntime:
         if event.key == f"node.{self.node}":
             self._attested_changed.set()
 
-    async def all_attested(self) -> dict[str, Attested]:
-        """Return the attested values of all nodes, for a `NodePool`."""
-        return {name: node.attested for name, node in self.nodes.items()}
+    async def all_attested(self, nodes: Collection[str]) -> dict[str, Attested]:
+        """Return the attested values of these nodes, for a `NodePool`."""
+        return {name: self.attested(name) for name in nodes}
 
     def attested(self, node: str) -> Attested:
         """Return a node's site, owner and labels as the registry has them now."""

@@ -146,7 +146,7 @@ class Moving:
     async def _check_exists(self, node: str) -> None:
         """Raise NotFound if the VO has no such node."""
         registry = self._core.registry
-        if registry is not None and (nodes := await registry.attested_to_show()) and node not in nodes:
+        if registry is not None and await registry.lacks(node):
             raise NotFound(f"VO {self._core.vo} has no node {node}", "see `xos nodes`")
 
     async def checkpoint(self, name: str, *, drop_connections: bool, warn: Warn) -> Checkpoint:

@@ -44,7 +44,7 @@ async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
         return
     where = await narrowed(registry, spec.where)
     asked = query.parse(where)
-    values = (await registry.attested()).get(spec.node) if attested.named(asked) else attested.Attested()
+    values = (await registry.attested([spec.node])).get(spec.node) if attested.named(asked) else attested.Attested()
     if values is not None and not attested.allows(asked, spec.node, values):
         known = query.Group(True, tuple(test for test in attributes.tests(asked) if test.name in (*attested.NAMES, "node")))
         has = attributes.what_there_is(known, [attested.over({}, spec.node, values)])
