@@ -87,6 +87,7 @@ nav:
       - Jobs: protocols/jobs.md
       - Resource selection between sites: protocols/selection.md
       - Messages and credentials: protocols/services.md
+      - Finding nodes: protocols/finding.md
       - Files: protocols/files.md
       - Leases: protocols/leases.md
       - Topics: protocols/topics.md
