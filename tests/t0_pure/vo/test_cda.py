@@ -853,3 +853,17 @@ def test_the_list_of_nodes_can_be_asked_for_some_of_them(world):
             assert refusal.value.fault == "caller"
 
     run(scene())
+
+
+def test_the_nats_account_of_an_earlier_release_is_replaced_once(world, monkeypatch):
+    async def scene():
+        desk = world.cda.desk
+        with monkeypatch.context() as earlier:
+            earlier.setattr("xtreemos.vo.desk.ACCOUNT_FORM", 2)
+            await desk.publish_account()
+        before = len(world.account.published)
+        await desk.upgrade_account()
+        await desk.upgrade_account()
+        assert len(world.account.published) == before + 1
+
+    run(scene())
