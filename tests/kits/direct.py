@@ -417,7 +417,7 @@ async def try_all(setting: Setting) -> dict[str, dict[str, str]]:
     for server, rows in methods.TABLES.items():
         if server in ("mrc", "osd") and not callers.mounts:
             await callers.open_mounts()
-        found[server] = {row.method: await try_row(callers, server, row) for row in rows}
+        found[server] = {row.method + row.variant: await try_row(callers, server, row) for row in rows}
     return found
 
 

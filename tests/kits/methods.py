@@ -75,6 +75,7 @@ REFUSALS = {
     "W": "no-checkpoint",
     "X": "not-connected",  # the server has refused the connection itself
     "Y": "usage",  # for this caller there is no such method
+    "Z": "no-responders",  # nobody listens in the account of the caller's VO
 }
 """Error codes by their letter in a cell."""
 
@@ -386,7 +387,7 @@ SUBJECTS = (
     _sent("cda.node.n2.x",        "X P P P P P P + +"),
     _sent("nodes.query",          "X 0 + + + + + + +"),
     _sent("nodes.sample",         "X 0 + + + + + + +"),
-    _sent("node.n2.query",        "X 0 + + + + + + +"),
+    _sent("node.n2.query",        "X Z + + + + + + +"),
     _sent("jobs.nodes",           "X 0 + + + + + + +"),
     _sent("nodes.x",              "X P P P P P P + +"),
     _sent("beat.n2",              "X P P P P P P + +"),
