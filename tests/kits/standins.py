@@ -186,7 +186,7 @@ class StandIn:
         self.heartbeats = self.directory.add_vo(self.runtime)
         self._store = NodeStore(":memory:")
         commit, contact = GroupCommit(self._store, None), ContactFile(folder / "contact", name)
-        self._port: Any = FabricPort(fabric)
+        self._port = cast("Any", FabricPort(fabric))
         self._port.ask_manager, self._answered = self._ask_manager, asyncio.Event()
         self.jobs = NodeJobs(self._port, name, VO, self._store, commit, self._hooks(), clock_id=name, contact=contact)
         self._stack = contextlib.AsyncExitStack()

@@ -701,7 +701,7 @@ def test_a_file_is_not_taken_for_empty_while_the_node_that_wrote_it_has_left(tmp
     run(tmp_path, work)
 
 
-@pytest.mark.log_warnings("cannot be fenced at")
+@pytest.mark.log_warnings("cannot be fenced at|cannot be deleted yet")
 def test_a_file_whose_osd_is_away_can_be_removed_by_who_has_not_looked_at_it(tmp_path, short_leases, monkeypatch):
     monkeypatch.setattr(fencing, "UNFENCED_S", 0.2)
 
