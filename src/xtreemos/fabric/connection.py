@@ -12,6 +12,7 @@ import contextlib
 import json
 import logging
 import random
+import secrets
 import ssl
 import time
 from collections import deque
@@ -488,7 +489,7 @@ class Fabric:
         """
         end_s = time.monotonic() + deadline_s
         link = await self._wait_link(end_s)
-        inbox = f"{self.settings.inbox}.g{random.getrandbits(64):016x}"
+        inbox = f"{self.settings.inbox}.g{secrets.token_hex(8)}"
         answers: list[bytes] = []
         async with contextlib.AsyncExitStack() as stack:
             heard = await self.listen(inbox)

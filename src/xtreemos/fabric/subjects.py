@@ -17,11 +17,12 @@ Inside a VO's account:
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
 | `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
-| `_INBOX.<kind>.<id>.>` | who answers a request, once per request | its owner |
+| `_INBOX.<kind>.<id>.>` | service and nodes, to answer a request; each has a random inbox | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
 
 The name in a subject is enforced by the server out of the JWT (`{{name()}}`, `{{tag(sid)}}`), so a receiver may believe it.
-A requester chooses its reply subject unchecked by the server: `connection` therefore answers only into `_INBOX.`.
+A requester chooses its reply subject unchecked by the server: `connection` therefore answers only into `_INBOX.`. No role has NATS's
+permission to respond, which would open every subject to a client that can send a request to itself.
 """
 
 from __future__ import annotations
@@ -254,11 +255,11 @@ def _node() -> Permissions:
             "cda.node.{{name()}}.>",
             NODES_FILTER,
             *_FINDING,
+            f"{INBOX}>",
             f"$JS.API.STREAM.INFO.{stream}",
             f"$JS.API.STREAM.MSG.GET.{stream}",
         ),
         sub_allow=("_INBOX.node.{{name()}}.>", "node.{{name()}}.>", NODES_FILTER, NEW_MANAGER, f"{PUBLISHED}.{PUBLIC_BUCKET}.>"),
-        reply_count_max=1,
     )
 
 
