@@ -122,9 +122,10 @@ def _compare(have: Scalar, op: str, text: str) -> bool:
     return [part[0] for part in mine[:1]] == [part[0] for part in theirs[:1]] and _OPS[op](mine, theirs)  # a word is neither above nor below a number
 
 
-def _natural(text: str) -> tuple[tuple[int, int | str], ...]:
-    """Key that orders versions as people do: 6.9 before 6.18."""
-    return tuple((0, int(part)) if part.isdigit() else (1, part) for part in re.findall(r"\d+|\D+", text))
+def _natural(text: str) -> tuple[tuple[bool, int, str], ...]:
+    """Key that orders versions as people do: 6.9 before 6.18. It avoids `int`, which refuses some digits and long numbers."""
+    parts = ((digits.lstrip("0"), word) for digits, word in re.findall(r"([0-9]+)|([^0-9]+)", text))
+    return tuple((bool(word), len(digits), digits or word) for digits, word in parts)
 
 
 def parse(text: str | None) -> Query:

@@ -616,7 +616,7 @@ def decode(raw: bytes, kind: type[T]) -> T:
     """Read a message of `kind`; raises BadMessage."""
     try:
         return msgspec.msgpack.decode(raw, type=kind)
-    except (msgspec.MsgspecError, ValueError) as error:
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadMessage(f"a {kind.__name__} message cannot be read") from error
 
 

@@ -209,3 +209,15 @@ def test_the_running_jobs_of_one_user_leave_room_for_others(monkeypatch):
     for number in range(1, 6):
         grid.submit(number, user="alice" if number < 5 else "bob")
     assert [grid.row(number).reason for number in (3, 4, 5)] == ["", "a user may have 3 jobs that did not end", ""]
+
+
+def test_odd_digits_and_deep_nesting_do_not_stop_the_manager():
+    grid = Grid(20)
+    grid.report("n1", kernel="9" * 5000)
+    grid.report("n2", kernel="²")
+    grid.submit(1, where="node>'²'")
+    assert (grid.find("kernel>6.18").names, grid.find("node>'²'").names) == (["n1"], [])
+    with pytest.raises(model.BadMessage):
+        model.decode(b"\x81\xa1x" + b"\x91" * 500_000 + b"\x01", Question)
+    deep = model.decode(b"\x81\xa1x" * 100 + b"\x01", dict)
+    assert facts.received(0, {}, facts.Telling(1, {ANSWER: deep})) == {}
