@@ -166,10 +166,10 @@ def _locked(pair: Pair) -> Iterator[int]:
         yield lock.fileno()
 
 
-def _refused_in(local: str) -> list[Path]:
+def _refused_in(local: str, on_error: Callable[[OSError], None] | None = None) -> list[Path]:
     """Return the entries with a refused name, the outer ones first."""
     found: list[Path] = []
-    for parent, folders, files in os.walk(local):
+    for parent, folders, files in os.walk(local, onerror=on_error):
         found += [Path(parent, name) for name in (*folders, *files) if _IS_REFUSED(name)]
         folders[:] = [name for name in folders if not _IS_REFUSED(name)]
     return sorted(found, key=lambda path: len(path.parts))
@@ -180,10 +180,39 @@ def _holders(local: str) -> set[str]:
     return {str(folder) for path in _refused_in(local) for folder in path.relative_to(local).parents} - {"."}
 
 
+def _to_hide(local: str) -> tuple[list[str], str]:
+    """Return the protected entries, and why some may be missing. In an earlier merge, the far end may have arranged for that."""
+    errors: list[OSError] = []
+    found = []
+    for path in _refused_in(local, errors.append):
+        try:
+            if not stat.S_ISLNK(path.lstat().st_mode):
+                found.append(str(path))
+        except OSError as error:
+            errors.append(error)
+    gaps = [f"{shown(str(one.filename))}: {one.strerror}" for one in errors if not _stays_closed(one.filename)]
+    if len(found) > _HIDDEN_MAX:
+        gaps.append(f"there are more than {_HIDDEN_MAX}")
+    return found[:_HIDDEN_MAX], gaps[0] if gaps else ""
+
+
+def _stays_closed(path: str) -> bool:
+    """Tell whether an unreadable entry is gone, or is another account's, like lost+found, so that Unison cannot change its mode."""
+    try:
+        return os.lstat(path).st_uid != os.getuid()
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+
+
 def _local_end(pair: Pair, *, is_trusted: bool) -> list[str]:
     """Return the command of the local Unison, which carries out any request of the far end. Only a trusted one may find it unconfined."""
     program = unison()
-    hidden = [str(path) for path in _refused_in(pair.local) if not path.is_symlink()][:_HIDDEN_MAX]
+    hidden, gap = _to_hide(pair.local)
+    if gap and not is_trusted:
+        raise SyncIncomplete(
+            f"the protected names in {pair.local}, such as .git, cannot all be hidden from the grid ({gap})",
+            "correct that, or name a node that you trust, with --node",
+        )
     try:
         return confining.command(
             program, readable=[str(pair.state / _HOST)], writable=[pair.local, str(pair.archives)], hidden=hidden

@@ -166,3 +166,13 @@ def test_without_confinement_a_node_must_be_trusted(monkeypatch):
     assert sh("cat here/a") == "old\n"
     merge(node="n1")
     assert sh("cat here/a") == "new\n"
+
+
+@pytest.mark.parametrize(
+    "script", ["touch .env.{1..501}", "for _ in {1..17}; do mkdir up; mv sub up/$(printf %0250d 0); mv up sub; done"]
+)
+def test_no_merge_starts_while_a_protected_name_may_stay_visible(script):
+    sh(f"echo new > there/a; cd here; touch sub/.env; {script}")
+    with pytest.raises(SyncIncomplete, match="cannot all be hidden"):
+        merge()
+    assert sh("rm -r here/sub; cat here/a") == "old\n"
