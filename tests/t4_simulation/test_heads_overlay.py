@@ -220,3 +220,17 @@ async def test_a_head_limits_the_calls_of_each_site(world):
     calls = (world.call(one, "a1", "rss.gossip", {"space": "ads", "entries": []}) for one in callers)
     refused = [isinstance(one, TryLater) for one in await asyncio.gather(*calls, return_exceptions=True)]
     assert (any(refused), refused[-1]) == (True, False)
+
+
+@pytest.mark.parametrize(("names", "checks"), [(["b"] * 50, 1), ([f"b{at}" for at in range(50)], gossip.FAILURES_MAX)])
+def test_an_exchange_of_forged_entries_costs_few_checks(world, monkeypatch, names, checks):
+    async def exchange():
+        entries = [wire.Entry(name, (1,), at) for at, name in enumerate(names)]
+        gossip.Gossip(world.runtime("a1"), None).answer("b", wire.Exchange("rss", entries))
+
+    for site in ("a", *names):
+        world.add(site)
+    checked = []
+    monkeypatch.setattr(gossip, "is_genuine", lambda *asked: bool(checked.append(asked)))
+    run_virtual(exchange())
+    assert len(checked) == checks

@@ -18,6 +18,8 @@ REPEAT_S: Final = 180.0
 RETRY_S: Final = 5.0
 WORDS_EACH_MAX: Final = 4096
 """The words that one site announces, and that a head stores for one site."""
+OWN_WORDS_MAX: Final = WORDS_EACH_MAX // 2
+"""Of these, the words of members' attributes. They must leave room for those of jobs and services."""
 WORDS_MAX: Final = 262_144
 HOLDERS_MAX: Final = 8192
 NAMES: Final = ("reservations", "services", "users", "visitors", "tags", "labels", "owner")
@@ -99,7 +101,10 @@ class Announcements:
     def take(self, words: Collection[str], now_s: float, count: int) -> list[str]:
         """Return up to `count` of the current words to send now, new ones first."""
         self._due_s = {word: due_s for word, due_s in self._due_s.items() if due_s > now_s or word in words}
-        new = [word for word in words if word not in self._due_s][: WORDS_EACH_MAX - len(self._due_s)]
+        unsent = [word for word in words if word not in self._due_s]
+        room = OWN_WORDS_MAX - sum(word.startswith(OWN_PREFIX) for word in self._due_s)
+        own = sorted((word for word in unsent if word.startswith(OWN_PREFIX)), key=lambda word: "=" in word)[:room]
+        new = [*(word for word in unsent if not word.startswith(OWN_PREFIX)), *own][: WORDS_EACH_MAX - len(self._due_s)]
         again = sorted((word for word, due_s in self._due_s.items() if due_s <= now_s), key=self._due_s.__getitem__)
         chosen = [*new, *again][:count]
         self._due_s.update(dict.fromkeys(chosen, now_s + REPEAT_S))

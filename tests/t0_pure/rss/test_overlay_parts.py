@@ -161,3 +161,9 @@ def test_fuzz_a_value_is_refused_or_kept_as_written_and_found(value):
         return
     assert str(facts["attr.al.x"]) == value
     assert parse(f"attr.al.x=='{value}'").matches(facts)
+
+
+def test_members_attributes_leave_room_for_the_words_of_jobs():
+    due, many = words.Announcements(), {f"attr.bob.x=v{at}" for at in range(words.WORDS_EACH_MAX)}
+    due.take(many, 0, len(many))
+    assert due.take(many | {"queued=alice"}, 1, 9) == ["queued=alice"]

@@ -30,6 +30,8 @@ HURRIED_ROUNDS: Final = 30
 """After a start, or a change of the site's kinds, every tick is a round."""
 RETRY_S: Final = 2.0
 SUSPECT_S: Final = 60.0
+FAILURES_MAX: Final = 16
+"""After so many bad signatures, the rest of an exchange is ignored: checking them is costly."""
 
 
 def _now_ms() -> int:
@@ -105,9 +107,18 @@ class Gossip:
 
     def _take(self, site: str, theirs: wire.Exchange) -> None:
         self.note_alive(site)
-        check = functools.cache(functools.partial(is_genuine, self._runtime, time.time()))
+        entries = list({one.site: one for one in theirs.entries if self.is_registered(one.site)}.values())
+        failures = 0
+
+        @functools.cache
+        def check(entry: Entry) -> bool:
+            nonlocal failures
+            is_good = failures < FAILURES_MAX and is_genuine(self._runtime, time.time(), entry)
+            failures += not is_good
+            return is_good
+
         for space, table in self.peer.tables.items():  # an entry is the same in both spaces
-            table.merge(theirs.entries if space == theirs.space else theirs.entries[:1], check)
+            table.merge(entries if space == theirs.space else entries[:1], check)
 
     def _start(self, site: str, *spaces: Space) -> None:
         for space in spaces:

@@ -95,7 +95,9 @@ class Searching:
             self._gossip.note_failure(site, error)
             return
         self._gossip.note_alive(site)
-        links, holders = ([one for one in some if self._gossip.is_registered(one[0])] for some in (answer.links, answer.holders))
+        links, holders = (
+            [one for one in dict(some).items() if self._gossip.is_registered(one[0])] for some in (answer.links, answer.holders)
+        )
         self._search.hear(site, links, holders)
         if step.question is not None and answer.found is not None:
             found = believed(self._runtime, site, step.question, answer.found)
