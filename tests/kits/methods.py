@@ -390,6 +390,7 @@ SUBJECTS = (
     _sent("node.n2.query",        "X Z + + + + + + +"),
     _sent("jobs.nodes",           "X 0 + + + + + + +"),
     _sent("nodes.x",              "X P P P P P P + +"),
+    _sent("_INBOX.x",             "X P P P P P P + +"),
     _sent("beat.n2",              "X P P P P P P + +"),
     _sent("beat.n1",              "X P P P P P P P +"),
     _sent("jobs.ended.n2.x",      "X P P P P P P + +"),
