@@ -58,7 +58,7 @@ def read_statement(record: bytes, *, what: str, bytes_max: int, refuse: Refuse) 
         raise refuse(f"the {what} is too large")
     try:
         statement = msgspec.msgpack.decode(record, type=Statement)
-    except (msgspec.MsgspecError, ValueError) as error:
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise refuse(f"the {what} cannot be read") from error
     if not 1 <= len(statement.chain) <= CHAIN_MAX:
         raise refuse(f"the {what} carries no certificate")

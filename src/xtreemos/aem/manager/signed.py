@@ -106,7 +106,7 @@ def _open(record: bytes) -> tuple[Statement, Any]:
     statement = read_statement(record, what="submission", bytes_max=RECORD_BYTES_MAX, refuse=BadSubmission)
     try:
         return statement, msgspec.msgpack.decode(statement.body)
-    except (msgspec.MsgspecError, ValueError) as error:
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise BadSubmission("the submission cannot be read") from error
 
 
