@@ -23,7 +23,7 @@ def volume(grid, name, node):
 
 def test_a_sites_volumes_outlive_the_core_and_a_restart():
     with site_lab("site-files", nodes=3, sites=3) as grid:
-        eventually(grid, "xos fs mkvol data --site s2 --site-replicas --quota 5M --mode 777", node="n2")
+        eventually(grid, "xos fs mkvol data --site s2 --site-replicas --quota 5M --mode 777; xos fs quota data", node="n2")
         grid.out(f"echo one > {DATA}/f; echo mine > ~/kept", node="n2")
         assert "stays at site core" in grid.sh("xos fs home --site s2", node="n2").stderr.decode()
         grid.out(
@@ -50,7 +50,7 @@ def test_a_sites_volumes_outlive_the_core_and_a_restart():
 
 def test_a_sites_volumes_are_backed_up_erased_and_given_up():
     with site_lab("site-ends", nodes=2, sites=2) as grid:
-        eventually(grid, "xos fs mkvol data --site s2")
+        eventually(grid, "xos fs mkvol data --site s2; xos fs quota data")
         grid.out(f"echo one > {DATA}/f; xos fs snapshot data first; cat {DATA}/.snapshots/first/f; xos fs home bob --site s2")
         grid.out("xos run --cwd / -- sh -c 'echo words-of-bob > ~/f; sync ~/f'", user="bob")
         assert volume(grid, "home-bob", "n1")["site"] == "s2"
@@ -69,7 +69,7 @@ def test_a_sites_volumes_are_backed_up_erased_and_given_up():
 
 def test_three_heads_fail_over_without_the_core():
     with site_lab("site-heads", nodes=6, sites=2, heads=3) as grid:
-        eventually(grid, "xos fs mkvol data --site s2")
+        eventually(grid, "xos fs mkvol data --site s2; xos fs quota data")
         primary = volume(grid, "data", "n1")["mrc"]
         other = min({"n2", "n4", "n6"} - {primary})
         note = grid.file(primary, "/var/lib/xtreemos/node/fs/demo/site-s2/mrc/group.json")

@@ -91,6 +91,8 @@ def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session
 
 
 def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):
+    create = "xos fs mkvol at-s2 --site s2; xos fs quota at-s2"  # the head's metadata server may still be starting
+    until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
     shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
     try:
         shell.do("cd /")
@@ -103,8 +105,11 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
             assert "n2" in shell.do("xos run --files none --on 'site==s2 and node!=n4' -- hostname", SETTLE_S).split()
             said = shell.do("job=$(xos sub --files none --retry 1 -- true) && xos wait $job && xos ps $job", SETTLE_S)
             assert shell.code() == 0, said
+            job = "xos run --files at-s2:rw --node n2 -- dd if=/proc/sys/kernel/ostype of=/xos/demo/at-s2/f conv=fsync"
+            assert "Linux" in shell.do(f"{job} && cat /xos/demo/at-s2/f", SETTLE_S)
     finally:
         shell.end()
     until(
         lambda: not sites.sh("for n in n2 n3 n4; do xos run --node $n -- ls || exit; done").returncode, "homes are back", SETTLE_S
     )
+    until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)

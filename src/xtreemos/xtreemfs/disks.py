@@ -85,7 +85,7 @@ def describe(volume: VolumeRecord, state: State, now_s: float) -> dict[str, Any]
     return {
         "volume": volume.name,
         "disks": text,
-        "is_default": bool(text) and not volume.policy.disks,
+        "is_default": bool(chosen_query(volume, state)) and not volume.policy.disks,
         "copies": volume.policy.copies,
         "nodes": nodes,
         "with_room": [node for node in nodes if state.osds[node].state_at(now_s) == "online"],

@@ -190,9 +190,10 @@ class Core:
         """Return the session with the MRC on a node."""
         session = self.sessions.get(mrc)
         if session is None:
+            confinement = Confinement(self.directory, self._authority, mrc)
             session = self.sessions[mrc] = Session(
                 mrc, self.id, self._dial(mrc), self.identities, self.caches, self.inodes, self.ledger, self.start,
-                former=self._former, anew=bool(self.ledger.generation), check=Confinement(self.directory, self._authority, mrc).check,
+                former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
                 osd_count=lambda: len(self.directory.state.osds),
             )  # fmt: skip
             self._session_tasks.append(asyncio.ensure_future(session.run()))

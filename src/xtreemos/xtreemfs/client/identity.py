@@ -95,7 +95,10 @@ def groups_of(pid: int) -> tuple[int, ...]:
 class Actors:
     """The actors of one connection to one MRC after another: made when first needed, forgotten with the connection."""
 
-    def __init__(self, identities: Identities, clock: Clock, principals: Principals) -> None:
+    def __init__(
+        self, identities: Identities, clock: Clock, principals: Principals, is_on_head: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_on_head = is_on_head
         self._identities = identities
         self._clock = clock
         self._principals = principals
@@ -189,6 +192,8 @@ class Actors:
         taken: dict[str, protocol.Acting] = {}
         refusals: dict[str, list[RemoteError]] = {}
         tickets, known = await self._identities.tickets(uid) or [b""], self._void.get(uid, {})
+        if self._is_on_head():  # no placement binds these to a node, so the head could use them itself
+            tickets = [ticket for ticket in tickets if not _kind_of(ticket).startswith(_CHILDREN)] or [b""]
         void = self._void[uid] = {ticket: known[ticket] for ticket in tickets if ticket in known}
         for ticket in tickets:
             kind = _kind_of(ticket)

@@ -50,11 +50,15 @@ class Confinement:
         self._own: set[int] = set()
         """Volumes and snapshots that the server has had: it still recalls the inodes of removed ones."""
 
-    def check(self, answer: object) -> None:
-        """Raise FsError(EIO) if the server runs on a head and says something that is not its business."""
+    def is_on_head(self) -> bool:
+        """Tell whether the server runs on a site's head."""
         if (server := self._directory.state.mrcs.get(self._mrc)) is not None:
             self._is_on_head |= bool(server.site)
-        if not self._is_on_head:
+        return self._is_on_head
+
+    def check(self, answer: object) -> None:
+        """Raise FsError(EIO) if the server runs on a head and says something that is not its business."""
+        if not self.is_on_head():
             return
         if isinstance(answer, p.Renewed):
             self._check_token(answer.token)

@@ -214,6 +214,7 @@ class Session:
         former: tuple[str, ...] = (),
         anew: bool = False,
         check: Callable[[object], None] | None = None,
+        is_on_head: Callable[[], bool] = lambda: False,
         osd_count: Callable[[], int] = lambda: 0,
     ) -> None:
         """Make it. The MRC is told of `former` (sessions of ended processes in our place) and `anew` (this one was opened by such a one).
@@ -223,7 +224,7 @@ class Session:
         self.mrc = mrc
         self.client = client
         self.principals = Principals(identities)
-        self.actors = Actors(identities, gridtime.now, self.principals)
+        self.actors = Actors(identities, gridtime.now, self.principals, is_on_head)
         self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget, check=check, on_use=self._use)
         self.dormancy = Dormancy(osd_count)
         self.clock = MrcClock(time.time_ns, now_s)
