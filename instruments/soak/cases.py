@@ -86,6 +86,7 @@ CASES = (
     Case("vo-life", f"XOS_STORY=1 {T5}/test_vo_life.py", 30),
     Case("years", f"XOS_EACH_YEAR=1 {T5}/test_years.py", 70),
     Case("kept-faults", f"XOS_KEEP_ROUNDS=<200|2> {T5}/test_kept_faults.py", 480, 30),
+    Case("wide-jobs", f"XOS_WIDE=1 {T5}/test_wide_jobs.py tests/t3_scenarios/test_wide_parts.py -rP", 30),
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
     Case("flow-deaths", f"XOS_DEATHS=<1|xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
     Case("power-cuts", f"XOS_POWER_CUTS=1 {T5}/test_power_cuts.py", 70),

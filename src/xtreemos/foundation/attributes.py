@@ -24,6 +24,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "gpu_cards": "words", "gpus_busy": "words",
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
+    "wide_parallel": "switch",
     "site": "word", "owner": "word", "labels": "words",
 }  # fmt: skip
 OWN_PREFIX: Final = "attr."

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 log = logging.getLogger(__name__)
 
 AGAIN_S = 2.0  # a task that has not ended by then may not have heard
-WINDOW = 256  # so many TLS handshakes at once still end within their timeouts
+WINDOW = 256  # so many calls at once are still answered within their timeouts
 
 T = TypeVar("T")
 R = TypeVar("R")

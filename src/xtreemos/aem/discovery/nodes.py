@@ -65,6 +65,8 @@ EVERY_ANSWER = 1 << 62
 """As the number of nodes wanted: listen for the whole time, so that no node ends the wait by understating the size of the VO."""
 GATHER_S = 0.6
 PING_EVERY_S = 1.0
+PINGED_MAX = 500  # with more connections the interval grows, up to PING_STRETCH_MAX times
+PING_STRETCH_MAX = 2  # a node counts its FENCE_S from the last ping but one
 PING_LOST_S = 3.0
 PING_SELDOM_S = 90.0  # less than `rpcsockets.SELDOM_S`, so that TCP adds no probes
 QUIET_S = 5.0
@@ -72,6 +74,7 @@ UNUSED_S = 60.0
 """A pool that has met more than SMALL_MAX nodes stops pinging a connection that is unused for QUIET_S, and closes it after this time."""
 REOPENED_MAX = 3
 CONNECT_S = 3.0
+DIALS_MAX = 32  # on a busy machine, hundreds of TLS handshakes at once would all exceed CONNECT_S
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 SCORERS: tuple[Scorer, ...] = (
     books_its_gpus,
@@ -305,6 +308,7 @@ class NodePool:
         """Queries whose known answers are only the first WANTED, or only those of some sites."""
         self._all_known: dict[tuple[str, Need], tuple[float, asyncio.Task[list[Candidate]]]] = {}
         self._peers: dict[str, Peer] = {}
+        self._dials = asyncio.Semaphore(DIALS_MAX)
         self._connecting: dict[str, asyncio.Task[Peer]] = {}
         self._addresses: dict[str, Candidate] = {}
         self._ways: dict[str, Callable[[], Awaitable[socket.socket]]] = {}
@@ -567,7 +571,8 @@ class NodePool:
         if one is None:
             raise rpc.NoConnection(f"node {node} does not answer", "see `xos nodes`")
         try:
-            peer = await self._dial(one)
+            async with self._dials:
+                peer = await self._dial(one)
         except rpc.NoConnection:
             self._failed[node] = time.monotonic()
             self._beside.start(self._find_again(node), f"find {node} again")
@@ -638,8 +643,9 @@ class NodePool:
             peer.probe_seldom(True)
         busy_s = time.monotonic()
         while not peer.is_lost:
+            every_s = PING_EVERY_S * min(PING_STRETCH_MAX, 1 + len(self._peers) // PINGED_MAX)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PING_SELDOM_S if self._pings_seldom else PING_EVERY_S):
+                async with asyncio.timeout(PING_SELDOM_S if self._pings_seldom else every_s):
                     await due.wait()
             if due.is_set() or node == self._own or len(self._addresses) <= SMALL_MAX or peer.call_count > self._standing(peer):
                 busy_s = time.monotonic()

@@ -495,7 +495,7 @@ class Machine:
         if (large := self._holding.held_for(node.name)) is not None:
             lines = sorted(lines, key=lambda line: line[0] is not large)
         lines = itertools.chain(([job] for job in self._starting.bound_for(node)), lines)
-        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes))
+        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes, only=node.name))
 
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
