@@ -247,6 +247,19 @@ def test_a_batch_script_with_srun_runs_on_an_old_node_under_an_old_manager(old):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [released.NEWEST])
 @pytest.mark.soak
+def test_a_narrow_parallel_job_spans_old_and_new_nodes_and_a_wide_one_avoids_the_old(old):
+    new = Grid(old.name)
+    _upgrade(new, "n3")
+    ring = "xos run -n --nodes 3 -- sh -c '$XOS_RSH p2 $XOS_RSH p1 hostname'"
+    until(lambda: new.sh(ring, node="n3").stdout == b"p1\n", "the new agent runs parts on all nodes")
+    assert old.out(ring, node="n2") == "p1\n"
+    assert b"wants 254 nodes, and 3 can take it" in new.sh("xos run --nodes 254 -- true", node="n3").stderr
+    assert b"wants 255 nodes, and 1 can take it" in new.sh("xos run --nodes 255 -- true", node="n3").stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.soak
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
     new = Grid(old.name)
