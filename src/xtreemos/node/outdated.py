@@ -9,9 +9,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from xtreemos.aem.discovery.asking import gather_on
-from xtreemos.aem.discovery.need import Need
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, gather
 from xtreemos.errors import XosError
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode
@@ -55,8 +53,7 @@ async def _answers(runtime: VoRuntime) -> list[dict[str, Any]]:
     if not runtime.fabric.state.connected:
         return []
     try:
-        # While an outdated node is up, all nodes are asked in a large fabric, too. Otherwise none need be.
-        return await gather_on(runtime.fabric)("", ALL_NODES, GATHER_S, need=Need(limit=0))
+        return await gather(runtime.fabric, "", ALL_NODES, GATHER_S)
     except XosError as error:
         log.info("VO %s: the versions of its nodes are not known: %s", runtime.vo, error)
         return []

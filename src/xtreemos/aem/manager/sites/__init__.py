@@ -1,1 +1,0 @@
-"""Detached jobs across sites. `README.md` describes the protocol."""
