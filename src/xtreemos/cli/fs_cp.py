@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator
 
 from xtreemos.cli import fs_text
 from xtreemos.errors import UsageError
-from xtreemos.foundation import daemon
 from xtreemos.foundation.carrying import LINK_NAMES, LINK_VARIABLE
 from xtreemos.remotefs import model
 from xtreemos.remotefs.cp import driver
@@ -56,7 +55,6 @@ def order_of(session: Session, paths: list[str], *, recursive: bool, trust: bool
 def copy(session: Session, order: driver.Order, *, streams: int, node: str, quiet: bool) -> None:
     """Copy, and report the result. Raises TransferIncomplete if anything is missing."""
     tally, began_s = Tally(), time.monotonic()
-    daemon.keep_buffers()
     links = itertools.cycle(LINK_NAMES)
 
     async def start(beside: str) -> FarEnd:
