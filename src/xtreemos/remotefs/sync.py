@@ -268,15 +268,19 @@ def merge(session: Session, pair: Pair, show: Callable[[str], None], *, quick: b
     options += session.check(["unison", "-version"], package="unison", options=pinned).limits
     server = session.command(["unison", "-server", "__new-rpc-mode"], options=[*options, *pinned])
     with _locked(pair) as lock:
-        words = [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)]
+
+        def one_pass() -> tuple[int, str]:
+            """Look for the protected names each time, because the far end may have renamed their folders."""
+            return _run(pair, [*_local_end(pair, is_trusted=bool(pinned)), *arguments(pair, quick=quick)], server, show, lock)
+
         began_s = time.time()
-        code, said = _run(pair, words, server, show, lock)
+        code, said = one_pass()
         has_written = code < _FATAL_EXIT and " transferred, " in said
         if code < _FATAL_EXIT and f"{_CONFLICT} deleted" in said:
             _restore_names(session, pair, pinned)
         conflicts = len(re.findall(f"{_CONFLICT} (?!deleted|props)", said))
         if code < _FATAL_EXIT and _CONFLICT in said:  # the other version was set aside in the grid: fetch it
-            code, said = _run(pair, words, server, show, lock)
+            code, said = one_pass()
         if has_written:
             _make_durable(session, pair, pinned, began_s)
     if conflicts:

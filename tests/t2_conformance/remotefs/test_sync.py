@@ -176,3 +176,9 @@ def test_no_merge_starts_while_a_protected_name_may_stay_visible(script):
     with pytest.raises(SyncIncomplete, match="cannot all be hidden"):
         merge()
     assert sh("rm -r here/sub; cat here/a") == "old\n"
+
+
+def test_the_pass_after_a_conflict_looks_for_protected_names_again():
+    sh("echo 1 > here/a; echo 22 > there/a")
+    with pytest.raises(SyncIncomplete, match="cannot all be hidden"):
+        sync.merge(SESSION, sync.pair_of(Path("here")), lambda _line: sh("touch here/.env.{1..501}"))
