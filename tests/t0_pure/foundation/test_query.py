@@ -110,3 +110,8 @@ def test_what_nodes_have_of_what_was_asked_for_is_said_in_few_words() -> None:
     assert attributes.what_there_is(asked, [FACTS, other]) == "arch aarch64 or x86_64, cpus 4 to 64, memory 8.0G, tags fast or ssd, new none"
     many = [{"node": f"n{count}"} for count in range(10, 100)]
     assert attributes.what_there_is(parse("node==x"), many) == "node n10 or n11 or n12 or n13 or n14 or n15 or others"
+
+
+def test_digits_that_int_refuses_are_compared_without_an_error():
+    assert parse("node<'²'").matches({"node": "n1"})
+    assert parse("node>n2").matches({"node": "n" + "1" * 5000})

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from xtreemos.aem.manager.model import BadSubmission
+from xtreemos.aem.manager.model import BadMessage, BadSubmission, decode
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.vo.statement import Statement
 
@@ -18,3 +18,8 @@ def statement(body):
 def test_a_deeply_nested_submission_is_refused(record):
     with pytest.raises(BadSubmission):
         peek_spec(record)
+
+
+def test_a_deeply_nested_message_is_refused():
+    with pytest.raises(BadMessage):
+        decode(DEEP, list)
