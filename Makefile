@@ -62,6 +62,8 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
+	@$(PYTHON) bench/fabric_size.py
+	@$(PYTHON) bench/selection.py
 	@$(PYTHON) bench/laptop.py
 	@$(PYTHON) bench/console_pages.py
 

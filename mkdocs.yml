@@ -25,6 +25,7 @@ nav:
       - Submitting without a network: use/outbox.md
       - Work from your laptop: use/laptop.md
       - Files: use/files.md
+      - Files at a site: use/site-files.md
       - Copy, mount and synchronize: use/transfers.md
       - The web console: use/console.md
       - Sleep and bad networks: use/away.md
@@ -39,6 +40,7 @@ nav:
       - Usage: use/usage.md
       - Learned needs and data locality: use/needs.md
       - Temporary and isolated VOs: use/temporary.md
+      - Your own attributes of nodes: use/attributes.md
       - Reservations: use/reservations.md
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
@@ -62,6 +64,8 @@ nav:
       - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
+      - Sites: run/sites.md
+      - Sizing: run/sizing.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md
   - Understand:
@@ -81,7 +85,9 @@ nav:
   - Protocols:
       - Frames and calls: protocols/rpc.md
       - Jobs: protocols/jobs.md
+      - Resource selection between sites: protocols/selection.md
       - Messages and credentials: protocols/services.md
+      - Finding nodes: protocols/finding.md
       - Files: protocols/files.md
       - Leases: protocols/leases.md
       - Topics: protocols/topics.md

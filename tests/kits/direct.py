@@ -289,7 +289,7 @@ class Callers:
     async def _manager(self, caller: str, method: str, params: Any) -> Any:
         fabric = await self._fabric(caller)
         user = self.scene.member if caller in ("node", "core") else self.issued[caller].credentials.name
-        user = manager.SYSTEM if caller == "core" and method in ("placed", "moving") else user
+        user = manager.SYSTEM if caller == "core" and method in ("placed", "moving", "whereabouts", "serving") else user
         issued = self.issued[caller]  # whatever its roles, it claims the administrator's
         claim = sign_statement(role.DOMAIN, msgspec.msgpack.encode(int(time.time())), issued.credentials.x509, issued.keys.x509)
         asked = manager.encode(manager.Query(method=method, params=params, role=claim))
@@ -417,7 +417,7 @@ async def try_all(setting: Setting) -> dict[str, dict[str, str]]:
     for server, rows in methods.TABLES.items():
         if server in ("mrc", "osd") and not callers.mounts:
             await callers.open_mounts()
-        found[server] = {row.method: await try_row(callers, server, row) for row in rows}
+        found[server] = {row.method + row.variant: await try_row(callers, server, row) for row in rows}
     return found
 
 

@@ -14,6 +14,7 @@ from xtreemos.aem.manager.events import (
 )
 from xtreemos.aem.manager.machine import Machine
 from xtreemos.aem.manager.model import Answer, Capacity, Live, OrdersReply, Query, Report, Said, State
+from xtreemos.aem.manager.sites.ports import NO_PEERS
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.aem.scheduling.model import OVERBOOKING
 
@@ -31,7 +32,8 @@ def matches(where, facts):
 class Bench:
     """A machine with the log that its driver would write, and a clock."""
 
-    def __init__(self):
+    def __init__(self, peers=NO_PEERS):
+        self.peers = peers
         self.now_at = 1_800_000_000.0
         self.now_s = 100.0
         self.rows = {}
@@ -55,7 +57,7 @@ class Bench:
             now_s=self.now_s, now_at=lambda: self.now_at, is_removed=self.removed.__contains__, lost_after_s=lambda: self.lost_after_s,
             allows=lambda node, where: (node, where) not in self.excluded,
             share=lambda user: self.shares.get(user, Share(user)), usage=self.usage, is_member=lambda user: user not in self.removed,
-            erased=self.erased,
+            erased=self.erased, peers=self.peers,
             revocations=model.Revocations(self.revoked.__len__, lambda _record, at: at in self.revoked),
         )  # fmt: skip
 

@@ -33,8 +33,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from xtreemos import names
-from xtreemos.xtreemfs import protocol as p
+from xtreemos.aem.manager.model import Query, encode
 from xtreemos.xtreemfs import (
+    heartbeat,
     protocol_ahead,
     protocol_backup,
     protocol_copies,
@@ -43,7 +44,8 @@ from xtreemos.xtreemfs import (
     protocol_snapshots,
     protocol_standby,
 )
-from xtreemos.xtreemfs.model import Standby, VolumePolicy
+from xtreemos.xtreemfs import protocol as p
+from xtreemos.xtreemfs.model import OsdRecord, Standby, VolumePolicy
 from xtreemos.xtreemfs.osd.blocks import sums_of
 
 CALLERS = ("nobody", "guest", "member", "other", "job", "admin", "adminjob", "node", "core")
@@ -73,11 +75,13 @@ REFUSALS = {
     "W": "no-checkpoint",
     "X": "not-connected",  # the server has refused the connection itself
     "Y": "usage",  # for this caller there is no such method
+    "Z": "no-responders",  # nobody listens in the account of the caller's VO
 }
 """Error codes by their letter in a cell."""
 
 VOLUME, FILE, SERVICE, TOPIC = "guarded", b"secret", "guarded", "guarded"
 MANIFEST = protocol_backup.Manifest(name=VOLUME, owner="nobody", kind="shared", policy=VolumePolicy())
+QUESTION = encode(Query(method=""))
 RESERVATION = "r" + "a" * 12
 NOW_NS = time.time_ns()
 
@@ -176,7 +180,14 @@ XOSD = (
     Row("core.ready",           "F F F F F F F + +"),
     Row("core.enlist",          "F F F F F F F P +", then="usage"),
     Row("core.moved",           "F F F F F F F P +", lambda s: s.answers["grid.facts"]),
+    Row("dir.publish",          "F F F F F F F P P"),
     Row("dir.put",              "F F F F F F F + P", lambda s: {"key": "osd.n2", "value": b"no record"}, then="usage"),
+    Row("site.token",           "F + + + + + + + +", then="try-later: head of a site"),
+    Row("site.registry",        "F + + + + + + F F", then="try-later: head of a site"),
+    Row("site.state",           "F F F F F F F F +"),
+    Row("site.keys",            "F F F F F F F F F"),
+    Row("dir.mark",             "F F F F F F F + +"),
+    Row("dir.heartbeats",       "F F F F F F F P +", lambda s: {"beats": heartbeat.encode([heartbeat.of(OsdRecord(node="nowhere", address=""))])}),
     Row("relay.line",           "F F F F F F F + +"),
     Row("relay.list",           "F + + + F + F F F"),
     Row("relay.open",           "F + + + + + + + +", lambda s: {"node": "nowhere", "door": "rpc"}, then="no-connection: no line"),
@@ -214,6 +225,7 @@ XOSD = (
     Row("part.join",            "F H + H F H F F F", _job, then=NO_PART),
     Row("part.add",             "F H + H F H F F F", _job, then=NO_PART),
     Row("part.moved",           "F H + H F H F F F", _job, then=NO_PART),
+    Row("part.drained",         "F + + + F + F F F", _job),
     Row("part.save",            "F H + H F H F F F", lambda s: {"job": s.job, "id": "c" + "a" * 12}, then=NO_PART),
     Row("part.news",            "F F F F F F F + P", _part),
     Row("part.link",            "F F F F F F F + P", _part),
@@ -221,11 +233,22 @@ XOSD = (
     Row("reserve.keep",         "F O + O F O F F F", lambda s: {"id": RESERVATION, "nodes": ["n1"]}),
     Row("reserve.list",         "F 0 + 0 + 0 0 F F", shows=lambda s: RESERVATION),
     Row("reserve.drop",         "F O + O F O F F F", lambda s: {"id": RESERVATION}),
+    Row("rss.gossip",           "F F F F F F F F +", then="usage"),
+    Row("rss.step",             "F F F F F F F F +"),
+    Row("rss.announce",         "F F F F F F F F +", then="usage"),
+    Row("rss.nodes",            "F + + + + + + + +", lambda s: {"where": "", "count": 1}),
+    Row("attr.set",             "F + + + P + P F F", then="usage"),
     Row("service.find",         "F 0 + + F + F + +", lambda s: {"name": SERVICE}, shows=lambda s: "n1"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": SERVICE, **{key: s.asked_for_job[key] for key in ("job", "submission")}}),
     Row("service.connect",      "F N + P F P F + B", lambda s: {"name": SERVICE, **s.answers["service.proof"]}, then="try-later: has not opened port"),
     Row("service.proof",        "F F F F F F F + L", lambda s: {"name": "@ports", **{key: s.asked_for_job[key] for key in ("job", "submission")}}, variant="ports"),
     Row("port.connect",         "F F F F F F F + B", lambda s: {"address": "10.244.0.2", "port": 80, **s.answers["service.proof"]}, then="port-closed"),
+    Row("site.jobs",            "F F F F F F F F +", then="usage"),
+    Row("site.jobs",            "F F F F F F F F F", lambda s: {"from": "other/1", "to": "core/", "message": b""}, variant="as another site"),
+    Row("site.ask",             "F F + F + F F F F", lambda s: {"subject": f"jobs.q.{s.member}.list", "data": QUESTION}),
+    Row("site.ask",             "F F F F F F F F +", lambda s: {"subject": "jobs.q.system.whereabouts", "data": QUESTION}, variant="placements"),
+    Row("site.ask",             "F F F F F F F F F", lambda s: {"subject": "jobs.q.system.site", "data": QUESTION}, variant="as a manager"),
+    Row("site.submit",          "F F + F + F F F F", lambda s: {"record": s.asked_for_job["submission"]}),
     Row("usage.report",         "F F F F F F F + +", then=BAD),
     Row("usage.summary",        "F 0 + 0 F + F F F", lambda s: {"first": 20_000, "last": 20_000}, shows=lambda s: s.member),
     Row("usage.budgets",        "F + + + F + F F F"),
@@ -283,6 +306,12 @@ CDA = (
     Row("cda.temporary_vo",     "A X + A + A A A A", lambda _s: {"name": "guards-member"}),
     Row("cda.renew_temporary_vo", "A X + A A A A A A", lambda _s: {"name": "guards-member"}),
     Row("cda.end_temporary_vo", "A X + A A + A A A", lambda s: {"name": "guards-member" if s.caller == "member" else "guards-other" if s.caller == "admin" else "guards-admin"}),
+    Row("cda.create_site",      "A X A A F + F A A", then=BAD),
+    Row("cda.replace_head",     "A X A A F + F A A", then=BAD),
+    Row("cda.remove_site",      "A X A A F + F A A", then=BAD),
+    Row("cda.site_list",        "A X + + F + F A A"),
+    Row("cda.site",             "A X + + F + F A A", then=BAD),
+    Row("cda.own_site",         "A X A A F A F + +"),
     Row("cda.isolation",        "A X + + F + F A A"),
     Row("cda.set_isolation",    "A X A A F + F A A", then=BAD),
     Row("cda.member",           "A X + A F + F A A", lambda s: {"user": s.member}),
@@ -310,6 +339,7 @@ CDA = (
     Row("cda.reopen",           "A X A A F + F A A"),
     Row("cda.resource_invite",  "A X A A F + F A A"),
     Row("cda.storage",          "A X + + F + F + +"),
+    Row("cda.home_site",        "A X + + F + F A A"),
     Row("cda.set_storage",      "A X A A F + F A A"),
     Row("cda.shares",           "A X + + F + F + +"),
     Row("cda.set_share",        "A X A A F + F A A", then=BAD),
@@ -344,6 +374,8 @@ MANAGER = (
     Row("parts",                "X J + J + + J P +", lambda s: {"job": s.job, "attempt": 0, "how": "ended"}),
     Row("turn",                 "X + + + + + + P +", lambda s: {"job": s.job, "is_over": True}),
     Row("placed",               "X Y Y Y Y Y Y P +", lambda s: {"claims": [[s.member, "n1"]]}),
+    Row("whereabouts",          "X Y Y Y Y Y Y P +", lambda s: {"user": s.member, "job": s.job}),
+    Row("serving",              "X Y Y Y Y Y Y P +", lambda s: {"user": s.member, "name": SERVICE}),
     Row("moving",               "X Y Y Y Y Y Y P +", lambda s: {"job": s.job, "node": "n1", "target": ""}),
 )
 """The manager of detached jobs, over NATS. Users ask in their own name, nodes in the member's; the core node asks about placements as `system`."""
@@ -355,7 +387,11 @@ SUBJECTS = (
     _sent("cda.user.bob.x",       "X P + P + P P P +"),
     _sent("cda.node.n2.x",        "X P P P P P P + +"),
     _sent("nodes.query",          "X 0 + + + + + + +"),
+    _sent("nodes.sample",         "X 0 + + + + + + +"),
+    _sent("node.n2.query",        "X Z + + + + + + +"),
+    _sent("jobs.nodes",           "X 0 + + + + + + +"),
     _sent("nodes.x",              "X P P P P P P + +"),
+    _sent("_INBOX.x",             "X P P P P P P + +"),
     _sent("beat.n2",              "X P P P P P P + +"),
     _sent("beat.n1",              "X P P P P P P P +"),
     _sent("jobs.ended.n2.x",      "X P P P P P P + +"),
@@ -433,6 +469,7 @@ MRC = (
     Row("mrc.setquota",         "P P + P + + P P P", lambda s: p.SetQuota(s.who, VOLUME, "", 0, 0)),
     Row("mrc.setahead",         "P P + P + + P P P", lambda s: protocol_ahead.SetAhead(s.who, VOLUME, True)),
     Row("mrc.setcopies",        "P P + P + + P P P", lambda s: protocol_copies.SetCopies(s.who, VOLUME, 1)),
+    Row("mrc.setsitereplicas",  "P P + P + + P P P", lambda s: protocol_copies.SetSiteReplicas(s.who, VOLUME, False)),
     Row("mrc.setdisks",         "P P + P + + P P P", lambda s: protocol_copies.SetDisks(s.who, VOLUME, "")),
     Row("mrc.setverify",        "P P + P + + P P P", lambda s: p.SetVerify(s.who, VOLUME, False)),
     Row("mrc.setnights",        "P P + P + + P P P", lambda s: protocol_snapshots.SetNights(s.who, VOLUME, 0)),
@@ -497,7 +534,7 @@ XOSD_SOCKET = (
     Row("backup.unschedule",    "+ X X", lambda s: {"vo": "demo", "volume": "", "location": "/none"}, then="not-found"),
     Row("backup.schedules",     "+ X X", lambda s: {"vo": "demo"}),
     Row("vo.backup",            "+ X X", lambda s: {"vo": "demo"}),
-    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change")),
+    *(Row(method, "+ X X", lambda s: {"vo": "nowhere"}, then="usage") for method in ("dir.watch", "dir.put", "dir.change", "dir.current")),
     *(Row(method, "+ X X", lambda s: {"vo": "No name"}, then="bad-name") for method in ("vo.create", "vo.joined", "vo.recover", "vo.renew", "vo.dissolve", "vo.rescue", "leave")),
 )
 GUESTS_SOCKET = (
@@ -526,7 +563,41 @@ OSD_SOCKET = (
     Row("osd.memory",           "+ X X", lambda s: p.OsdMemory(), then="EINVAL"),
     Row("osd.withdraw",         "+ X X", lambda s: p.OsdStatus()),
 )
+
+# The cells' columns:           nobody member node sitenode head core
+AT_A_HEAD = (
+    Row("site.jobs",            "F F F F F +", lambda s: {"from": "core/", "to": f"s2/{s.site_id}", "message": b""}, then="usage"),
+    Row("site.ask",             "F F F F + +", lambda s: {"subject": "jobs.q.system.whereabouts", "data": QUESTION}),
+    Row("site.token",           "F + F + + F", lambda s: s.token_request),
+    Row("site.token",           "F + F + + F", lambda s: s.token_request | {"has_left": True}, variant="a former node"),
+    Row("site.token",           "F + F F F F", lambda s: s.token_request | {"certificate": s.members_certificate}, variant="another's certificate"),
+    Row("site.registry",        "F + F F F F", lambda s: {"method": "standing_on"}),
+    Row("site.state",           "F F F F F +"),
+    Row("site.keys",            "F F F F + F", lambda s: {"id": s.site_id}),
+    Row("rss.gossip",           "F F F F + +", then="usage"),
+    Row("rss.step",             "F F F F + +"),
+    Row("rss.announce",         "F F F F + +", then="usage"),
+    Row("rss.nodes",            "F + + + + +", then="usage"),
+    Row("service.find",         "F + + + + +", lambda s: {"name": SERVICE}),
+    Row("cda.issuing_keys",     "N N N N N N"),
+)
+AT_THE_CORE = (
+    Row("site.jobs",            "F F F F + F", lambda s: {"from": f"s2/{s.site_id}", "to": "core/", "message": b""}, then="usage"),
+    Row("site.ask",             "F F F F F F", lambda s: {"subject": "jobs.q.admin.kill", "data": QUESTION}),
+    Row("site.submit",          "F + F F F F", then="usage"),
+    Row("dir.publish",          "F F P P + P", then="usage"),
+    Row("cda.issuing_keys",     "A A A A A +"),
+    Row("cda.own_site",         "A A + + + +"),
+    *(Row(f"cda.{name}", "A A A A A A") for name in ("create_site", "replace_head", "remove_site", "attest_node", "resource_invite")),
+    Row("cda.remove_node",      "A A A A A A", lambda s: {"node": "nowhere"}),
+    Row("site.state",           "F F F F F +"),
+    Row("dir.heartbeats",       "F F P P P +", lambda s: {"beats": heartbeat.encode([heartbeat.of(OsdRecord(node="nowhere", address=""))])}),
+)
 # fmt: on
+
+SITE_CALLERS = ("nobody", "member", "node", "sitenode", "head", "core")
+SITE_TABLES = {"n2": AT_A_HEAD, "n1": AT_THE_CORE}
+"""By the node that is called, in the lab of `tests/t5_system/test_sites.py`. `head` is n2, `sitenode` is in its site, and `node` is not."""
 
 TABLES: dict[str, tuple[Row, ...]] = {
     "xosd": XOSD,

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from xtreemos.aem.manager.changes import Changes
-from xtreemos.aem.manager.ports import Incoming, Stored
+from xtreemos.aem.manager.ports import LOG_STREAM, Incoming, Stored
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import NoResponders, RevisionMismatch, Unreachable
+from xtreemos.fabric.errors import GapInStream, NoResponders, RevisionMismatch, Unreachable
 
 APPEND_S = 5.0
 T = TypeVar("T")
@@ -244,6 +244,8 @@ class SimPort:
 
     async def consume(self, stream_name: str, from_seq: int) -> AsyncGenerator[Stored, None]:
         stream = self.fabric.streams[stream_name]
+        if stream_name == LOG_STREAM and from_seq < stream.purged_below:  # a deposed manager, whose successor has compacted
+            raise GapInStream(stream_name, from_seq, stream.purged_below)
         assert from_seq >= stream.purged_below, "a part that was purged is wanted"
         at = from_seq
         while True:

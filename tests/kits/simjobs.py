@@ -32,6 +32,7 @@ from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.model import Batch, Capacity, Cause, Outcome, Row, State, decode, has_failed
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT
 from xtreemos.aem.manager.signed import Submission, sign_submission, verify_submission
+from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import subjects
@@ -141,6 +142,7 @@ class SimNode:
             capacity=lambda: Capacity(self.slots, 8.0, 8 << 30),
             facts=lambda: (self.boots, {"tag": self.name}),
             draining=lambda: False,
+            has_arrived=lambda _job, _attempt, _word: True,
             clock_s=world.now_s,
             wall_at=world.now_s,
         )
@@ -252,6 +254,7 @@ class SimManager:
             login_roles=lambda _user, _role: frozenset(),
             is_removed=self.world.removed.__contains__,
             share=lambda user: self.world.shares.get(user, Share(user)),
+            peers=self.world.peers(port),
             clock_s=self.world.now_s,
             wall_at=self.world.now_s,
         )
@@ -266,6 +269,11 @@ class SimManager:
 
 
 # ---- the checker
+
+
+def _was_given_up(row: Row) -> bool:
+    """Tell whether a short `--lost-after` has run out for a job."""
+    return any("has been away for 30 s" in text for text in (row.reason, *(what for _node, what in row.before)))
 
 
 @dataclass(slots=True)
@@ -301,7 +309,7 @@ class Checker:
     def _check_turn(self, job: str, course: Course, told: str | None) -> None:
         rows = {other: self.row_of(other) for other in course.after}
         for other, row in rows.items():
-            if row is None or row.state is not State.ENDED or (self.live.get(other) and not self.overlap_allowed):
+            if row is None or row.state is not State.ENDED or (self.live.get(other) and not (self.overlap_allowed or _was_given_up(row))):
                 raise Violation(f"at {self.now_s():.1f} s {job} starts before {other} has ended: {row}")
             if course.after[other] == "ok" and self.exits.get((other, row.attempt), {}).get("code") != 0:
                 raise Violation(f"{job} starts although {other} did not end well: {row}")
@@ -356,7 +364,9 @@ class Checker:
     def _check_end(self, row: Row, starts: list[Key]) -> None:
         if row.job in self.called_off and any(attempt > self.called_off[row.job] for _job, attempt in starts):
             raise Violation(f"{row.job} was started as {starts} although attempt {self.called_off[row.job]} was called off")
-        if len(starts) > 1 + (row.restarts or row.retry):
+        moves = sum("moved" in self.exits.get(key, {}) for key in starts)
+        is_uncounted = row.retry and _was_given_up(row)  # a silent site has retried it without telling
+        if len(starts) > 1 + moves + (row.restarts or row.retry) and not is_uncounted:
             raise Violation(f"{row.job} was started {len(starts)} times with retry {row.retry}")
         if row.restarts and not self.courses.get(row.job, Course()).always:
             raise Violation(f"{row.job} was started again although it is not kept alive")
@@ -421,6 +431,9 @@ class World:
     @staticmethod
     def now_s() -> float:
         return asyncio.get_running_loop().time()
+
+    def peers(self, _port: SimPort) -> Peers:
+        return NO_PEERS
 
     def spawn(self, work: Any) -> None:
         task = asyncio.create_task(work)

@@ -58,6 +58,7 @@ xos copies --json
 xos stat --json $(cat ended)
 xos stat --json $(cat live)
 xos nodes --json
+xos attr list --json
 xos whoami --json
 xos services --json
 xos flow --json steps.toml
@@ -67,6 +68,8 @@ xos checkpoint $(cat live)
 xos checkpoint --json
 xos fs mkvol data --quota 1G --json
 xos fs volumes --json
+xos fs home --json
+xos fs site-replicas data --json
 xos fs stat --json file
 xos fs copies --json /xos/demo/data
 xos fs quota data --json
@@ -104,6 +107,7 @@ xos vo robot ls --json
 xos vo dissolve demo --undo --json
 xos vo erase carol --yes --json
 xos vo resource list --json
+xos site list --json
 xos vo resource invite --json
 """
 AS_ROOT = """

@@ -121,7 +121,7 @@ class Grid:
     async def _nothing(self, *_words, **_named):
         return None
 
-    async def _registry(self):
+    async def _registry(self, _nodes):
         return self.registry
 
     async def _listen(self, _inbox):

@@ -135,7 +135,7 @@ def test_a_detached_job_is_taken_only_with_its_submission_and_from_the_node_wher
     async def ask_core(_method, params):
         return {"placed": params["node"] == "n2"}
 
-    core = SimpleNamespace(verify_submission=lambda record: Submission(signed, expects(USER)[0], record), ask_core=ask_core)
+    core = SimpleNamespace(verify_submission=lambda record: Submission(signed, expects(USER)[0], record), site="core", ask_core=ask_core)
     calls = sends("n2", claimed), sends("n3", claimed, submission=b"signed"), sends("n2", claimed, submission=b"signed")
     assert moves(kit, *calls, runtime=core) == ([NO_CONSENT, NO_CONSENT, UsageError.code], [signed])
 

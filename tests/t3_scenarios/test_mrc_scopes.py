@@ -36,9 +36,8 @@ def judge(ticket, node):
     kind, _blank, text = rest.partition(" ")
     roles = frozenset({"member", *(["admin"] if kind == "admin" else [])})
     volumes = filescope.parse(text, user) if text else None
-    return Holder(
-        user, "demo", roles, int(time.time()) + 3600, "sid", volumes=volumes, claim=Claim(user, node) if kind == "job" else None
-    )
+    claim = Claim(user, node, origin=kind.partition("@")[2]) if kind.startswith("job") else None
+    return Holder(user, "demo", roles, int(time.time()) + 3600, "sid", volumes=volumes, claim=claim)
 
 
 class Scene:
@@ -141,6 +140,16 @@ def test_every_method_of_the_mrc_refuses_another_volume(tmp_path, ticket):
         with pytest.raises(RemoteError, match="is not for writing to volume b"):
             await node.act(ticket, root_of=scene.roots["b"] >> 40)
         assert "is not for volume b" in scene.grid.audited()
+
+    with_scene(tmp_path, work)
+
+
+def test_the_head_of_a_site_cannot_widen_a_ticket(tmp_path):
+    async def work(scene):
+        scene.placed[Claim("alice", "n1", origin="lyon")] = Grant()
+        node = await scene.grid.client(b"alice job@lyon a:rw")
+        said = [await outcome(node, "mrc.create", scene.message(p.Create, node.who, volume)) for volume in "ab"]
+        assert said == ["", "the ticket of alice is not for volume b"]
 
     with_scene(tmp_path, work)
 

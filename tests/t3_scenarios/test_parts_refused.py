@@ -28,6 +28,8 @@ JOIN = {"job": JOB, "nodes": ["n1", "n2"]}
         (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"user": "other"}, "job-not-here"),
         (Caller("node", vo=VO, name="n3"), "part.link", LINK, "refused"),
         (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"from": 0}, "refused"),
+        (Caller("node", vo=VO, name="n2"), "part.link", LINK | {"from": -1}, "refused"),
+        (Caller("node", vo=VO, name="n2"), "part.drained", JOIN, "not-for-you"),
     ],
 )
 def test_all_others_are_refused(tmp_path, caller, method, params, code):

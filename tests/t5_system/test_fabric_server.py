@@ -106,7 +106,6 @@ def test_a_bug_in_a_handler_is_told_as_ours_without_its_text(run):
     run(claim)
 
 
-@REFUSED
 def test_gather_takes_what_is_wanted_or_what_came_in_time(run):
     async def claim(grid):
         async def handler(message):
@@ -114,7 +113,6 @@ def test_gather_takes_what_is_wanted_or_what_came_in_time(run):
 
         served = [await grid.node.subscribe(subjects.NODES_FILTER, handler) for _ in range(3)]
         await grid.node.publish(subjects.beat("n7"), b"")
-        # the nodes' template allows one answer a request, so of three handlers on one connection one is heard
         started_s = time.monotonic()
         assert await grid.service.gather(subjects.nodes("query"), b"", 1, 20) == [b"me"]
         assert time.monotonic() - started_s < 10
@@ -149,6 +147,19 @@ def test_an_answer_goes_into_inboxes_only(run):
             await heard.next(0.2)
         await served.close()
         await heard.close()
+
+    run(claim)
+
+
+@REFUSED
+def test_a_node_gains_no_subject_by_a_request_to_itself(run):
+    async def claim(grid):
+        own = await grid.node.listen(subjects.nodes("own"))
+        await grid.node.publish(subjects.nodes("own"), b"", reply=subjects.beat("n8"))
+        reply = (await own.next(60)).reply
+        await own.close()
+        with pytest.raises(PermissionRefused):
+            await grid.node.request(reply, b"", 60)
 
     run(claim)
 

@@ -13,6 +13,7 @@ from kits import images, released
 from kits.grid import ROOT, Grid, until
 from kits.laptop import added
 from kits.services import furnish
+from kits.sites import wait_on_fabric
 from kits.years import shift_server
 
 EVERYDAY = """
@@ -246,6 +247,19 @@ def test_a_batch_script_with_srun_runs_on_an_old_node_under_an_old_manager(old):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [released.NEWEST])
 @pytest.mark.soak
+def test_a_narrow_parallel_job_spans_old_and_new_nodes_and_a_wide_one_avoids_the_old(old):
+    new = Grid(old.name)
+    _upgrade(new, "n3")
+    ring = "xos run -n --nodes 3 -- sh -c '$XOS_RSH p2 $XOS_RSH p1 hostname'"
+    until(lambda: new.sh(ring, node="n3").stdout == b"p1\n", "the new agent runs parts on all nodes")
+    assert old.out(ring, node="n2") == "p1\n"
+    assert b"wants 254 nodes, and 3 can take it" in new.sh("xos run --nodes 254 -- true", node="n3").stderr
+    assert b"wants 255 nodes, and 1 can take it" in new.sh("xos run --nodes 255 -- true", node="n3").stderr
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.soak
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
     new = Grid(old.name)
@@ -288,3 +302,20 @@ def test_a_laptop_works_with_a_grid_of_a_released_version(old):
             xos run --cwd copy -- cp a b; xos wait $(xos sub -- cp b c)
             xos fs cp -q c home:; xos fs cp -q home:c d; cat d"""
         assert laptop.out(script, timeout_s=200) == "1\n"
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
+    new = Grid(old.name)
+    for node in ("n1", "n2"):
+        _upgrade(new, node)
+    new.out("xos logout")
+    new.out("xos vo resource set n2 --site lyon; xos vo resource set n3 --site lyon")
+    assert b"earlier version" in new.sh("xos site create lyon --head n3").stderr
+    new.out("xos site allow lyon", node="n2", user=None)
+    new.out("xos site create lyon", timeout_s=150)
+    _check(old, "n3", "n1")
+    _check(new, "n1", "n3")
+    _upgrade(new, "n3")
+    wait_on_fabric(new, "n3", "lyon")

@@ -394,6 +394,11 @@ class Ghost:
         elif tag == b"H":
             for port in self.streams.ports[:2]:
                 port.close()
+        elif tag == b"d":
+            from xtreemos.foundation.daemon import take_descriptors  # it loads asyncio, which slows every start
+
+            take_descriptors()
+            self.streams.begin_line(int.from_bytes(body[:2], "little"), body[2], number, self.held_fds[0])
         elif tag == b"D" and not self.streams.begin_line(body[0], body[1], number, self.held_fds[0]):
             self.give_up("the program cannot go on: its standard input is used up")
 
@@ -402,7 +407,7 @@ class Ghost:
         first = body[0] if body else 0
         if tag == b"A":
             self.on_accepted(body)
-        elif tag in b"GSZHD":
+        elif tag in b"GSZHDd":
             self.on_streams(tag, body)
         elif tag == b"M":
             self.raw_wanted, self.is_away = bool(first) and self.may_be_raw, first == 2

@@ -52,7 +52,10 @@ PLACES_MAX = 16
 RETRY_MAX = 100
 DISPLAY = "localhost:63.0"
 DISPLAY_PORT = 6063
-PARTS_MAX = 254
+PARTS_MAX = 4094
+NARROW_PARTS_MAX = 254
+"""The limit of earlier releases. A job that starts with more parts is *wide*, and runs only on nodes with WIDE_FACT."""
+WIDE_FACT = "wide_parallel"
 INFINITY = 2**63 - 1
 
 # What a job must not inherit: loader and interpreter hooks of another machine, and the session's own handles.
@@ -112,6 +115,16 @@ class Part(msgspec.Struct, frozen=True):
         check_job(self.of)
         if not 0 <= self.index < self.count <= PARTS_MAX:
             raise BadSpec(f"a job has 1 to {PARTS_MAX} parts")
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether its job is wide. That holds for added parts, too: a narrow job never grows beyond NARROW_PARTS_MAX."""
+        return self.count > NARROW_PARTS_MAX
+
+
+def parallel_fact(count: int) -> str:
+    """Return the attribute of the nodes that can run a part of a job with `count` parts."""
+    return WIDE_FACT if count > NARROW_PARTS_MAX else "parallel"
 
 
 def without(nodes: Sequence[str], index: int) -> list[str]:
@@ -261,6 +274,8 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """How long its node should keep a foreground job whose agent is away, if it `may_wait`. Nodes of earlier releases ignore it."""
     outbox: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
+    origin: Annotated[str, msgspec.Meta(max_length=64)] = "core"
+    """The site at which a detached job was submitted. Other sites accept the job only from that site's heads."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

@@ -11,6 +11,8 @@ from typing import Any, Final
 from xtreemos.aem.status import is_success
 from xtreemos.names import checkpoint_id
 
+READS_MAX = 8
+"""One node is asked for so many parts of a checkpoint at a time."""
 NO_CHECKPOINT: Final = "no-checkpoint"
 """The code of a node's error about a checkpoint that does not exist."""
 GONE_MEANWHILE: Final = "has moved or ended meanwhile"

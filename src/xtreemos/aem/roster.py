@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 import msgspec
@@ -10,6 +10,9 @@ import msgspec
 from xtreemos.aem.jobspec import PARTS_MAX, merged, without
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.names import check_node
+
+LINGER_S = 120.0
+"""A node carries the last packets of an ended part at most so long: about as long as the kernel tries to deliver them."""
 
 
 class Unsettled(TryLater):
@@ -58,6 +61,15 @@ class Roster(msgspec.Struct, frozen=True):
         """Return it with a part on another node."""
         return self.told(Roster(moves=(move,)))
 
+    @property
+    def gone(self) -> list[int]:
+        """The numbers of the parts that are gone."""
+        return [index for index, node in enumerate(self.nodes) if not node]
+
+    def without_all(self, gone: Container[int]) -> Roster:
+        """Return it with several parts gone."""
+        return Roster(tuple("" if index in gone else node for index, node in enumerate(self.nodes)), self.moves)
+
     def without(self, index: int) -> Roster:
         """Return it with a part gone."""
         return Roster(tuple(without(self.nodes, index)), self.moves)
@@ -65,6 +77,14 @@ class Roster(msgspec.Struct, frozen=True):
     def to_wire(self) -> dict[str, Any]:
         """Return `{nodes, moves}`."""
         return dict(msgspec.to_builtins(self))
+
+
+def gone_in(params: Mapping[str, Any]) -> frozenset[int]:
+    """Return the numbers under `gone` in a call or an event. Raises UsageError."""
+    try:
+        return msgspec.convert(params.get("gone", ()), frozenset[int])
+    except msgspec.ValidationError as error:
+        raise UsageError(f"that is no list of a job's parts: {error}") from error
 
 
 def roster_in(params: Mapping[str, Any]) -> Roster:

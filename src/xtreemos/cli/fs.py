@@ -19,6 +19,7 @@ from xtreemos.cli import (
     fs_health,
     fs_remote,
     fs_share,
+    fs_sites,
     fs_snapshots,
     fs_verify,
     fs_volatile,
@@ -39,6 +40,7 @@ _run = context.run
 
 app.add_typer(fs_remote.app)
 app.add_typer(fs_share.app)
+app.add_typer(fs_sites.app)
 app.add_typer(fs_ahead.app)
 app.add_typer(fs_verify.app)
 app.add_typer(fs_backup.app)
@@ -77,6 +79,8 @@ def mkvol(
     sync_names: Annotated[bool, typer.Option("--sync-names", help=fs_ahead.SYNC_HELP)] = False,
     create_ahead: Annotated[bool, typer.Option("--create-ahead", help="As by default.")] = False,
     verify: Annotated[bool, typer.Option("--verify", help=fs_verify.HELP)] = False,
+    site: Annotated[str | None, typer.Option("--site", metavar="SITE", help=fs_sites.SITE_HELP)] = None,
+    site_replicas: Annotated[bool, typer.Option("--site-replicas", help=fs_sites.REPLICAS_HELP)] = False,
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
@@ -96,16 +100,18 @@ def mkvol(
         policy |= fs_copies.policy(copies, spread)
         policy |= {"disks": fs_disks.checked(*disks)} if disks else {}
         policy |= {"verify": True} if verify else {}  # older servers refuse the field
+        policy |= {"site_replicas": True} if site_replicas else {}
         policy["quota_bytes"] = text.parse_size(quota, "--quota")
         try:
             bits = text.parse_mode(mode or ("2770" if group else "0700"))
-            made = await _ask(vo, "mkvol", name=name, mode=bits, policy=policy, group=group)
+            made = await _ask(vo, "mkvol", name=name, mode=bits, policy=policy, group=group, **fs_sites.parameter(site))
         except RemoteError as error:
             if error.code == "EEXIST":
                 raise UsageError(f"a volume {name} exists already", "`xos fs volumes` lists them") from error
             raise
+        fs_sites.check_made(made, site)
         text.show(made, as_json, f"volume {made['name']} is at {made['path']} (metadata on {made['mrc']})")
-        if disks is not None:
+        if disks is not None or site:
             for line in fs_disks.warnings(await _ask(vo, "disks", name=name)):
                 text.note(line)
         elif width > 1 or (copies or 1) > 1:
@@ -129,7 +135,7 @@ def rmvol(
         try:
             whole = (await _ask(vo, "volstat", name=name))[0]
         except RemoteError as error:
-            if error.code != "volume-lost" or not force:
+            if error.code not in ("volume-lost", "volume-pending") or not force:
                 raise
             return "", f"{error.message}. Give volume {name} up for good?"
         files = whole["files_used"] - 1
@@ -404,7 +410,7 @@ def fsck(
     repair: Annotated[bool, typer.Option("--repair", help="Mend what is found; the metadata server is stopped meanwhile.")] = False,
     vo: Vo = None,
 ) -> None:
-    """Check this node's metadata server against itself and against all object servers (root of a core node).
+    """Check this node's metadata server against itself and against all object servers (root of a core node or of a head).
 
     Without --repair nobody is disturbed. Exit code 1: something is wrong that is not mended.
     """

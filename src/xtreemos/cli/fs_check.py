@@ -22,7 +22,9 @@ from xtreemos.errors import EXIT_FAILURE, PermissionRefused, RemoteError, TryLat
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.frames import Kind
 from xtreemos.node.config import load_node
+from xtreemos.node.files.servers import metadata_folder
 from xtreemos.node.pausing import alone, paused
+from xtreemos.node.sites.files import headed_site
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.credential import CredentialFolder
 from xtreemos.xtreemfs.directory import State as DirState
@@ -98,7 +100,7 @@ class Servers:
 
     def records(self) -> dict[int, VolumeRecord]:
         """The directory's records of volumes that this node's metadata server has, by id."""
-        return {record.id: record for record in self.state.volumes.values() if record.mrc == self.node and not record.removed}
+        return {record.id: record for record in self.state.volumes.values() if record.mrc == self.node and not record.removed and not record.pending}
 
 
 # -- scrub ---------------------------------------------------------------------------------------------------------------
@@ -222,9 +224,10 @@ async def check(vo: str | None, *, repair: bool) -> int:
     need it wait, and get errors if that takes long; those that work on what their node holds go on for some seconds. TryLater: another check or repair is under way.
     """
     place = fs_desk.choose(vo)
-    folder = context.node_paths().private / "fs" / place.vo / "mrc"
+    paths = context.node_paths()
+    folder = metadata_folder(paths, place.vo, headed_site(paths, place.vo)) / "mrc"
     if not (folder / "db").is_dir():
-        raise UsageError(f"this node has no metadata server of VO {place.vo}", "core nodes have one; `xos fs volumes` says which")
+        raise UsageError(f"this node has no metadata server of VO {place.vo}", "core nodes and heads have one; `xos fs volumes` says which")
     busy = f"another check or repair of the files of VO {place.vo} runs on this node"
     with alone(place.run / "fsck.lock", busy), reporting() as report:
         async with Servers(place) as servers:
@@ -351,8 +354,10 @@ async def list_columns(servers: Servers, report: Report) -> Columns:
     """Ask all OSDs what they have, and what of it they know to be damaged; those that do not answer are silent."""
     rows: dict[str, list[ColumnRow]] = {}
     silent, damaged = set(), set()
-    report.begin("asking the object servers", len(servers.state.osds))
-    for node in sorted(servers.state.osds):
+    is_head = any(servers.node in heads for heads in servers.state.heads.values())
+    asked = sorted(node for node, record in servers.state.osds.items() if record.knows_heads or not is_head)
+    report.begin("asking the object servers", len(asked))
+    for node in asked:
         try:
             peer = await servers.osd(node)
             status = await peer.call("osd.status", calls.params(protocol.OsdStatus()))

@@ -22,7 +22,7 @@ SOCKETS = {
     "users": "the mount process",
     "mount": "the mount process",
     "osd": "an object server (this node gives no space, or it is down)",
-    "mrc": "a metadata server (they are on core nodes)",
+    "mrc": "a metadata server (they are on core nodes and heads)",
 }
 
 

@@ -108,7 +108,8 @@ def list_volumes(rows: Sequence[dict[str, Any]], as_json: bool) -> None:
         quota = size(row["quota_bytes"]) if row["quota_bytes"] else "-"
         files = "?" if row["used_files"] is None else row["used_files"]
         layout = f"{row['width']} {row['placement']}"
-        lines.append((row["name"], row["owner"], used, quota, files, layout, row["mrc"], row["path"]))
+        mrc = row["mrc"] if row.get("site", "core") == "core" else f"{row['mrc']}@{row['site']}"
+        lines.append((row["name"], row["owner"], used, quota, files, layout, mrc, row["path"]))
     print(table(("name", "owner", "used", "quota", "files", "width", "mrc", "path"), lines))
     for trouble in sorted({row[key] for row in rows for key in ("trouble", "names") if row.get(key)}):
         note(trouble)

@@ -37,12 +37,14 @@ def up(
     unkind: Annotated[bool, typer.Option("--unkind", help=f"The same as --with for each of {', '.join(UNKIND)}.")] = False,
     with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out; or gpus: each has two stand-ins for GPUs.")] = None,
     laptop: Annotated[bool, typer.Option("--laptop", help="Also a laptop: a machine without a node, used without root.")] = False,
+    heads: Annotated[int, typer.Option(metavar="1|3", help="Give each site but s1 its own fabric, with this many heads.")] = 0,
+    site_delay: Annotated[int, typer.Option(metavar="MS", help="Delay packets between sites by this much, in each direction.")] = 0,
 ) -> None:
     """Make a lab; ready when every node is a resource of VO demo."""
     from xtreemos.lab import lab
 
     unkindness = list(dict.fromkeys([*(UNKIND if unkind else ()), *(with_ or ())]))
-    for line in lab.up(name, nodes=nodes, sites=sites, core=core, bare=bare, files=files, unkind=unkindness, laptop=laptop, say=_say):
+    for line in lab.up(name, nodes=nodes, sites=sites, core=core, bare=bare, files=files, unkind=unkindness, laptop=laptop, heads=heads, site_delay_ms=site_delay, say=_say):
         _say(line)
 
 

@@ -323,10 +323,16 @@ def _ways(row: Mapping[str, Any]) -> list[str]:
     return said
 
 
+def _site(row: Mapping[str, Any]) -> str:
+    return "" if row.get("site", "core") == "core" else f" ({'head of ' if row['head'] else ''}site {row['site']})"
+
+
 def _fabric(row: Mapping[str, Any]) -> str:
     """Say how the node is connected to a VO."""
     if row["connected"]:
-        return f"connected to {row['server']}"
+        return f"connected to {row['server']}{_site(row)}"
+    if _site(row):
+        return f"cut off for {row['cut_s']:.0f} s{_site(row)}: {row['reason'] or 'connecting'}"
     moved = f"; if its core nodes have other addresses: xos vo moved ADDRESS {row['vo']}" if row["cut_s"] > MOVED_S else ""
     why = f" ({row['reason']})" if row["reason"] else ""  # it has just begun to connect
     return f"cut off for {row['cut_s']:.0f} s{why}{moved}"

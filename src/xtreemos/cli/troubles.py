@@ -65,8 +65,15 @@ def troubles(found: Mapping[str, Any]) -> list[Check]:
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {row['ends']}") for row in found["vos"] if row.get("ends")]
     rows += [Check(f"VO {row['vo']}", "warn", f"VO {row['vo']}: {line}") for row in found["vos"] for line in row.get("names", ())]
     rows += [_closing(row["vo"], row["closing_until"]) for row in found["vos"] if row.get("closing_until")]
+    rows += [Check("site", "warn", f"VO {row['vo']}: {text}") for row in found["vos"] for text in _of_site(row)]
     rows += [Check("fabric", "warn", ailment) for ailment in found.get("ailments", ())]
     return rows + [check for row in found["vos"] for check in _outdated(row["vo"], row.get("outdated", ()))]
+
+
+def _of_site(row: Mapping[str, Any]) -> list[str]:
+    cut_s = row.get("core_cut_s")
+    cut = cut_s and f"no core node has been reachable for {cut_s:.0f} s; the site goes on, but nobody can log in"
+    return [text for text in (row.get("site_trouble"), cut) if text]
 
 
 def _closing(vo: str, until: int) -> Check:

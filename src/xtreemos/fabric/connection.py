@@ -12,6 +12,7 @@ import contextlib
 import json
 import logging
 import random
+import secrets
 import ssl
 import time
 from collections import deque
@@ -21,7 +22,7 @@ from typing import Self
 
 from xtreemos.errors import InternalError, RemoteError, XosError
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import BadKey, FabricClosed, NoResponders, Unreachable
+from xtreemos.fabric.errors import BadKey, FabricChanged, FabricClosed, NoResponders, Unreachable
 from xtreemos.fabric.link import Credentials, Link, Message
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.foundation.cancelling import Tasks
@@ -97,6 +98,11 @@ class Subscription:
         self._pending.append(None)
         self._wake.set()
 
+    @property
+    def has_waiting(self) -> bool:
+        """Whether `next` returns at once."""
+        return bool(self._pending)
+
     async def next(self, timeout_s: float | None = None) -> Message | None:
         """Wait for a message; None says that some may have been lost here. TimeoutError; FabricClosed after close."""
         async with asyncio.timeout(timeout_s):
@@ -131,6 +137,7 @@ class Fabric:
         self._closed = False
         self._used_s = time.monotonic()
         self._holders = 0
+        self._pinned: set[asyncio.Timeout] = set()
         self._wanted = asyncio.Event()
         self._wanted.set()
         self.server_address = ""
@@ -394,6 +401,31 @@ class Fabric:
         """Ask this source for the credentials of each further link."""
         self._credentials = credentials
 
+    def change_to(self, settings: Settings, credentials: CredentialSource) -> None:
+        """Move to another fabric with all subscriptions. Both change at once, so no server sees the other fabric's credentials."""
+        self.settings, self._credentials, self._servers = settings, credentials, list(settings.servers)
+        self.drop_link("changing to another fabric")
+        self.renew()  # a link that is being opened is replaced, too
+        while self._pinned:
+            self._pinned.pop().reschedule(0)
+
+    @contextlib.asynccontextmanager
+    async def pinned(self, settings: Settings) -> AsyncIterator[None]:
+        """Raise FabricChanged as soon as the connection has other settings, so that no retry goes to another fabric."""
+        if settings is self.settings:
+            limit = asyncio.timeout(None)
+            try:
+                async with limit:
+                    self._pinned.add(limit)
+                    yield
+                    return
+            except TimeoutError:
+                if not limit.expired():
+                    raise
+            finally:
+                self._pinned.discard(limit)
+        raise FabricChanged("this machine has just changed to the fabric of another site", "see `xos ps` before you try again")
+
     def renew(self) -> None:
         """Change to a new link with fresh credentials; requests under way are answered over the old one."""
         self._renew.set()
@@ -457,7 +489,7 @@ class Fabric:
         """
         end_s = time.monotonic() + deadline_s
         link = await self._wait_link(end_s)
-        inbox = f"{self.settings.inbox}.g{random.getrandbits(64):016x}"
+        inbox = f"{self.settings.inbox}.g{secrets.token_hex(8)}"
         answers: list[bytes] = []
         async with contextlib.AsyncExitStack() as stack:
             heard = await self.listen(inbox)

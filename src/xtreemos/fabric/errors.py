@@ -39,6 +39,15 @@ class CannotStore(Unreachable):
     code = "cannot-store"
 
 
+class FabricChanged(XosError):
+    """The machine entered or left a site during a request. It is not known whether the request was carried out."""
+
+    fault = "environment"
+    code = "fabric-changed"
+    definite = False
+    retry = True
+
+
 class FabricClosed(XosError):
     """The connection was closed by its owner. Nothing was done."""
 

@@ -55,19 +55,14 @@ class Permissions:
     sub_allow: tuple[str, ...]
     pub_deny: tuple[str, ...] = ()
     sub_deny: tuple[str, ...] = ()
-    reply_count_max: int = 0
-    reply_ttl_s: int = 300
     subscriptions_max: int = -1
 
     def claims(self) -> dict[str, Any]:
         """The map inside a scope's template or a user's claims."""
-        made: dict[str, Any] = {
+        return {
             "pub": {"allow": list(self.pub_allow), "deny": list(self.pub_deny)},
             "sub": {"allow": list(self.sub_allow), "deny": list(self.sub_deny)},
         }
-        if self.reply_count_max:
-            made["resp"] = {"max": self.reply_count_max, "ttl": self.reply_ttl_s * 1_000_000_000}
-        return made
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,17 +7,23 @@ never repeats, and so serves as a fencing token. `Store` is what other rooms sho
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import functools
 import logging
 import math
+import random
 import time
 from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+import msgspec
+
+from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric import snapshot, subjects
 from xtreemos.fabric import stream as streams
-from xtreemos.fabric import subjects
-from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.connection import Fabric, Message, Subscription
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch, Unreachable
 from xtreemos.fabric.stream import Feed, Restart, StreamMessage, Synced
 from xtreemos.fabric.subjects import check_key, check_pattern, kv_stream, kv_subject, matches
@@ -28,6 +34,12 @@ DELETED_S = 3600
 VALUE_BYTES_MAX = 512 << 10
 CREATE_TRIES_MAX = 8
 POLL_S = 5.0
+WALK_KEYS = 16
+"""A bucket of so few keys is read key by key."""
+PAGE_S = 2.0
+KEYS_PER_RETRY = 200
+SNAPSHOT_RETRIES_MAX = 6
+"""The larger the bucket, the longer a reader waits for a snapshot: after a restart, all nodes would read it key by key at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,6 +115,14 @@ class WatchState:
     @property
     def syncing(self) -> bool:
         return self._seen is not None
+
+    def revisions(self) -> dict[str, int]:
+        """Return the keys that the watcher knows, with their revisions."""
+        return dict(self._known)
+
+    def keep_known(self) -> None:
+        """This resync reads only changes: a key that it does not read stays."""
+        self._seen = set(self._known)
 
     def on(self, event: Entry | Deleted) -> list[WatchEvent]:
         """Something was read; returns it if it is news."""
@@ -184,6 +204,7 @@ class Bucket:
         self._stream = kv_stream(name)
         self._prefix = kv_subject(name, "")
         self._follow = follow
+        self._mirrored: tuple[Feed, snapshot.Mirror] | None = None
         self._timeout_s = timeout_s
 
     async def get(self, key: str) -> Entry | None:
@@ -263,11 +284,29 @@ class Bucket:
 
     # ---- watching by a consumer
 
-    async def _watch_feed(self, pattern: str) -> AsyncGenerator[WatchEvent, None]:
+    async def watch_and_serve(self) -> AsyncGenerator[WatchEvent, None]:
+        """Watch the whole bucket `pub`. A service also serves snapshots of it meanwhile, to the nodes of its fabric."""
+        async with contextlib.AsyncExitStack() as stack:
+            if not self._follow:
+                serving = await self._fabric.subscribe(subjects.SNAPSHOT_FILTER, self._answer_page, queue=subjects.CDA_QUEUE)
+                stack.push_async_callback(serving.close)
+            events = self.watch() if self._follow else self._watch_feed(">", mirrors=True)
+            async for event in await stack.enter_async_context(contextlib.aclosing(events)):
+                yield event
+
+    async def _answer_page(self, message: Message) -> bytes:
+        await asyncio.sleep(0)  # thousands of requests may be queued, and the daemon has other work
+        if self._mirrored is None or not self._mirrored[0].is_current:
+            raise TryLater(f"this node is still reading the bucket {self.name}")
+        return self._mirrored[1].answer(message.data)
+
+    async def _watch_feed(self, pattern: str, *, mirrors: bool = False) -> AsyncGenerator[WatchEvent, None]:
         state, newest, target = WatchState(), 0, 0
         feed = Feed(self._fabric, self._stream, self._prefix + pattern)
         async with contextlib.aclosing(feed.events(lambda: {"deliver_policy": "last_per_subject"})) as events:
             async for event in events:
+                if mirrors:
+                    self._mirror(feed, event)
                 if isinstance(event, Restart):
                     newest, target = 0, event.target
                     state.begin(target)
@@ -279,31 +318,88 @@ class Bucket:
                     for news in state.end(newest):
                         yield news
 
+    def _mirror(self, feed: Feed, event: Restart | StreamMessage) -> None:
+        if isinstance(event, Restart):
+            self._mirrored = feed, snapshot.Mirror()
+        elif self._mirrored is not None:
+            value = None if is_gone(event.headers) else event.data
+            self._mirrored[1].add(event.subject.removeprefix(self._prefix), event.seq, value)
+
     # ---- watching by what the servers repeat
 
     async def _watch_published(self, pattern: str) -> AsyncGenerator[WatchEvent, None]:
         """Core messages may be lost: a gap in the bucket's sequence, or a newer one found by polling, leads to a resync."""
-        state, wanted = WatchState(), pattern
+        state = WatchState()
         repeated = await self._fabric.listen(subjects.published(self.name, ">"))
         try:
             while True:
-                seq = await self._last_seq()
-                state.begin(seq)
-                async for event in self._walk(wanted):
-                    for news in state.on(event):
+                stored = await self._stored()
+                target = int(stored["last_seq"])
+                state.begin(target)
+                has_snapshots = pattern == ">" and self.name == subjects.PUBLIC_BUCKET
+                rows, seq = await self._snapshot(state, target, int(stored["messages"])) if has_snapshots else ([], 0)
+                # The snapshot may be older than what the watcher knows, so it is held back until the rest has been read.
+                held: dict[str, Entry | Deleted] = {
+                    key: Deleted(key, at) if value is None else Entry(key, value, at) for key, at, value in rows
+                }
+                del rows
+                async for message in self._read_from(repeated, pattern, seq, target):
+                    for news in self._news_of(message, pattern, state, held):
                         yield news
-                for news in state.end(seq):
-                    yield news
-                async for message in self._follow_from(repeated, seq):
-                    if matches(wanted, message.subject.removeprefix(self._prefix)):
-                        for news in state.on(self._event(message)):
-                            yield news
         finally:
             await repeated.close()
 
-    async def _last_seq(self) -> int:
+    def _news_of(
+        self, message: StreamMessage | Synced, pattern: str, state: WatchState, held: dict[str, Entry | Deleted]
+    ) -> list[WatchEvent]:
+        if isinstance(message, Synced):
+            news = [one for event in sorted(held.values(), key=lambda event: event.revision) for one in state.on(event)]
+            held.clear()
+            return news + state.end(message.revision)
+        event = self._event(message)
+        if held:
+            held[event.key] = event
+            return []
+        return state.on(event) if matches(pattern, event.key) else []
+
+    async def _snapshot(self, state: WatchState, target: int, key_count: int) -> tuple[list[snapshot.Row], int]:
+        """Return the rows that bring `state` to a revision, and that revision; 0 if the bucket has to be read key by key."""
+        if key_count <= WALK_KEYS:
+            return [], 0
+        known = state.revisions()
+        for retry in range(1 + min(SNAPSHOT_RETRIES_MAX, key_count // KEYS_PER_RETRY)):
+            await asyncio.sleep(retry * random.uniform(0.2, 1.0))
+            timeout_s = PAGE_S * (1 + 2 * retry)
+            try:
+                if known and max(known.values()) <= target and (found := await self._pages(known, timeout_s)):
+                    state.keep_known()
+                    return found
+                if found := await self._pages({}, timeout_s):
+                    return found
+            except XosError as error:  # the core nodes are starting, or of an earlier version
+                logger.debug("no snapshot of %s: %s", self.name, error)
+        return [], 0
+
+    async def _pages(self, known: Mapping[str, int], timeout_s: float) -> tuple[list[snapshot.Row], int] | None:
+        """Fetch what is newer than all `known` revisions. None: with these rows, the reader would not have what the mirror has."""
+        subject, rows = subjects.snapshot(self._fabric.settings.inbox), dict[str, snapshot.Row]()
+        page = snapshot.Page([], max(known.values(), default=0))
+        while page.digest is None:
+            request = msgspec.msgpack.encode(snapshot.Request(page.revision))
+            page = snapshot.read_page(await self._fabric.request(subject, request, timeout_s))
+            rows.update((row[0], row) for row in page.rows)
+        revisions = {key: revision for key, revision in known.items() if key not in rows}
+        revisions.update((key, revision) for key, revision, value in rows.values() if value is not None)
+        if snapshot.digest_of(revisions) != page.digest:
+            return None
+        return list(rows.values()), page.revision
+
+    async def _stored(self) -> dict[str, Any]:
         info = await self._patient(lambda: streams.stream_info(self._fabric, self._stream, timeout_s=self._timeout_s))
-        return int(info["state"]["last_seq"])
+        return dict(info["state"])
+
+    async def _last_seq(self) -> int:
+        return int((await self._stored())["last_seq"])
 
     async def _patient(self, call: Any) -> Any:
         """A watch never gives up: repeat while the fabric is away."""
@@ -313,15 +409,50 @@ class Bucket:
             except Unreachable as cause:
                 logger.debug("watch of %s waits: %s", self.name, cause)
 
-    async def _walk(self, pattern: str) -> AsyncGenerator[Entry | Deleted, None]:
-        seq, subject = 0, self._prefix + pattern
+    async def _read_from(
+        self, repeated: Subscription, pattern: str, seq: int, target: int
+    ) -> AsyncGenerator[StreamMessage | Synced, None]:
+        """Yield the messages after `seq`, Synced, and then each new one; end where one is missing.
+
+        A mirror, like a walk, skips a message whose key was rewritten. That key would count as deleted until the new message is read.
+        So the reader is in sync only at a last sequence that the leader named *after* the last skip. The repeated messages lead there
+        without round trips, however fast the bucket changes.
+        """
+        heard: dict[int, StreamMessage] = {}
+        is_target_fresh = False
         while True:
-            at = seq + 1
-            message = await self._patient(lambda: streams.read_next(self._fabric, self._stream, subject, at))  # noqa: B023
+            if not await _take_waiting(repeated, heard):
+                is_target_fresh = False
+            while seq + 1 in heard:
+                seq += 1
+                yield heard.pop(seq)
+            if seq >= target:
+                if is_target_fresh:
+                    break
+                newest = await self._patient(lambda: streams.read_last(self._fabric, self._stream, self._prefix + ">"))
+                target, is_target_fresh = max(target, newest.seq if newest else 0), True
+                if target < seq:
+                    return  # the bucket went back in time
+                continue
+            message = await self._patient(
+                functools.partial(streams.read_next, self._fabric, self._stream, self._prefix + pattern, seq + 1)
+            )
             if message is None:
-                return
+                seq = target
+                break
+            is_target_fresh &= message.seq == seq + 1
             seq = message.seq
-            yield self._event(message)
+            yield message
+        yield Synced(seq)
+        for at in sorted(heard):
+            if at > seq + 1:
+                return
+            if at > seq:
+                seq = at
+                yield heard[at]
+        heard.clear()
+        async for message in self._follow_from(repeated, seq):
+            yield message
 
     async def _follow_from(self, repeated: Any, seq: int) -> AsyncGenerator[StreamMessage, None]:
         """Messages after `seq` without gap; ends where one is missing."""
@@ -343,5 +474,22 @@ class Bucket:
             if at != seq + 1:
                 return
             seq, silent_since_s = at, time.monotonic()
-            subject = message.headers.get("Nats-Subject", "")
-            yield StreamMessage(at, subject, message.data, message.headers)
+            yield _as_stored(message)
+
+
+def _as_stored(repeated: Message) -> StreamMessage:
+    headers = repeated.headers
+    return StreamMessage(int(headers.get("Nats-Sequence", "0")), headers.get("Nats-Subject", ""), repeated.data, headers)
+
+
+async def _take_waiting(repeated: Subscription, heard: dict[int, StreamMessage]) -> bool:
+    """Move the messages that have arrived into `heard`, by sequence. Return False if there was a reconnection."""
+    is_unbroken = True
+    while repeated.has_waiting:
+        if (message := await repeated.next()) is None:
+            heard.clear()
+            is_unbroken = False
+        else:
+            stored = _as_stored(message)
+            heard[stored.seq] = stored
+    return is_unbroken

@@ -106,7 +106,6 @@ class Link(Client):
         self._pushes: dict[int, Push] = {}
         self._replies: dict[str, tuple[str, asyncio.Future[Message]]] = {}  # inbox -> (subject asked, answer)
         self._reply_prefix = f"{inbox}.{secrets.token_hex(8)}."
-        self._reply_count = 0
         self._heard_s = -math.inf  # when the last message came, of the loop's clock
 
     @property
@@ -232,8 +231,7 @@ class Link(Client):
 
     async def ask(self, subject: str, data: bytes, timeout_s: float, headers: dict[str, str] | None = None) -> Message:
         """Send a request and wait for its first answer."""
-        self._reply_count += 1
-        reply = f"{self._reply_prefix}{self._reply_count}"
+        reply = self._reply_prefix + secrets.token_hex(8)  # a node that has seen one inbox must not guess the next
         future: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._replies[reply] = (subject, future)
         try:

@@ -418,6 +418,12 @@ class Feed:
         self._newest = 0
         self._target = 0
         self._idle_count = 0
+        self._has_begun = False
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the consumer works, and has delivered all that was stored when it began."""
+        return self._has_begun and self._newest >= self._target
 
     async def events(self, deliver: Any) -> AsyncGenerator[Restart | StreamMessage, None]:
         """Read for ever. `deliver()` gives the part of the consumer's configuration that says where to begin, at each restart.
@@ -452,11 +458,13 @@ class Feed:
             await self._make_consumer(deliver)
             newest = await read_last(self._fabric, self._stream, self._filter, timeout_s=TRY_S * 2)
             self._newest, self._target = int(deliver.get("opt_start_seq", 1)) - 1, newest.seq if newest else 0
+            self._has_begun = True
             yield Restart(self._target)
             while True:
                 async for message in self._pull(inbox, answers):
                     yield message
         finally:
+            self._has_begun = False
             await answers.close()
 
     async def _make_consumer(self, deliver: Mapping[str, Any]) -> None:

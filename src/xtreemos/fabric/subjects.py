@@ -4,8 +4,9 @@ Inside a VO's account:
 
 | subject | who publishes | who listens |
 |---|---|---|
-| `node.<node>.<method>` | service | that node |
-| `nodes.<method>` | service, nodes; members only the methods of MEMBER_SCATTER | every node |
+| `node.<node>.<method>` | service; the method `query` also members and nodes | that node |
+| `nodes.<method>` | service, nodes; members only the methods of MEMBER_SCATTER | every node; of `sample` one, by a queue group |
+| `jobs.nodes` | members, nodes | service (the manager) |
 | `cda.<kind>.<name>.<method>` | node and member, only as itself (`kind` is node, user or core) | service, queue group `cda` |
 | `beat.<node>` | that node | service |
 | `jobs.submit.<user>.<job>` | that member; captured by stream JOBSUB | service, from the stream |
@@ -16,11 +17,12 @@ Inside a VO's account:
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
 | `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
-| `_INBOX.<kind>.<id>.>` | who answers a request, once per request | its owner |
+| `_INBOX.<kind>.<id>.>` | service and nodes, to answer a request; each has a random inbox | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
 
 The name in a subject is enforced by the server out of the JWT (`{{name()}}`, `{{tag(sid)}}`), so a receiver may believe it.
-A requester chooses its reply subject unchecked by the server: `connection` therefore answers only into `_INBOX.`.
+A requester chooses its reply subject unchecked by the server: `connection` therefore answers only into `_INBOX.`. No role has NATS's
+permission to respond, which would open every subject to a client that can send a request to itself.
 """
 
 from __future__ import annotations
@@ -41,7 +43,12 @@ NEW_MANAGER = "jobs.manager"
 BEATS_FILTER = "beat.*"
 CDA_QUEUE = "cda"
 INBOX = "_INBOX."
-MEMBER_SCATTER = ("query",)
+QUERY = "query"
+MEMBER_SCATTER = (QUERY, "sample")
+SAMPLE = "nodes.sample"
+SAMPLE_QUEUE = "sample"
+DIRECTORY = "jobs.nodes"
+_FINDING = (DIRECTORY, f"node.*.{QUERY}")
 
 _TOKEN = re.compile(r"[A-Za-z0-9_-]{1,64}")
 _KEY = re.compile(r"[A-Za-z0-9_=/-]+(\.[A-Za-z0-9_=/-]+)*")
@@ -107,6 +114,24 @@ AILMENT_FILTER = f"cda.*.*.{AILMENT}"
 MOVING = "moving"
 """The method by which a node tells the manager of detached jobs where one of its jobs is about to move."""
 MOVING_FILTER = f"cda.node.*.{MOVING}"
+
+
+HEARTBEAT = "heartbeat"
+"""The method by which a node sends its object server's heartbeat to all core nodes, or to all heads of its site."""
+HEARTBEAT_FILTER = f"cda.*.*.{HEARTBEAT}"
+HEARTBEATS = "heartbeats"
+"""The method by which a node fetches the last heartbeats of all object servers."""
+HEARTBEATS_FILTER = f"cda.node.*.{HEARTBEATS}"
+
+
+SNAPSHOT = "snapshot"
+"""The method by which a node fetches the bucket `pub` in pages."""
+SNAPSHOT_FILTER = f"cda.node.*.{SNAPSHOT}"
+
+
+def snapshot(inbox: str) -> str:
+    """Where the node with this inbox asks for a page."""
+    return cda("node", part(inbox, 2), SNAPSHOT)
 
 
 def beat(name: str) -> str:
@@ -214,7 +239,7 @@ def kv_subject(bucket: str, key: str) -> str:
 
 def _member() -> Permissions:
     return Permissions(
-        pub_allow=("jobs.submit.{{name()}}.>", "jobs.q.{{name()}}.>", "cda.user.{{name()}}.>", *(nodes(m) for m in MEMBER_SCATTER)),
+        pub_allow=("jobs.submit.{{name()}}.>", "jobs.q.{{name()}}.>", "cda.user.{{name()}}.>", *map(nodes, MEMBER_SCATTER), *_FINDING),
         sub_allow=("_INBOX.user.{{tag(sid)}}.>", NEW_MANAGER),
         pub_deny=("$JS.>", "$KV.>", "$SYS.>"),
         sub_deny=("$JS.>", "$KV.>", "$SYS.>"),
@@ -229,11 +254,12 @@ def _node() -> Permissions:
             "jobs.ended.{{name()}}.>",
             "cda.node.{{name()}}.>",
             NODES_FILTER,
+            *_FINDING,
+            f"{INBOX}>",
             f"$JS.API.STREAM.INFO.{stream}",
             f"$JS.API.STREAM.MSG.GET.{stream}",
         ),
         sub_allow=("_INBOX.node.{{name()}}.>", "node.{{name()}}.>", NODES_FILTER, NEW_MANAGER, f"{PUBLISHED}.{PUBLIC_BUCKET}.>"),
-        reply_count_max=1,
     )
 
 

@@ -71,6 +71,10 @@ class SystemAccount:
         self._fabric = fabric
         self._operator = operator
 
+    async def close(self) -> None:
+        """End the connection."""
+        await self._fabric.close()
+
     async def servers(self, expected: int | None = None, deadline_s: float = 1.0) -> list[ServerInfo]:
         """List the servers that answer, sorted by name; returns at once when `expected` have."""
         answers = await self._fabric.gather("$SYS.REQ.SERVER.PING.VARZ", b"", expected or SERVERS_MAX, deadline_s)

@@ -24,8 +24,11 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "gpu_cards": "words", "gpus_busy": "words",
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
+    "wide_parallel": "switch",
     "site": "word", "owner": "word", "labels": "words",
 }  # fmt: skip
+OWN_PREFIX: Final = "attr."
+"""The attributes that members set by `xos attr` are named `attr.USER.NAME`."""
 BARE_BYTES_MIN: Final = 1 << 20
 """Nobody asks for fewer bytes than this: a number below it lacks its unit."""
 SHOWN_MAX: Final = 6
@@ -50,7 +53,8 @@ def tests(part: Query) -> Iterable[Test]:
 
 def unknown(asked: Query, others: Collection[str] = ()) -> list[str]:
     """Return the names in a query that are neither of this version nor among `others`, in its order."""
-    return [test.name for test in tests(asked) if test.name not in ATTRIBUTES and test.name not in others]
+    names = [test.name for test in tests(asked) if not test.name.startswith(OWN_PREFIX)]
+    return [name for name in names if name not in ATTRIBUTES and name not in others]
 
 
 def refuse_unknown(name: str, others: Collection[str]) -> None:

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Coroutine, Iterable
-from typing import Any
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from typing import Any, TypeVar
 
 log = logging.getLogger(__name__)
 
 AGAIN_S = 2.0  # a task that has not ended by then may not have heard
+WINDOW = 256  # so many calls at once are still answered within their timeouts
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
@@ -26,6 +30,21 @@ async def cancel_all(tasks: Iterable[asyncio.Future[Any]]) -> None:
         for task in done:
             if not task.cancelled():
                 task.exception()
+
+
+async def side_by_side(work: Callable[[T], Awaitable[R]], items: Iterable[T], window: int = WINDOW) -> list[R]:
+    """Return the results of `work` for all items in their order, with at most `window` under way. The first failure cancels the rest."""
+    turns = asyncio.Semaphore(window)
+
+    async def in_turn(item: T) -> R:
+        async with turns:
+            return await work(item)
+
+    tasks = [asyncio.ensure_future(in_turn(item)) for item in items]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        await cancel_all(task for task in tasks if not task.done())
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

@@ -88,6 +88,13 @@ def union(scopes: Iterable[Mapping[str, Mode] | None]) -> Scope | None:
     return together
 
 
+def common(one: Scope | None, other: Scope | None) -> Scope | None:
+    """Return the widest scope that is within both."""
+    if one is None or other is None:
+        return other if one is None else one
+    return {name: mode if other[name] == "rw" else "ro" for name, mode in one.items() if name in other}
+
+
 def checkpoints_of(user: str, scope: Mapping[str, Mode] | None, within: str = "") -> str:
     """Return the name of the volume that holds the checkpoints of a user's jobs with this scope.
 

@@ -76,12 +76,29 @@ def add_tun(path: str, name: str, ranges: Ranges, index: int) -> None:
     The network must not serve another job afterwards. Raises NetworkFailed.
     """
     own, gateway, address = ranges.job_address(number_at(path)), ranges.gateway, ranges.part_address(index)
+    length = ranges.parts.partition("/")[2]
     lines = [
         f"addr add {own}/32 dev lo", f"addr del {own}/32 dev eth0", f"route replace {gateway} dev eth0 scope link src {own}",
-        f"route replace default via {gateway} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/24 dev {name}",
+        f"route replace default via {gateway} dev eth0 src {own}", f"tuntap add {name} mode tun", f"addr add {address}/{length} dev {name}",
         f"link set {name} addrgenmode none mtu {TUN_MTU} txqueuelen {TUN_QUEUE}", f"link set {name} up",
     ]  # fmt: skip
     run_in(path, "ip", lines)
+
+
+def confine_sources(path: str, network: str) -> None:
+    """Let no packet with a source address in `network` pass from a job to its machine. Raises NetworkFailed.
+
+    While the owner reloads the firewall, the machine's XFRM policies block only the configured ranges. A wide parallel job has
+    further addresses, which the machine must not block, because the owner may use them.
+    """
+    rules = f"""table inet xtreemos_sources {{
+  chain output {{
+    type filter hook output priority 0; policy accept;
+    oifname "eth0" ip saddr {network} drop
+  }}
+}}
+"""
+    run_tool(["nsenter", f"--net={path}", "nft", "-f", "-"], rules)
 
 
 def add_vxlan(path: str, name: str, hardware: str, number: int, local: str, interface: str) -> None:

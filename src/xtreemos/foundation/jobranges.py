@@ -21,6 +21,7 @@ PREFIX: Final = "xj"  # our interfaces, and nobody else's
 SETTINGS: Final = {"jobs": "job_addresses", "parts": "part_addresses", "services": "service_addresses"}
 """The name of each range in node.json."""
 PARTS_FACT: Final = SETTINGS["parts"]
+WIDE_PREFIX_LENGTH: Final = 20
 FIRST_NUMBER: Final = 2
 OWN_NUMBERS: Final = 1024
 """A node prefers so many numbers for its job networks. Their place in the range follows from the node's name."""
@@ -71,9 +72,20 @@ class Ranges(msgspec.Struct, frozen=True, kw_only=True):
         return str(IPv4Network(self.parts)[index + 1])
 
     @property
-    def parts_prefix(self) -> bytes:
-        """The first three bytes of every part's address."""
-        return IPv4Network(self.parts).network_address.packed[:3]
+    def part_numbers(self) -> range:
+        """The addresses of all possible parts as integers, in the order of the parts."""
+        network = IPv4Network(self.parts)
+        return range(int(network.network_address) + 1, int(network.broadcast_address))
+
+    def widened(self) -> Ranges:
+        """Return the ranges as a wide parallel job has them: its parts use the whole /20 in which `parts` lies."""
+        return msgspec.structs.replace(self, parts=str(IPv4Network(self.parts).supernet(new_prefix=WIDE_PREFIX_LENGTH)))
+
+    @property
+    def can_widen(self) -> bool:
+        """Whether the addresses of a wide parallel job are clear of the other two ranges."""
+        wide = IPv4Network(self.widened().parts)
+        return not any(wide.overlaps(IPv4Network(other)) for other in (self.jobs, self.services))
 
     def service_address(self, number: int) -> str:
         """Return the address at which jobs find the service with this number."""

@@ -26,6 +26,8 @@ class Claim(msgspec.Struct, frozen=True, array_like=True):
     node: str
     line: tuple[str, ...] | None = None
     is_cut: bool = False
+    origin: str = ""
+    """The site at which the job was submitted. "" is the core nodes' site for a metadata server, and its own site for a manager."""
 
 
 class Question(msgspec.Struct, frozen=True):
@@ -47,3 +49,7 @@ class Answer(msgspec.Struct, frozen=True):
 
     grants: list[Grant | None]
     is_new: bool = False
+    silent: list[int] = []
+    """In a VO with sites: the places of the claims whose managers have not answered."""
+    new: list[int] = []
+    """Likewise, the claims for which `is_new` holds."""

@@ -3,14 +3,31 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import os
+
+from xtreemos.foundation.facts import os_name
 
 FOLDERS = ("/usr/local/bin", "/usr/bin", "/bin")
 
 
 def installed() -> list[str]:
     """Return them sorted. The folders are read again only if they have changed."""
-    return _listed(tuple((folder, os.stat(folder).st_mtime_ns) for folder in FOLDERS if os.path.isdir(folder)))
+    return _listed(_folders())
+
+
+def digest() -> str:
+    """Return a word that is equal on machines with the same system and the same names of programs."""
+    return _digest(_folders())
+
+
+def _folders() -> tuple[tuple[str, int], ...]:
+    return tuple((folder, os.stat(folder).st_mtime_ns) for folder in FOLDERS if os.path.isdir(folder))
+
+
+@functools.lru_cache(1)
+def _digest(folders: tuple[tuple[str, int], ...]) -> str:
+    return hashlib.sha256("/".join([os_name(), os.uname().machine, *_listed(folders)]).encode()).hexdigest()[:12]
 
 
 def is_installed(name: str) -> bool:

@@ -37,10 +37,12 @@ from xtreemos.lab.model import (
     Node,
     WrongState,
     check_unkind,
+    heads_by_site,
     hosts_file,
     laptop_uid,
     next_node,
     plan,
+    site_links,
     user_names,
 )
 from xtreemos.lab.node import PLACES, Machine, power_on
@@ -61,11 +63,16 @@ def up(
     files: str = "grid",
     unkind: Iterable[str] = (),
     laptop: bool = False,
+    heads: int = 0,
+    site_delay_ms: int = 0,
     say: Say,
 ) -> list[str]:
     """Make a lab and, unless `bare`, the grid on it; return the closing lines. What fails is left for a look and for `down`."""
     require_root()
     lab = replace(plan(name, nodes, sites, core), files=files, unkind=check_unkind(unkind))
+    headed, links = heads_by_site(lab, heads), site_links(lab, site_delay_ms)
+    if headed and bare:
+        raise UsageError("--heads does not go with --bare")
     if any(map(lab.has_other_software, lab.nodes)) and not software.layer().exists():
         say(f"lab {name}: fetching another release's C library and Python into {software.layer()}")
         software.fetch()
@@ -78,6 +85,11 @@ def up(
         store.create(replace(lab, nodes=(), bare=bare))
         try:
             lab = _build(lab, bare=bare, say=say)
+            _make_sites(lab, headed, say)
+            if links:
+                lab = replace(store.load(name), links=links)
+                netns.shape(lab)
+                store.save(lab)
             lab = _add_laptop(store.load(name)) if laptop else lab
         except BaseException:
             say(f"lab {name} is unfinished, and its machines stay on for inspection; `xos lab down --name {name}` removes it")
@@ -440,6 +452,15 @@ def _make_grid(lab: Lab, say: Say) -> None:
             one.result()
     product.wait_ready(lab, first, admin)
     say(f"{', '.join(node.name for node in lab.nodes)}: resources of VO {VO}")
+
+
+def _make_sites(lab: Lab, headed: dict[str, list[Node]], say: Say) -> None:
+    def make(site: str) -> None:
+        product.create_site(lab, lab.nodes[0], user_names()[0], site, headed[site])
+        say(f"{', '.join(node.name for node in headed[site])}: heads of site {site}")
+
+    with ThreadPoolExecutor(_JOINS_AT_A_TIME) as pool:
+        list(pool.map(make, headed))
 
 
 def _join(lab: Lab, node: Node) -> None:

@@ -243,6 +243,31 @@ def plan(name: str, nodes: int, sites: int, core: int | None = None) -> Lab:
     return Lab(name, sites, members)
 
 
+def heads_by_site(lab: Lab, count: int) -> dict[str, list[Node]]:
+    """Return the first `count` plain nodes of each site but s1, which stays on the core's fabric."""
+    if not count:
+        return {}
+    if count not in {1, CORES_IF_POSSIBLE} or lab.sites == 1:
+        raise UsageError("--heads is 1 or 3, and needs --sites 2 or more")
+    found = {
+        f"s{site}": [one for one in lab.nodes if one.site == site and not one.core][:count] for site in range(2, lab.sites + 1)
+    }
+    for site, heads in found.items():
+        if len(heads) < count:
+            raise UsageError(
+                f"site {site} has too few machines for its heads, since core nodes cannot be any", "add --nodes, or use --core 1"
+            )
+    return found
+
+
+def site_links(lab: Lab, delay_ms: int) -> tuple[Link, ...]:
+    """Return a slow link for each two nodes of different sites."""
+    if not 0 <= delay_ms <= DELAY_MS_MAX:
+        raise UsageError(f"a delay is 0 to {DELAY_MS_MAX} milliseconds")
+    pairs = [(one.name, other.name) for one in lab.nodes for other in lab.nodes if one.site != other.site and one.name < other.name]
+    return tuple(Link(one, other, delay_ms) for one, other in sorted(pairs) if delay_ms)
+
+
 def next_node(lab: Lab, site: str | None = None) -> Node:
     """Lay out the node that `add` makes: the next number, in the given site (`s2`) or the next in turn; never a core node."""
     index = 1 + max(node.index for node in lab.nodes)

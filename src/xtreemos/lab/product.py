@@ -78,6 +78,25 @@ def join(lab: Lab, node: Node, token: str) -> None:
     )
 
 
+def create_site(lab: Lab, node: Node, admin: str, site: str, heads: Sequence[Node]) -> None:
+    """Let the owners agree and the administrator create a site; wait until its nodes use its fabric."""
+    for head in heads:
+        _xos(lab, head, ["site", "allow", site])
+    _xos(lab, node, ["site", "create", site], user=admin)
+    end = time.monotonic() + READY_WAIT_S + READY_WAIT_PER_NODE_S * len(lab.nodes)
+    for member in lab.nodes:
+        while f"s{member.site}" == site and not member.core and not _is_at_site(lab, member):
+            if time.monotonic() > end:
+                raise LabError(f"{member.name}: not on the fabric of site {site}", f"see {store.node_dir(lab, member)}/log")
+            time.sleep(_POLL_S)
+
+
+def _is_at_site(lab: Lab, node: Node) -> bool:
+    printed = run_in(lab, node, ["xos", "status", "--json"]).stdout  # nothing while xosd restarts
+    rows = json.loads(printed)["vos"] if printed.strip() else []
+    return any(row["site"] == f"s{node.site}" and row["connected"] and row["nodes"] for row in rows)
+
+
 def introduce(lab: Lab, node: Node, laptop: Node) -> None:
     """Make the VO known on the laptop, so that `xos login USER@VO` works there."""
     known = (store.node_dir(lab, node) / "state/grid.json").read_text()

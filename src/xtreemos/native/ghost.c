@@ -716,6 +716,17 @@ static int is_due(void)
     }
 }
 
+/* The line of a part whose number does not fit into `D`. Each line takes a descriptor, and poll(2) refuses more entries than the limit. */
+static void on_wide_line(const char *data)
+{
+    struct rlimit files;
+    int index = (unsigned char)data[0] | (unsigned char)data[1] << 8;
+    if (getrlimit(RLIMIT_NOFILE, &files) || setrlimit(RLIMIT_NOFILE, &(struct rlimit){files.rlim_max, files.rlim_max}) ||
+        held_fd < 0 || index >= LINES_MAX || files.rlim_max <= (rlim_t)index + 5)
+        give_up("the job has more parts than this process may have open files; raise `ulimit -Hn`");
+    begin_line(index, data[2], number_at(4), held_fd);
+}
+
 static void on_message(size_t n)
 {
     char *data = message + 1;
@@ -724,9 +735,10 @@ static void on_message(size_t n)
     switch (message[0]) {
     case 'A': on_accepted(data, n); break;
     case 'D':
-        if (held_fd >= 0 && (unsigned char)data[0] < LINES_MAX && !begin_line((unsigned char)data[0], data[1], number_at(3), held_fd))
+        if (held_fd >= 0 && !begin_line((unsigned char)data[0], data[1], number_at(3), held_fd))
             give_up("the program cannot go on: its standard input is used up");
         break;
+    case 'd': on_wide_line(data); break;
     case 'J': end_loan(LOAN_BYTES), tell('J', NULL, 0); break;
     case 'S': needed = number_at(1) - input.shift > needed ? number_at(1) - input.shift : needed; break;
     case 'Z': stop_input(number_at(2), data[0]); break;
@@ -972,7 +984,7 @@ static int is_fast(char **argv)
 {
     /* The commands of aem/agent/commands/table.py; a test compares the lists. The first two take a program. */
     static const char *const names[] = {"run", "sub", "ps", "kill", "wait", "logs", "attach", "nodes", "whoami", "top", "ssh-config",
-                                        "stat", "flow", "needs", "why", "job-vo", "copies",
+                                        "stat", "flow", "needs", "why", "job-vo", "copies", "attr",
                                         "migrate", "checkpoint", "restart", "services", "forward", "open", "notebook", "reserve"};
     int i = 1;
     while (argv[i] && argv[i][0] == '-') {

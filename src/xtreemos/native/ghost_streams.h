@@ -10,7 +10,7 @@
  */
 #include "streams.h"
 
-enum { LINES_MAX = 254, LOAN_BYTES = 65536, BULK_BYTES = 16 << 20 };
+enum { LINES_MAX = 4094, LOAN_BYTES = 65536, BULK_BYTES = 16 << 20 };
 enum { ANEW = 1, INPUT_BEGINS = 2, INPUT_GOES_BACK = 4, OUTPUT_ENDS = 8 }; /* how a line begins: README.md, D */
 
 struct port { int fd; char is_open, is_terminal, is_pipe, is_socket, may_wait, is_full, is_broken; uint64_t moved; };

@@ -28,8 +28,11 @@
 #ifndef FIRST_ADDRESS /* see part_ranged.c */
 #define FIRST_ADDRESS 0x0AF50001u
 #endif
+#ifndef PARTS_MAX /* see part_wide.c */
+#define PARTS_MAX 254
+#endif
 
-enum { SHELL_PORT = 7698, MEETING_PORT = 7699, PARTS_MAX = 254, PIECE_BYTES = 65535, COMMAND_BYTES_MAX = 131072, AGAIN_US = 2000 };
+enum { SHELL_PORT = 7698, MEETING_PORT = 7699, PIECE_BYTES = 65535, COMMAND_BYTES_MAX = 131072, AGAIN_US = 2000 };
 enum { EXIT_NO_CONNECTION = 255, EXIT_TRY_LATER = 75 };
 
 static void __attribute__((noreturn)) die(int code, const char *what)
@@ -157,6 +160,7 @@ static int remote_shell(char **words)
 
 /* ---- a part ---- */
 
+#ifndef MEETS_IN_TREE
 /* Return when all parts serve remote shells. No packet flows before all are placed, so no program of the job runs before that. */
 static void meet(int index, int count)
 {
@@ -179,6 +183,7 @@ static void meet(int index, int count)
         send(lines[i], &go, 1, MSG_NOSIGNAL), close(lines[i]);
     close(line);
 }
+#endif
 
 int main(int argc, char **argv)
 {

@@ -7,6 +7,10 @@ static unsigned first_address(void);
 #include <net/if.h>
 #include <sys/ioctl.h>
 
+#ifndef NETWORK_MASK /* see part_wide.c */
+#define NETWORK_MASK 0xFFFFFF00u
+#endif
+
 static unsigned first_address(void)
 {
     struct ifreq device = {.ifr_name = "xg0"};
@@ -14,5 +18,5 @@ static unsigned first_address(void)
     if (ioctl(fd, SIOCGIFADDR, &device))
         die(EXIT_TRY_LATER, "the job has no network of its own");
     close(fd);
-    return (ntohl(((struct sockaddr_in *)&device.ifr_addr)->sin_addr.s_addr) & 0xFFFFFF00u) + 1;
+    return (ntohl(((struct sockaddr_in *)&device.ifr_addr)->sin_addr.s_addr) & NETWORK_MASK) + 1;
 }

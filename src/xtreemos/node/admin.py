@@ -51,6 +51,7 @@ from xtreemos.node.outdated import Outdated
 from xtreemos.node.people.policy import NodePolicy
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.services.exposing import Ingress
+from xtreemos.node.sites.service import Sites
 from xtreemos.node.supervisor.last_words import last_error
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage.metering import Metering
@@ -75,6 +76,7 @@ class Features(Protocol):
     core: CoreService
     dissolving: Dissolving
     quorum: Quorum
+    sites: Sites
     guard: Guard
     detached: Launcher
     scratch: Scratch
@@ -156,6 +158,7 @@ class Admin(Component):
                 "relayed": features.relay.statistics(vo), "share": features.jobs.ledger.share(vo), "waiting": features.jobs.ledger.is_wanted(vo),
                 "clock_off_s": round(runtime.clock_off_s), "closing_until": runtime.closing.until if runtime.closing else 0,
                 "ends": authority.trouble(runtime), "out": runtime.is_out, "names": names_of(runtime.public),
+                **features.sites.status(runtime),
             })  # fmt: skip
             if call.params.get("outdated"):
                 rows[-1]["outdated"] = await self._outdated.of(runtime)
@@ -381,7 +384,7 @@ class Admin(Component):
     async def _drain(self, vo: str) -> None:
         moving = self._features.moves.handing.begin_clearing(vo)
         try:
-            await self._features.detached.by_vo[vo].wait_idle()
+            await self._features.detached.wait_idle(vo)
             await eviction.wait_ended(self._features.jobs, vo)
         finally:
             moving.cancel()

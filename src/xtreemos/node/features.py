@@ -41,6 +41,7 @@ from xtreemos.node.jobs.descriptors import Deposits
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
 from xtreemos.node.jobs.detached.launcher import Launcher
 from xtreemos.node.jobs.detached.nodestore import NodeStore
+from xtreemos.node.jobs.detached.sites import SiteJobs
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.event_door import serve_events
 from xtreemos.node.jobs.guard import Guard
@@ -72,12 +73,15 @@ from xtreemos.node.people.seats import Seats
 from xtreemos.node.people.ssh_login import SshLogins
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.programs.service import Programs
+from xtreemos.node.rss.attributes import MemberAttributes
+from xtreemos.node.rss.service import Selection
 from xtreemos.node.services.authority import Authority
 from xtreemos.node.services.exposing import Ingress
 from xtreemos.node.services.own_ports import OwnPorts
 from xtreemos.node.services.proving import Prover
 from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
+from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.service import Trees
 from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
@@ -103,6 +107,7 @@ class Features:
         self._has_grid_files = node.config.files == "grid"
         self.core = CoreService(node)
         self.quorum = Quorum(node)
+        self.sites = Sites(node)
         self._build_jobs()
         self._build_addresses()
         self._build_files()
@@ -123,6 +128,9 @@ class Features:
             self.machine,
             self.reachability,
             self.lending,
+            self.selection,
+            SiteJobs(node.vos, self.selection.of),
+            MemberAttributes(node.vos, jobs, self._wake_detached),
             # Admission. A user gets the first refusal.
             self.availability,
             self.guard,
@@ -183,6 +191,7 @@ class Features:
             AuditService(node.paths, node.vos),
             *self._removers(),
             self.quorum,
+            self.sites,
             Background("metrics", lambda: metrics.serve(node.config, jobs, self.samples, node.paths.run / "fs")),
             PerVo(node.spawn, "topics", lambda runtime: keeper_for(node.paths, runtime, jobs.accounts).run()),
             PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
@@ -265,7 +274,8 @@ class Features:
         )
         self.availability = Availability(node, self.guard, self.reachability, self.lending)
         self.moving = Moving(node)
-        self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].secrets is not None else 0)
+        self.selection = Selection(node.vos, node.spawn)
+        self.relay = Relay(lambda vo: node.config.relay_bytes_per_s if vo in node.vos and node.vos[vo].is_head else 0)
         self.serving = Serving(self.jobs, node.vos)
         self.prover = Prover(self.jobs, node.vos)
         self.own_ports = OwnPorts(self.jobs, node.vos, prover=self.prover, serving=self.serving, ssh=self.ssh.connections.values)
@@ -299,8 +309,10 @@ class Features:
             availability=self.availability,
             reservations=self.reservations,
             see_folder=self.files.see_folder,
+            card=lambda vo: self.advertising.card(vo),  # noqa: PLW0108  # it is built next
         )
-        self.advertising = Advertising(
+        self.reservations.announce_by(self.detached.announce)
+        self.advertising: Advertising = Advertising(
             node,
             jobs=jobs,
             availability=self.availability,
@@ -314,13 +326,13 @@ class Features:
         self.moves = MoveService(
             jobs,
             node.vos,
-            lambda vo: self.detached.by_vo[vo].may_move,
+            self.detached.may_move,
             cut_off=self.parts.cut_off,
             show=self.images.show,
             quiet=self.serving.quiet,
             service_at=self.reaching.name_at,
             evicts=lambda: self.lending.current().evicts,
-            stays=lambda running, error: Restarting(jobs, self.moves.leaving, self.detached.by_vo).consider(running, error),
+            stays=lambda running, error: Restarting(jobs, self.moves.leaving, self.detached.holder_of).consider(running, error),
             has_files=self._has_grid_files,
         )
         self.samples = Samples(jobs)

@@ -47,7 +47,11 @@ def _looks(paths: NodePaths) -> Iterator[Callable[[], object]]:
     yield partial(_look_at_database, paths.private / "jobs.sqlite", nodestore.VERSION_QUERY, nodestore.SCHEMA_VERSION)
     yield partial(_look_at_database, paths.private / "accounts.sqlite", accounts.FORMAT_QUERY, accounts.FORMAT)
     yield partial(_look_at_database, paths.private / usage_store.FILE, usage_store.FORMAT_QUERY, usage_store.FORMAT)
-    for folder in sorted([*paths.private.glob("fs/*/mrc"), *paths.private.glob("fs/*/standby/*")]):
+    for path in sorted([*paths.private.glob("vo/*/head-consent.json"), *paths.private.glob("vo/*/site/head.secret")]):
+        yield partial(_look_at_json, path)
+    for folder in sorted(
+        found for at in ("*", "*/site-*") for kind in ("mrc", "standby/*") for found in paths.private.glob(f"fs/{at}/{kind}")
+    ):
         yield partial(_look_at_names, folder)
     for path in sorted(paths.private.glob(f"fs/*/osd/{NAME_FILE}")):
         yield partial(_look_at_disk, path)

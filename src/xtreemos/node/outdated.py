@@ -9,7 +9,9 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, gather
+from xtreemos.aem.discovery.asking import gather_on
+from xtreemos.aem.discovery.need import Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
 from xtreemos.errors import XosError
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode
@@ -53,7 +55,8 @@ async def _answers(runtime: VoRuntime) -> list[dict[str, Any]]:
     if not runtime.fabric.state.connected:
         return []
     try:
-        return await gather(runtime.fabric, "", ALL_NODES, GATHER_S)
+        # While an outdated node is up, all nodes are asked in a large fabric, too. Otherwise none need be.
+        return await gather_on(runtime.fabric)("", ALL_NODES, GATHER_S, need=Need(limit=0))
     except XosError as error:
         log.info("VO %s: the versions of its nodes are not known: %s", runtime.vo, error)
         return []

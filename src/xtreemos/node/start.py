@@ -39,6 +39,7 @@ from xtreemos.node.images import service as images
 from xtreemos.node.jobs import addressing, scratch
 from xtreemos.node.people.sshd import hang_up_all
 from xtreemos.node.renewing import end_process, renew, renew_files, renew_idle_jobd, stop_service
+from xtreemos.node.sites import files as head_files
 from xtreemos.node.supervisor import supervise, unit
 from xtreemos.node.vo import archive
 from xtreemos.node.vo.joining import say, tell_joined
@@ -152,6 +153,7 @@ def services(paths: NodePaths, config: NodeConfig) -> list[dict[str, Any]]:
     if config.core:
         command = argv(server_config(paths, config, load_grid(paths.private)))
         rows.append({"name": "nats-server", "argv": command, "env": {}, "slack_us": SLACK_US})
+    rows += head_files.service_rows(paths, config)
     rows.append({"name": "xosd", "argv": [sys.executable, "-m", "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env})
     return rows + servers.services(paths, config, env) + images.rows(paths, config, env) + console.rows(paths, config, env)
 
@@ -392,6 +394,8 @@ def one_fabric(paths: NodePaths, config: NodeConfig, trust: Trust) -> NodeConfig
 
     A grid without a VO, as `xos up` founds it on a new machine, holds nothing: it is given up.
     """
+    if vo := head_files.headed_vo(paths, config):
+        raise UsageError(f"this machine is offered as the head of a site in VO {vo}", "join without --core, or first: xos site deny")
     if not has_grid_keys(paths.private) or load_grid(paths.private).has_ca(trust.document.fabric_ca):
         return config
     if not config.founder or config.vos:

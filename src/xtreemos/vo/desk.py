@@ -24,6 +24,7 @@ from xtreemos.vo.model import (
     NODE_ISSUES_MAX,
     SKEW_S,
     Issue,
+    PublicNode,
     Revocation,
     TopicLinks,
     User,
@@ -34,7 +35,7 @@ from xtreemos.vo.revocation import nats_revocations, subject_key
 from xtreemos.vo.tokens import Token
 from xtreemos.vo.topicrights import account_key
 
-ACCOUNT_FORM: Final = 2
+ACCOUNT_FORM: Final = 3
 """Of the VO's NATS account: higher whenever `Account.mint` writes something new into all of them."""
 USER_FREE_ATTEMPTS: Final = 10
 ADDRESS_FREE_ATTEMPTS: Final = 50
@@ -68,6 +69,8 @@ Fetch = Callable[[str, Mapping[str, str], Mapping[str, str] | None], Awaitable[t
 """(URL, headers, form to post or None) -> (HTTP status, body); given by `node/`, which decides what may be contacted."""
 AskVo = Callable[[Token, str, Mapping[str, Any]], Awaitable[Any]]
 """(another VO's link, method of its CDA, parameters) -> the answer; given by `node/`, too."""
+AskNode = Callable[[PublicNode, str, Mapping[str, Any]], Awaitable[Any]]
+"""(a node of this VO, method, parameters) -> the answer."""
 
 
 async def _not_yet(*_arguments: object) -> Any:
@@ -105,6 +108,7 @@ class Desk:
     """The core node on which this CDA runs."""
     fetch: Fetch = _not_yet
     ask_vo: AskVo = _not_yet
+    ask_node: AskNode = _not_yet
     user_attempts: Attempts = field(default_factory=lambda: Attempts(free=USER_FREE_ATTEMPTS))
     address_attempts: Attempts = field(default_factory=lambda: Attempts(free=ADDRESS_FREE_ATTEMPTS))
 
@@ -133,6 +137,10 @@ class Desk:
     def ask_vos_by(self, ask: AskVo) -> None:
         """Reach trusted VOs by this function from now on."""
         self.ask_vo = ask
+
+    def ask_nodes_by(self, ask: AskNode) -> None:
+        """Reach the VO's nodes by this function from now on."""
+        self.ask_node = ask
 
     def now(self) -> int:
         """Whole seconds since 1970."""
@@ -203,6 +211,12 @@ class Desk:
             if latest and latest.record.jwt == state.jwt:
                 break
         await self.publish_topics()
+
+    async def upgrade_account(self) -> None:
+        """Publish the account if an earlier release has made it. Those whose permissions change are disconnected, and return at once."""
+        held = await self.registry.account.get("jwt")
+        if held is None or held.record.form < ACCOUNT_FORM or self._topics_shown is None:
+            await self.publish_account()
 
     async def publish_topics(self) -> None:
         """Make the account of the VO's topics say what the registry says. Of two who do so at once the later one looks again, as above."""

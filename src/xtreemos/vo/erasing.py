@@ -60,6 +60,7 @@ async def _records(desk: Desk, name: str) -> list[tuple[Shelf[Any], str]]:
     registry = desk.registry
     by_name: tuple[Shelf[Any], ...] = (
         proving.factors(desk), accounts.grants(desk), registry.standing_on, registry.end_dates, registry.managers,
+        registry.public_standing_on, registry.home_sites,
     )  # fmt: skip
     own: tuple[Shelf[Any], ...] = (proving.robot_tokens(desk, name), registry.sessions(name), registry.job_issues(name))
     by_field: tuple[Shelf[Any], ...] = (accounts.identities(desk), registry.tokens, registry.services)

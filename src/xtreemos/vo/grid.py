@@ -12,7 +12,7 @@ import msgspec
 from xtreemos.errors import NotFound, UsageError
 from xtreemos.foundation import documents, formats
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import RPC_PORT, has_node
+from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, has_node
 from xtreemos.names import check_vo
 from xtreemos.vo.document import Trust, open_document
 
@@ -40,7 +40,23 @@ class OtherVo(UsageError):
     code = "other-vo"
 
 
-class VoEntry(msgspec.Struct, frozen=True, kw_only=True):
+class SiteEntry(msgspec.Struct, frozen=True, kw_only=True):
+    """A `vo.sites.Site` with the addresses of its heads by name. `is_head`: this machine serves as one."""
+
+    name: str
+    id: str
+    heads: dict[str, str]
+    size: int = 1
+    founder: str = ""
+    is_head: bool = False
+
+    @property
+    def servers(self) -> tuple[str, ...]:
+        """`host:port` of its NATS servers."""
+        return tuple(f"{address}:{NATS_PORT}" for address in self.heads.values())
+
+
+class VoEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One VO as clients see it: endpoints are `host:port` of core nodes' RPC, `fabric` of their NATS servers."""
 
     vo: str
@@ -49,6 +65,8 @@ class VoEntry(msgspec.Struct, frozen=True, kw_only=True):
     endpoints: list[str]
     fabric: list[str]
     grid: str
+    site: SiteEntry | None = None
+    """The site whose fabric this machine's node uses; None for the core's."""
 
     def trust(self) -> Trust:
         """Return the VO as verifiers see it (checked against the fingerprint)."""

@@ -6,6 +6,7 @@ is consumed by compare-and-set before anything is issued. Who re-joins under a n
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import ipaddress
 from collections.abc import Awaitable, Callable, Mapping
@@ -17,7 +18,8 @@ from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.foundation.attested import Attested, checked
-from xtreemos.vo import pop
+from xtreemos.names import check_node
+from xtreemos.vo import pop, sites
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_node_issue, kinds
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -28,6 +30,7 @@ from xtreemos.vo.model import (
     Consent,
     Issue,
     Node,
+    NodeListParams,
     Proofs,
     PublicKeys,
     PublicNode,
@@ -151,6 +154,8 @@ class Machines:
                 f"{name} is a core node of VO {desk.vo}: this token would make it a plain one",
                 "use one of `xos vo resource invite --core`, with --core",
             )
+        if held and (token.record.core or token.record.attested):
+            await self._check_stays_head(name, "" if token.record.core else token.record.attested.site)
         extra = await self._extra(name, addresses, params, core=token.record.core)  # may refuse, so before anything is changed
         try:
             await desk.registry.tokens.delete(params.id, token)
@@ -231,6 +236,8 @@ class Machines:
         """
         name = names.check_node(params.node)
         changes = {key: value for key in ("site", "owner", "labels") if (value := getattr(params, key)) is not msgspec.UNSET}
+        if isinstance(params.site, str):
+            await self._check_stays_head(name, params.site)
 
         def decide(node: Node | None) -> Node:
             if node is None:
@@ -328,6 +335,7 @@ class Machines:
         core = held.record.core
         if core and not params.force:
             await self._check_spared(name)
+        await self._strike_head(name, may_end_site=params.force or caller.kind == "node")
         while held is not None:
             await desk.revoke(subject_key("node", name), held.record.issues, str(caller))
             try:
@@ -342,6 +350,30 @@ class Machines:
         await desk.publish_account()
         return {"node": name, "core": core, "volumes": volumes}
 
+    async def _headed(self, name: str) -> Held[sites.Site] | None:
+        """Return the site of which a node is a head."""
+        node = await self.desk.registry.nodes.get(name)
+        site = node.record.attested.site if node else ""
+        held = await self.desk.registry.sites.get(site) if sites.is_name(site) else None
+        return held if held and name in held.record.heads else None
+
+    async def _check_stays_head(self, name: str, site: str) -> None:
+        if (held := await self._headed(name)) and (own := held.record.name) != site:
+            raise NotAllowed(
+                f"{name} is a head of site {own}", f"first: xos site replace {own} {name} NEW, or: xos site remove {own}"
+            )
+
+    async def _strike_head(self, name: str, *, may_end_site: bool) -> None:
+        """A later machine of this name must not be a head. A site ends with its last head."""
+        shelf = self.desk.registry.sites
+        while held := await self._headed(name):
+            rest = sites.without_head(held.record, name)
+            if not rest.heads and not may_end_site:
+                hint = f"first: xos site replace {rest.name} {name} NEW; or give up the site and its jobs: --force"
+                raise NotAllowed(f"{name} is the only head of site {rest.name}", hint)
+            with contextlib.suppress(RevisionMismatch):
+                await (shelf.replace(rest.name, held, rest) if rest.heads else shelf.delete(rest.name, held))
+
     async def _check_spared(self, name: str) -> None:
         """Who takes the wrong core node out, while another one is dead, would leave the grid with one."""
         silent = await self.desk.account.silent_beside(name) if self.desk.account else []
@@ -351,22 +383,14 @@ class Machines:
                 f"start {silent[0]}, or give its place to another machine first; to take {name} out all the same: --force",
             )
 
-    async def node_list(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
+    async def node_list(self, _caller: Caller, params: NodeListParams) -> dict[str, Any]:
         """Answer `{nodes: [{node, addresses, core, joined_at, ssh_host_key, site, owner, labels}]}`, sorted by name."""
-        found = await self.desk.registry.public_nodes.all()
-        return {
-            "nodes": [
-                {
-                    "node": node.name,
-                    "addresses": list(node.addresses),
-                    "core": node.core,
-                    "joined_at": node.joined_at,
-                    "ssh_host_key": node.ssh_host_key,
-                    **msgspec.structs.asdict(node.attested),
-                }
-                for node in found
-            ]
-        }
+        shelf = self.desk.registry.public_nodes
+        if params.nodes is None:
+            found = await shelf.all()
+        else:
+            found = [held.record for name in sorted(set(params.nodes)) if (held := await shelf.get(check_node(name)))]
+        return {"nodes": [node_row(node) for node in found if node.core or not params.core]}
 
     async def trust(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{vo, document, ca_pem, root_sha256}`; a caller who knows the fingerprint can check the rest."""
@@ -384,6 +408,18 @@ class Machines:
         if held is None or not held.record.core or not caller.has_role("core"):
             raise NotAllowed(f"{caller} is not a core node of VO {self.desk.vo}")
         return {"secrets": self.desk.keys.secrets.to_bytes()}
+
+
+def node_row(node: PublicNode) -> dict[str, Any]:
+    """Return a row of `node_list`."""
+    return {
+        "node": node.name,
+        "addresses": list(node.addresses),
+        "core": node.core,
+        "joined_at": node.joined_at,
+        "ssh_host_key": node.ssh_host_key,
+        **msgspec.structs.asdict(node.attested),
+    }
 
 
 def check_addresses(addresses: list[str]) -> tuple[str, ...]:
@@ -410,7 +446,7 @@ def table(desk: Desk, node_extra: NodeExtra | None) -> dict[str, Method]:
         "renew_node": Method(node, RenewParams, machines.renew_node),
         "move_node": Method(node, MoveParams, machines.move_node),
         "remove_node": Method(reader, RemoveParams, machines.remove_node, admin=True),
-        "node_list": Method(reader, NoParams, machines.node_list, audited=False),
+        "node_list": Method(reader, NodeListParams, machines.node_list, audited=False),
         "trust": Method(anybody, NoParams, machines.trust, audited=False),
         "issuing_keys": Method(node, NoParams, machines.issuing_keys),
     }

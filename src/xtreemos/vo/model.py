@@ -201,6 +201,12 @@ class StorageSettings(Record, frozen=True, kw_only=True):
         return self.member_quotas.get(user, self.member_bytes)
 
 
+class HomeSite(Record, frozen=True, kw_only=True):
+    """The site at which a member's home is created, key `home.USER` in bucket `pub`."""
+
+    site: str
+
+
 class JobSettings(Record, frozen=True, kw_only=True):
     """What administrators set for all jobs of the VO, key `settings.vo` in bucket `pub`.
 
@@ -387,6 +393,20 @@ class TopicLinks(Record, frozen=True, kw_only=True):
     accepted: tuple[TopicShare, ...] = ()
     changes: int = 0
     """Counts them: a core node knows by it whether what it told the servers is the newest."""
+
+
+NAMED_NODES_MAX = 64
+
+
+class NodeListParams(msgspec.Struct, forbid_unknown_fields=True):
+    """With `nodes` only those are listed, and with `core` only the core nodes."""
+
+    nodes: list[str] | None = None
+    core: bool = False
+
+    def __post_init__(self) -> None:
+        if len(self.nodes or ()) > NAMED_NODES_MAX:
+            raise ValueError(f"at most {NAMED_NODES_MAX} nodes can be named")
 
 
 class PublicNode(Record, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ from xtreemos.vo.model import (
     EndDates,
     Erased,
     Form,
+    HomeSite,
     Isolation,
     JobIssues,
     JobSettings,
@@ -49,6 +50,7 @@ from xtreemos.vo.model import (
     VoImages,
 )
 from xtreemos.vo.revocation import SubjectKind, sid_key, subject_key, widen
+from xtreemos.vo.sites import Site
 
 R = TypeVar("R", bound=Record)
 CHANGES_MAX: Final = 32
@@ -195,6 +197,7 @@ class VolumePlace(msgspec.Struct, frozen=True):
     mrc: str
     removed: bool = False
     temporary: str = ""
+    site: str = ""
 
 
 class ServerPlace(msgspec.Struct, frozen=True):
@@ -224,10 +227,13 @@ class Registry:
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
+        self.sites = Shelf(pub, "site", Site)
+        self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)
         self.budgets = Shelf(pub, "budget", Budget)
         self.settings = Shelf(pub, "settings", JobSettings)
         self.storage = Shelf(pub, "storage", StorageSettings)
+        self.home_sites = Shelf(pub, "home", HomeSite)
         self.shares = Shelf(pub, "shares", Shares)
         self.images = Shelf(pub, "images", VoImages)
         self.services = Shelf(pub, "service", Service)
@@ -249,6 +255,15 @@ class Registry:
         entry = await self._pub.get(f"volume.{name}")
         place = None if entry is None else msgspec.json.decode(entry.value, type=VolumePlace)
         return None if place is None or place.removed else place
+
+    async def volumes_at(self, site: str) -> list[str]:
+        """Return the names of the volumes whose metadata the heads of a site store, sorted."""
+        places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]
+        return sorted(place.name for place in places if place.site == site and not place.removed)
+
+    async def has_site_server(self, head: str) -> bool:
+        """Tell whether a head has ever registered a metadata server."""
+        return await self._pub.get(f"sitemrc.{head}") is not None
 
     async def topics_void_at(self) -> int:
         """Return up to when tokens for topics are void, seconds since 1970."""
@@ -280,12 +295,14 @@ class Registry:
         The volumes' own records stay: their names are not given away, and they are found again if the machine comes back. None are out of reach if
         another core node has its names, or is about to take them over.
         """
-        served = await self._pub.get(f"mrc.{node}")
+        served = await self._pub.get(f"mrc.{node}") or await self._pub.get(f"sitemrc.{node}")
         place = msgspec.json.decode(served.value, type=ServerPlace) if served is not None else ServerPlace(node=node)
         is_kept = place.node != node or bool(place.standbys)
         if not is_kept:
             await self._pub.delete(f"mrc.{node}")
         await self._pub.delete(f"osd.{node}")
+        if await self._pub.get(f"heartbeats.{node}") is not None:
+            await self._pub.delete(f"heartbeats.{node}")
         if is_kept:
             return []
         places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]

@@ -33,6 +33,22 @@ async def _spent(desk: Desk, user: str) -> str:
     return next((budgets.in_words(one, user) for one in await budgets.low_of(desk, user) if one.level >= budgets.SPENT), "")
 
 
+async def _publish(desk: Desk, user: str) -> None:
+    """Copy a standing `--on` to where heads read it. It is read again after the write, in case it was changed meanwhile."""
+    told = None
+    while (held := await desk.registry.standing_on.get(user)) is not None and held != told:
+        await desk.registry.public_standing_on.put(user, held.record)
+        told = held
+
+
+async def publish_all(desk: Desk) -> None:
+    """Publish the standing `--on` of all members. A VO without sites keeps them private."""
+    public = await desk.registry.public_standing_on.all_held()
+    for user, held in (await desk.registry.standing_on.all_held()).items():
+        if user not in public or public[user].record != held.record:
+            await _publish(desk, user)
+
+
 def table(desk: Desk) -> dict[str, Method]:
     """Rows of the CDA's table."""
     shelf = desk.registry.standing_on
@@ -59,6 +75,8 @@ def table(desk: Desk) -> dict[str, Method]:
         for name in attributes.unknown(asked)[:1]:
             attributes.refuse_unknown(name, ())
         await shelf.put(caller.name, StandingOn(where=where))
+        if await desk.registry.sites.names():
+            await _publish(desk, caller.name)
         return {"where": where}
 
     async def standing_on_of(_caller: Caller, params: MemberParams) -> dict[str, Any]:

@@ -29,7 +29,8 @@ LOCK_TRIES = 50
 LOCK_AGAIN_S = 0.01
 CLOCK_KEY = "clock"
 """No record of the bucket: what xosd tells the processes of its machine, see `Directory.now`."""
-_TYPES: dict[str, type[AnyRecord]] = {"mrc": MrcRecord, "osd": OsdRecord, "volume": VolumeRecord}
+_TYPES: dict[str, type[AnyRecord]] = {"mrc": MrcRecord, "osd": OsdRecord, "volume": VolumeRecord, "sitemrc": MrcRecord}
+"""A head's server has a key of another kind, because earlier releases trust every `mrc.*` with all volumes."""
 
 
 class State(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +53,27 @@ class State(msgspec.Struct, frozen=True, kw_only=True):
     """Since when the VO is closing, and its files are read-only; 0 while it is open."""
     revoked: Mapping[str, bytes] = {}
     """Records of withdrawn credentials as the registry holds them (`vo.revocation`), by their keys."""
+    heads: Mapping[str, tuple[str, ...]] = {}
+    """Site -> its heads. Empty in a VO without such sites."""
+    home_sites: Mapping[str, str] = {}
+    """User -> the site at which the user's next home is created."""
+    node_sites: Mapping[str, str] = {}
+    """Node -> its attested site, if it has one. Only heads and core nodes hear of other nodes than themselves."""
+    retired: Mapping[int, str] = {}
+    """Id of a site's removed volume whose name was given away -> that site, which may still have objects to delete."""
+
+    def mrcs_at(self, site: str) -> dict[str, MrcRecord]:
+        """Return the metadata servers of a site's heads; with "", those of the core nodes."""
+        return {name: record for name, record in self.mrcs.items() if record.site == site}
+
+    def mrcs_in_use(self, owner: str | None = None) -> list[str]:
+        """Return the core nodes' metadata servers, and those of heads that have volumes (of `owner`)."""
+        used = {row.mrc for row in self.volumes.values() if row.site and not row.removed and owner in (None, row.owner)}
+        return [name for name, record in self.mrcs.items() if not record.site or name in used]
+
+    def is_served(self, volume: VolumeRecord) -> bool:
+        """Tell whether the metadata server of a volume is still in the VO."""
+        return volume.mrc in self.mrcs and self.mrcs[volume.mrc].site == volume.site
 
     def volume_by_id(self, number: int) -> VolumeRecord | None:
         """Return the volume whose id, or that of one of its snapshots, is in an inode number, None if it is not known (removed, or not heard of yet)."""
@@ -76,6 +98,9 @@ class Directory(Protocol):
     async def wait_synced(self) -> None:
         """Wait until the whole directory was seen once: `run` runs."""
 
+    async def current(self) -> State:
+        """Return `state` with the object servers' last heartbeats, for listings: in a large VO only core nodes and heads receive these."""
+
     async def put(self, record: AnyRecord) -> None:
         """Write the record of the calling service. Returns when it is durable.
 
@@ -95,7 +120,9 @@ class Directory(Protocol):
 
 
 def key_of(record: AnyRecord) -> str:
-    """Return the record's key in the bucket: `volume.NAME`, `mrc.NODE` or `osd.NODE`."""
+    """Return the record's key in the bucket: `volume.NAME`, `mrc.NODE`, `sitemrc.NODE` or `osd.NODE`."""
+    if isinstance(record, MrcRecord) and record.site:
+        return f"sitemrc.{record.name}"
     kind = next(kind for kind, known in _TYPES.items() if isinstance(record, known))
     return f"{kind}.{record.node if isinstance(record, OsdRecord) else record.name}"
 
@@ -109,7 +136,9 @@ def with_record(state: State, key: str, value: bytes | None) -> State:
     kind, _dot, name = key.partition(".")
     if kind not in _TYPES:
         return state
-    field = {"mrc": "mrcs", "osd": "osds", "volume": "volumes"}[kind]
+    field = {"mrc": "mrcs", "sitemrc": "mrcs", "osd": "osds", "volume": "volumes"}[kind]
+    if field == "mrcs" and name in state.mrcs and key_of(state.mrcs[name]) != key and (kind == "sitemrc" or value is None):
+        return state  # a machine has been both a head and a core node: the core node's record counts
     table = dict(getattr(state, field))
     if value is None:
         table.pop(name, None)
@@ -131,7 +160,7 @@ async def _locked(descriptor: int) -> None:
 
 
 class FolderDirectory:
-    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `storage.json`. For one machine's processes of one user."""
+    """A directory in a folder: `KEY.json` per record, `members.json`, `groups.json`, `accepted.json`, `heads.json`, `storage.json`. For one machine's processes of one user."""
 
     def __init__(self, folder: Path, *, vo: str, node: str) -> None:
         self.vo = vo
@@ -153,6 +182,10 @@ class FolderDirectory:
 
     async def wait_synced(self) -> None:
         """See `Directory`: the folder was read when this was made."""
+
+    async def current(self) -> State:
+        """See `Directory`: each heartbeat is a write of the record."""
+        return self.state
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""
@@ -190,7 +223,7 @@ class FolderDirectory:
         state = State()
         for name, _time in rows:
             text = (self._folder / name).read_bytes()
-            if name in {"members.json", "groups.json", "accepted.json"}:
+            if name in {"members.json", "groups.json", "accepted.json", "heads.json"}:
                 table = msgspec.json.decode(text, type=dict[str, tuple[str, ...]])
                 state = msgspec.structs.replace(state, **{name.removesuffix(".json"): table})
             elif name == "storage.json":

@@ -6,16 +6,62 @@ A volume's query is judged with attested values only, which the VO's registry gi
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from xtreemos.foundation import attested, query
 from xtreemos.foundation.query import BadQuery
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, OsdRecord, VolumeRecord
 
 
+class Rule(NamedTuple):
+    """Everything of a volume that decides where its replicas may be. Many volumes have the same rule."""
+
+    query: str = ""
+    """No replica is outside this."""
+    site: str = ""
+    """The replication factor is met within this site; "": anywhere."""
+    readers: tuple[str, ...] = ()
+    needs_heads: bool = False
+
+
+class Zones(NamedTuple):
+    """The object servers as a `Rule` divides them."""
+
+    barred: frozenset[str] = frozenset()
+    """These store nothing of the volume."""
+    remote: frozenset[str] = frozenset()
+    """These store replicas only for their own site's readers: they get no new files, and do not count for the replication factor."""
+    readers: tuple[frozenset[str], ...] = ()
+    """The allowed servers of each site that is to have a replica."""
+    closed: frozenset[str] = frozenset()
+    """`barred` and `remote` together."""
+
+
+def rule_of(volume: VolumeRecord, state: State) -> Rule:
+    """Return a volume's rule. A site's volume without a query of its own stays at its site."""
+    return Rule(chosen_query(volume, state), "" if volume.policy.disks else volume.site, volume.readers, bool(volume.site))
+
+
+def zones_of(rule: Rule, osds: Mapping[str, OsdRecord]) -> Zones:
+    """Apply a rule to the object servers."""
+    out = barred(rule.query, osds) | {node for node, osd in osds.items() if rule.needs_heads and not osd.knows_heads}
+    sites = {node: osd.attested.site or CORE_SITE for node, osd in osds.items() if node not in out}
+    elsewhere = {node for node, site in sites.items() if rule.site and (site != rule.site or osds[node].core)}
+    remote = frozenset(node for node in elsewhere if sites[node] in rule.readers)
+    readers = tuple(frozenset(node for node, site in sites.items() if site == reader) for reader in rule.readers)
+    return Zones(out | (elsewhere - remote), remote, readers, out | elsewhere)
+
+
 def query_of(volume: VolumeRecord, state: State) -> str:
-    """Return the query in force for a volume; "" allows every machine. Homes and checkpoints without one follow the VO's default."""
+    """Return the query in force for a volume's new files, for people; "" allows every machine."""
+    rule = rule_of(volume, state)
+    return query.all_of(filter(None, (rule.query, f"site=={rule.site}"))) if rule.site else rule.query
+
+
+def chosen_query(volume: VolumeRecord, state: State) -> str:
+    """Return the query that the owner or the VO has chosen; "" allows every machine. Homes and checkpoints without one follow the VO's default."""
     is_personal = volume.kind == "home" or volume.name.startswith(CHECKPOINTS_PREFIX)
     text = volume.policy.disks or (state.storage.home_disks if is_personal else "")
     return "" if text == attested.ANY_DISK else text
@@ -34,12 +80,12 @@ def barred(text: str, osds: Mapping[str, OsdRecord]) -> frozenset[str]:
 
 def describe(volume: VolumeRecord, state: State, now_s: float) -> dict[str, Any]:
     """Return the query in force for a volume, the object servers that match it, and those of them that take new files now."""
-    text = query_of(volume, state)
-    nodes = sorted(node for node in state.osds.keys() - barred(text, state.osds) if not state.osds[node].leaving)
+    text, zones = query_of(volume, state), zones_of(rule_of(volume, state), state.osds)
+    nodes = sorted(node for node in state.osds.keys() - zones.closed if not state.osds[node].leaving)
     return {
         "volume": volume.name,
         "disks": text,
-        "is_default": bool(text) and not volume.policy.disks,
+        "is_default": bool(chosen_query(volume, state)) and not volume.policy.disks,
         "copies": volume.policy.copies,
         "nodes": nodes,
         "with_room": [node for node in nodes if state.osds[node].state_at(now_s) == "online"],

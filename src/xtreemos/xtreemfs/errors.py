@@ -51,6 +51,34 @@ class VolumeLost(XosError):
         )
 
 
+class VolumePending(TryLater):
+    """A volume is assigned to a site whose heads have not created it yet. They do so as soon as they reach the core nodes."""
+
+    definite = False
+    code = "volume-pending"
+
+    def __init__(self, name: str, site: str) -> None:
+        """Make it for volume `name`."""
+        super().__init__(
+            f"volume {name} is assigned to site {site}, whose heads have not created it yet",
+            f"wait until the site is reachable, or give the volume up: xos fs rmvol --force {name}",
+        )
+
+
+class HomeCutOff(XosError):
+    """The user's home is at another site, which this node does not reach. `--files none` runs a job without a home."""
+
+    fault = "environment"
+    code = "home-cut-off"
+
+    def __init__(self, site: str) -> None:
+        """Make it for a home at `site`; "": at the core nodes."""
+        super().__init__(
+            f"its metadata is on the {f'heads of site {site}' if site else 'core nodes'}, which do not answer",
+            "run without a home by `--files none` or `--files VOLUME:rw`; `xos fs home` chooses the site of a home",
+        )
+
+
 class Untold(TryLater):
     """A change of a volume is done, but the VO's directory cannot be told of it yet, as while most core nodes are away. It hears of it by itself."""
 

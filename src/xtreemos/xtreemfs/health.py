@@ -67,7 +67,7 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
     rows = list(answers.values())
     files = FileCounts(**{name: sum(getattr(row.files, name) for row in rows) for name in FileCounts.__struct_fields__})
     disks = tuple(_disk(state.osds[node], now_s) for node in sorted(state.osds))
-    silent = tuple(sorted(state.mrcs.keys() - answers.keys()))
+    silent = tuple(sorted(set(state.mrcs_in_use()) - answers.keys()))
     problems = [f"the metadata server of {mrc} does not report: its files are not counted" for mrc in silent]
     problems += sorted({row.lack_of_room for row in rows if row.lack_of_room})
     for name, words in _FILE_PROBLEMS.items():

@@ -35,6 +35,8 @@ FILE_BYTES_MAX = (1 << 63) - 1
 OBJECT_BYTES = 4 << 20  # of a striped file: one request of 1 MiB touches one OSD, 4 of them fill an object
 WIDTH_MAX = 64
 COPIES_MAX = 4
+READERS_MAX = 16
+"""Sites that get a replica of one volume because they read it. A writer sends its bytes to all of them."""
 CHECKPOINTS_PREFIX = filescope.CHECKPOINTS_PREFIX
 COPIES_OF_NEW = 2
 """Copies of files in new homes and volumes whose maker does not say how many. It is a wish: files get the second one when a second machine gives space."""
@@ -287,6 +289,8 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Every read is checked against checksums: no kernel reads an OSD's file directly."""
     disks: str = ""
     """A query that every machine with bytes of the volume must match (`xtreemfs.disks`). "": the VO's default for homes, else any."""
+    site_replicas: bool = False
+    """Each site that reads the volume gets a replica of its files, see `VolumeRecord.readers`."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= WIDTH_MAX:
@@ -335,8 +339,15 @@ class Account(msgspec.Struct, frozen=True):
         return self.file_bytes + self.snapshot_bytes
 
 
+class TopFolder(msgspec.Struct, frozen=True):
+    """The permissions and the group with which the root of a volume is to be created."""
+
+    mode: int
+    group: str = ""
+
+
 class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """DIR: a volume, key `volume.NAME`. Its MRC writes it, nobody else."""
+    """DIR: a volume, key `volume.NAME`. Its MRC writes it; a core node writes the first record of a site's volume."""
 
     name: str
     id: int
@@ -359,6 +370,12 @@ class VolumeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """None while its owner has no quota over all volumes."""
     temporary: str = ""
     """The id of the temporary VO with which it is removed."""
+    site: str = ""
+    """The site whose heads store its metadata; "": the core nodes do."""
+    pending: TopFolder | None = None
+    """A core node has assigned the volume to a site, whose MRC has not created it yet."""
+    readers: tuple[str, ...] = ()
+    """The sites that have read it since `policy.site_replicas` was set."""
 
     @property
     def is_of_temporary_vo(self) -> bool:
@@ -385,7 +402,7 @@ class Standby(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class MrcRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """DIR: a metadata server, key `mrc.NODE`. `keys` are its raw Ed25519 public keys, the newest first: OSDs verify with these."""
+    """DIR: a metadata server, key `mrc.NODE`, or `sitemrc.NODE` on a head. `keys` are its raw Ed25519 public keys, the newest first: OSDs verify with these."""
 
     node: str
     """Where it runs: the node of the key, or another one that has taken its place."""
@@ -401,6 +418,8 @@ class MrcRecord(msgspec.Struct, frozen=True, kw_only=True):
     version: int = 0
     """Grows with each change that is made by compare-and-set."""
     standbys: tuple[Standby, ...] = ()
+    site: str = ""
+    """The site on whose heads it runs; "": on core nodes. See `xtreemfs.authority`."""
 
     @property
     def name(self) -> str:
@@ -424,7 +443,7 @@ Untold = dict[int, Annotated[int, msgspec.Meta(ge=0)]]
 
 
 class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """DIR: an object server, key `osd.NODE`, written again every `OSD_BEAT_S` with what it has left."""
+    """DIR: an object server, key `osd.NODE`, which it reports every `OSD_BEAT_S`. `heartbeat` names the fields that may be old in a large VO."""
 
     node: str
     address: str
@@ -460,6 +479,8 @@ class OsdRecord(msgspec.Struct, frozen=True, kw_only=True):
     """When its last whole scrub ended, seconds since 1970. 0: none has; -1: its version does not say."""
     snapshot_bytes: int = -1
     """What the old blocks of overwritten files take, which only snapshots need. -1: its version does not say."""
+    knows_heads: bool = False
+    """It accepts the metadata servers of sites, each for its own volumes. Earlier versions accept none of them."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.free_bytes <= self.total_bytes <= OSD_BYTES_MAX or self.damaged_blocks < 0:

@@ -7,10 +7,11 @@ away at any time: what was seen last stays true until it is back, and then every
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,9 @@ from xtreemos.fabric import rpc
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.frames import Kind
-from xtreemos.vo.model import Accepted, Closing, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
+from xtreemos.vo.model import Accepted, Closing, HomeSite, Isolation, PublicUser, Rules, StorageSettings, TemporaryVo
+from xtreemos.vo.sites import Site
+from xtreemos.xtreemfs import heartbeat
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, Directory, FolderDirectory, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import MrcRecord
@@ -30,6 +33,7 @@ log = logging.getLogger(__name__)
 
 AGAIN_S = 0.5
 PUT_S = 10.0
+CURRENT_S = 3.0
 CHANGE_S = 20.0  # xosd itself gives up before
 
 
@@ -44,6 +48,8 @@ class NodeDirectory:
         self._calls: list[Callable[[State], None]] = []
         self._synced = asyncio.Event()
         self._clock = DayClock()
+        self._has_heartbeats = False
+        """Whether heartbeats travel apart from the records."""
 
     def now(self) -> float:
         """See `Directory`."""
@@ -56,6 +62,21 @@ class NodeDirectory:
     async def wait_synced(self) -> None:
         """See `Directory`."""
         await self._synced.wait()
+
+    async def current(self) -> State:
+        """See `Directory`. While this node is cut off, the records stay as old as they are."""
+        beats: list[heartbeat.Heartbeat] = []
+        try:
+            while self._has_heartbeats:
+                with contextlib.closing(await rpc.connect_unix(self.socket)) as peer:
+                    params = {"vo": self.vo, "after": beats[-1].node if beats else ""}
+                    page = heartbeat.decode((await peer.call("dir.current", params, timeout_s=CURRENT_S))["beats"])
+                beats += page
+                if len(page) < heartbeat.PAGE_ROWS:
+                    break
+        except XosError as error:
+            log.info("directory: the last heartbeats are not known: %s", error)
+        return heartbeat.applied(self.state, beats)
 
     async def put(self, record: AnyRecord) -> None:
         """See `Directory`."""
@@ -93,7 +114,7 @@ class NodeDirectory:
     async def _follow(self) -> None:
         peer = await rpc.connect_unix(self.socket)
         try:
-            call = peer.open("dir.watch", {"vo": self.vo})
+            call = peer.open("dir.watch", {"vo": self.vo, "heartbeats": True})
             state: State | None = State()  # until "synced" what was known before stays in force
             fresh = State()
             while True:
@@ -108,7 +129,11 @@ class NodeDirectory:
                 if key == CLOCK_KEY:
                     self._clock.adopt(float(value))
                     continue
-                fresh = applied(fresh, str(key), value)
+                if key == heartbeat.EVENT_KEY:
+                    self._has_heartbeats = True
+                    fresh = heartbeat.applied(fresh, heartbeat.decode(value))
+                else:
+                    fresh = applied(fresh, str(key), value)
                 if state is None:
                     self._set(fresh)
         except RemoteError as error:
@@ -160,10 +185,27 @@ def applied(state: State, key: str, value: Any) -> State:
             if value is None:
                 del revoked[key]
             return msgspec.structs.replace(state, revoked=revoked)
-        return with_record(state, key, value)
+        return _with_site_key(state, kind, name, value) or with_record(state, key, value)
     except msgspec.MsgspecError:
         log.warning("directory: the record %s cannot be read", key)
         return state
+
+
+def _with_site_key(state: State, kind: str, name: str, value: bytes | None) -> State | None:
+    """As `applied`, for the keys about sites; None if the key is of another kind."""
+
+    def changed(table: Mapping[Any, Any], key: str | int, decode: Callable[[bytes], object]) -> dict[Any, Any]:
+        return {one: held for one, held in table.items() if one != key} if value is None else {**table, key: decode(value)}
+
+    if kind == "site":
+        return msgspec.structs.replace(state, heads=changed(state.heads, name, lambda raw: Site.from_bytes(raw).heads))
+    if kind == "home":
+        return msgspec.structs.replace(state, home_sites=changed(state.home_sites, name, lambda raw: HomeSite.from_bytes(raw).site))
+    if kind == "nodesite":
+        return msgspec.structs.replace(state, node_sites=changed(state.node_sites, name, bytes.decode))
+    if kind == "retired" and name.isdecimal():
+        return msgspec.structs.replace(state, retired=changed(state.retired, int(name), bytes.decode))
+    return None
 
 
 def open_directory(path: Path, *, vo: str, node: str) -> Directory:

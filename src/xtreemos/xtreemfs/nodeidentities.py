@@ -281,11 +281,14 @@ def _rank(ticket: Ticket, now: float) -> tuple[bool, bool, bool, bool, int]:
 def _least_needed(rows: list[tuple[Ticket, bytes]], now: float) -> int:
     """Return the place of the ranked ticket that gives way: one that is over, else the worst of the most numerous sort.
 
-    The sorts are those of sessions, of detached jobs and of foreground children. None can stand in for another.
+    The sorts are those of sessions, of each site's detached jobs and of foreground children. None can stand in for another.
     """
     if rows[0][0].expires_at <= now:
         return 0
-    sorts = [(bool(ticket.job), is_for_children(ticket, record)) for ticket, record in rows]
+    sorts = [
+        (bool(ticket.job), is_for_children(ticket, record), ticket.origin and (ticket.origin, ticket.purpose))
+        for ticket, record in rows
+    ]
     return sorts.index(Counter(sorts).most_common(1)[0][0])
 
 

@@ -565,6 +565,7 @@ class MakeVolume(Message, frozen=True, array_like=True):
 
     `group`, for its members and administrators: the top folder belongs to this group of the VO, and what is made in it gets permissions as far as
     that folder has them, by a default ACL. `temporary`, for a volume of checkpoints: the id of the temporary VO with which it is removed.
+    `site`: a core node's MRC assigns the volume to the heads of that site, and answers a record that is still `pending`.
     """
 
     who: Who
@@ -574,6 +575,7 @@ class MakeVolume(Message, frozen=True, array_like=True):
     policy: dict[str, bool | int | str] = {}  # msgspec copies defaults
     group: str = ""
     temporary: str = ""
+    site: str = ""
 
 
 class RemoveVolume(Message, frozen=True, array_like=True):

@@ -45,6 +45,14 @@ class SetCopies(Message, frozen=True, array_like=True):
     """"": as it was."""
 
 
+class SetSiteReplicas(Message, frozen=True, array_like=True):
+    """`mrc.setsitereplicas` -> None: whether each site that reads a volume gets a replica of its files. For the volume's owner and administrators."""
+
+    who: Who
+    name: str
+    on: bool
+
+
 class SetDisks(Message, frozen=True, array_like=True):
     """`mrc.setdisks` -> None: which machines may store the files of a volume, see `VolumePolicy.disks`. For its owner and administrators.
 

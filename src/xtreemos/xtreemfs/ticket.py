@@ -28,6 +28,7 @@ from xtreemos.vo.lapsed import last_valid_at
 from xtreemos.vo.limits import bounds_of, limits_of
 from xtreemos.vo.model import AWAY_TICKET_S, JOB_S_MAX, SKEW_S
 from xtreemos.vo.revocation import RevocationSet
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.vo.statement import Statement, check_signature, read_statement, sign_statement
 from xtreemos.vo.x509 import roles_in, verify_user_x509
 from xtreemos.xtreemfs.errors import TicketRefused
@@ -80,6 +81,11 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields
     job: str = ""
     volumes: Scope | None = None
     admin: bool = False
+
+    @property
+    def origin(self) -> str:
+        """The site at which a detached job was submitted; "" for the core nodes'. `job` has it as JOB@SITE, which older nodes pass on."""
+        return self.job.partition("@")[2]
 
     @property
     def purpose(self) -> str:
@@ -188,6 +194,14 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
     )
 
 
+def proven_origin(record: bytes, *, vo: str, user: str, verify_chain: VerifyChain) -> str:
+    """Return the name of the site for which a user has signed the ticket of a detached job. Raises as `verify_ticket`."""
+    held = verify_ticket(record, vo=vo, node=ANY_NODE, now_s=0, verify_chain=verify_chain)
+    if held.user != user or held.claim is None:
+        raise TicketRefused(f"the ticket is not that of a job of {user}")
+    return held.claim.origin or CORE_SITE
+
+
 def _outlasts(ticket: Ticket, leaf_der: bytes) -> bool:
     """Tell whether a login has signed a ticket to outlast its certificate, for the programs of a machine that may be away.
 
@@ -200,7 +214,7 @@ def _outlasts(ticket: Ticket, leaf_der: bytes) -> bool:
 
 def _claim(ticket: Ticket, signer: Caller, node: str) -> Claim:
     if ticket.job != signer.job:
-        return Claim(signer.name, node)
+        return Claim(signer.name, node, origin=ticket.origin[:64])
     if not signer.has_role(OUTLIVES):
         return Claim(signer.name, node, ())
     bounds = bounds_of(signer)

@@ -43,7 +43,8 @@ def test_patterns_match_as_the_servers_do():
 
 def test_a_member_may_speak_only_as_itself():
     allowed = subjects.permissions("member")
-    assert all("{{name()}}" in one or one.startswith("nodes.") for one in allowed.pub_allow)
+    nameless = {one for one in allowed.pub_allow if "{{name()}}" not in one}
+    assert nameless == {"nodes.query", "nodes.sample", "node.*.query", "jobs.nodes"}  # questions that all members may ask
     assert allowed.sub_allow == ("_INBOX.user.{{tag(sid)}}.>", subjects.NEW_MANAGER)  # the latter has no content
     assert "$JS.>" in allowed.pub_deny
 

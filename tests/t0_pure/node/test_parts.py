@@ -12,11 +12,12 @@ from xtreemos.aem.discovery.nodes import Candidate, NodePool
 from xtreemos.aem.jobspec import merged
 from xtreemos.aem.scheduling.model import ANY_JOB
 from xtreemos.errors import UsageError
+from xtreemos.foundation.jobranges import DEFAULTS
 from xtreemos.node.config import NodeConfig
 from xtreemos.node.parts.direct import is_private
 from xtreemos.node.parts.packets import knocks, packets, receiver, reset
 
-PREFIX = bytes((10, 245, 0))
+NUMBERS = DEFAULTS.part_numbers
 
 
 def packet(to: bytes, body: bytes) -> bytes:
@@ -31,7 +32,7 @@ def test_packets_come_apart_as_they_were_joined_and_a_broken_end_is_left_out(bod
 
 @pytest.mark.parametrize(("data", "to"), [(packet(b"\n\xf5\0\3", b""), 2), (packet(b"\n\xf4\0\3", b""), None), (b"\x60" + bytes(39), None), (b"\x45", None)])
 def test_only_addresses_of_the_jobs_network_name_a_part(data, to):
-    assert receiver(data, PREFIX) == to
+    assert receiver(data, NUMBERS) == to
 
 
 NODES = [
@@ -45,7 +46,7 @@ def test_neighbours_are_preferred_and_all_jobs_take_nodes_in_one_order(count, no
     assert choose(NodePool(None, None, None), ANY_JOB, NODES, count, {}) == nodes.split()
 
 
-@pytest.mark.parametrize("words", ["--nodes 0", "--nodes 255", "--each", "--lose-part", "--nodes 2 --node n1", "--nodes 2 --keep --lose-part", "--nodes 2 --retry"])
+@pytest.mark.parametrize("words", ["--nodes 0", "--nodes 4095", "--each", "--lose-part", "--nodes 2 --node n1", "--nodes 2 --keep --lose-part", "--nodes 2 --retry"])
 def test_what_no_parallel_job_can_be_is_refused(words):
     with pytest.raises(UsageError):
         options.parse("run", [*words.split(), "--", "true"])
@@ -67,10 +68,10 @@ def test_no_news_gives_a_part_another_node_or_a_second_life():
 def test_only_open_connections_to_the_part_that_is_gone_are_knocked_at_and_a_reset_gets_no_answer():
     rows = ["sl local rem st", "0: 0100F50A:1F90 0200F50A:C000 01", "1: 0100F50A:1F90 0300F50A:C000 01", "2: 0100F50A:1F90 0200F50A:C001 08",
             "0: 0000000000000000FFFF00000100F50A:0050 0000000000000000FFFF00000200F50A:C002 01"]  # fmt: skip
-    made = list(knocks("".join(f"{row} 0:0 0:0 0 5000 0 7\n" for row in rows), 1, PREFIX))
-    assert [(receiver(one, PREFIX), one[20:24].hex()) for one in made] == [(0, "c0001f90"), (0, "c0020050")]
+    made = list(knocks("".join(f"{row} 0:0 0:0 0 5000 0 7\n" for row in rows), {1}, NUMBERS))
+    assert [(receiver(one, NUMBERS), one[20:24].hex()) for one in made] == [(0, "c0001f90"), (0, "c0020050")]
     answer = reset(made[0])
-    assert (receiver(answer, PREFIX), reset(answer), reset(packet(bytes(4), bytes(30)))) == (1, None, None)
+    assert (receiver(answer, NUMBERS), reset(answer), reset(packet(bytes(4), bytes(30)))) == (1, None, None)
 
 
 @pytest.mark.parametrize(

@@ -12,6 +12,7 @@ from xtreemos.aem.agent.commands.listings import fold_parts, ps_table
 from xtreemos.aem.roster import Move, Roster, roster_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import UsageError
+from xtreemos.foundation.jobranges import DEFAULTS
 from xtreemos.node.parts.packets import unsettled
 
 BEGIN = Roster(("a", "b", "c"))
@@ -23,7 +24,7 @@ def test_news_may_come_in_any_order_and_twice(news):
     assert functools.reduce(Roster.told, news, BEGIN).nodes == ("b", "", "c", "g")
 
 
-@pytest.mark.parametrize("said", [{"nodes": "a"}, {"nodes": ["a/b"]}, {"nodes": ["a"] * 255}, {"moves": [[0, 2, ""]]}, {"moves": [[-1, 2, "a"]]}, {"moves": [[0]]}])
+@pytest.mark.parametrize("said", [{"nodes": "a"}, {"nodes": ["a/b"]}, {"nodes": ["a"] * 4095}, {"moves": [[0, 2, ""]]}, {"moves": [[-1, 2, "a"]]}, {"moves": [[0]]}])
 def test_what_is_no_list_of_parts_is_refused(said):
     with pytest.raises(UsageError):
         roster_in(said)
@@ -36,7 +37,7 @@ def test_what_is_no_list_of_parts_is_refused(said):
 )  # fmt: skip
 def test_a_connection_between_parts_that_no_process_holds_is_unsettled_until_its_end_is_acknowledged(far, state, inode, parts):
     head = "sl local_address rem_address st tx_queue rx_queue tr tm->when retrnsmt uid timeout inode"
-    assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n", bytes((10, 245, 0))) == parts
+    assert unsettled(f"{head}\n0: 0100F50A:1F90 {far}:C000 {state} 00000000:00000000 00:00000000 00000000 5000 0 {inode} 1\n", DEFAULTS.part_numbers) == parts
 
 
 def test_the_entry_of_a_parallel_job_says_which_part_cannot_move():

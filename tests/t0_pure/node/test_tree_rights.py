@@ -112,7 +112,7 @@ def test_a_submission_counts_only_on_the_node_that_runs_its_job(monkeypatch):
 
         monkeypatch.setattr(rights.JobsClient, "known", known)
         runtime = SimpleNamespace(
-            port=None, verify_submission=lambda record: Submission(spec(detached=True, wall_s=9.0), LOGIN, record)
+            port=None, sites={}, verify_submission=lambda record: Submission(spec(detached=True, wall_s=9.0), LOGIN, record)
         )
         return asyncio.run(rights._word(runtime, Asked(job, b"", b"", submission=b"signed"), node))
 

@@ -837,3 +837,33 @@ def test_a_client_renewing_in_a_loop_is_told_to_wait(world):
 
     run(scene())
     assert msgspec.msgpack.decode(next(e.value for k, e in world.vo_bucket.items.items() if k.startswith("session.")))
+
+
+def test_the_list_of_nodes_can_be_asked_for_some_of_them(world):
+    async def listed(**params):
+        return [row["node"] for row in (await world.cda.call("node_list", ROOT, params))["nodes"]]
+
+    async def scene():
+        await world.cda.call("join_node", NOBODY, await world.join_params())
+        [node] = await listed()
+        assert (await listed(nodes=[node, "gone"]), await listed(nodes=[]), await listed(core=True)) == ([node], [], [])
+        for names in (["*"], [node] * 65):
+            with pytest.raises(XosError) as refusal:
+                await listed(nodes=names)
+            assert refusal.value.fault == "caller"
+
+    run(scene())
+
+
+def test_the_nats_account_of_an_earlier_release_is_replaced_once(world, monkeypatch):
+    async def scene():
+        desk = world.cda.desk
+        with monkeypatch.context() as earlier:
+            earlier.setattr("xtreemos.vo.desk.ACCOUNT_FORM", 2)
+            await desk.publish_account()
+        before = len(world.account.published)
+        await desk.upgrade_account()
+        await desk.upgrade_account()
+        assert len(world.account.published) == before + 1
+
+    run(scene())

@@ -314,6 +314,18 @@ def test_tickets_of_children_that_have_ended_hide_no_other_and_are_shown_once(ma
     assert shown == [*reversed(ended), good, good]
 
 
+def test_a_head_is_shown_no_ticket_that_is_good_on_every_node(make):
+    known, shown = make(), []
+    known.delegate(for_children(1))
+
+    async def act(_method, params, timeout_s):
+        shown.append(params["m"].ticket)
+        return msgspec.to_builtins(protocol.Acting(1, 7001, 7001, (), NOW + 100))
+
+    asyncio.run(Actors(known, lambda: NOW, Principals(known), lambda: True).who(Mock(call=act), 7001, 7001, 0, 1))
+    assert shown == [b""]
+
+
 def test_the_short_ticket_of_a_job_near_its_time_replaces_no_longer_one_of_the_same_log_in(make):
     known, long, short = make(), record(until=NOW + 600, by_job="jaaaaaaaaaaaa"), record(until=NOW + 70, by_job="jbbbbbbbbbbbb")
     known.delegate(long)

@@ -22,6 +22,7 @@ from xtreemos.xtreemfs.ticket import (
     RECORD_BYTES_MAX,
     Ticket,
     peek_ticket,
+    proven_origin,
     sign_ticket,
     verify_ticket,
 )
@@ -114,6 +115,15 @@ def test_the_ticket_that_a_foreground_job_makes_for_any_node_ends_after_12_hours
 
     with pytest.raises(Revoked):
         verify(record, by=logged_out)
+
+
+def test_a_detached_jobs_ticket_proves_its_origin_for_its_own_user():
+    record = sign_ticket(Ticket("demo", "alice", "*", NOW, ENDS, f"{JOB.job}@lyon"), CHAIN, KEY)
+    assert verify(record).claim.origin == proven_origin(record, vo="demo", user="alice", verify_chain=judge) == "lyon"
+    assert proven_origin(sign_ticket(JOB, CHAIN, KEY), vo="demo", user="alice", verify_chain=judge) == "core"
+    for other, user in ((record, "bob"), (RECORD, "alice")):
+        with pytest.raises(TicketRefused):
+            proven_origin(other, vo="demo", user=user, verify_chain=judge)
 
 
 def signed_with(*roles):

@@ -48,9 +48,12 @@ from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder
+from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate, gather
+from xtreemos.aem.discovery.need import ANY_NEED, LISTING, SOME, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, candidate
 from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.shell.desk import Desk
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning
@@ -106,15 +109,25 @@ class Agent:
         self.directory = directory
         self.fabric: Fabric
         self.presence: Presence | None = None
-        self.registry = RegistryView(session.cda, keeps_connection=True)
+        self.registry = RegistryView(session.cda, keeps_connection=True, session=session, is_large=lambda: is_large(self.fabric))
         self.pool = NodePool(
-            session.issued.trust, lambda: session.identity, self._gather, registry=self.registry.attested, prepare=session.revive
+            session.issued.trust,
+            lambda: session.identity,
+            self._gather,
+            registry=self.registry.attested,
+            prepare=session.revive,
+            has_sites=lambda: has_sites(self.fabric),
         )
         self.tickets = Tickets(
-            session, self.pool, own_node=local.name, kept_at=directory / f"tickets-{session.entry.vo}.json", roams=session.roams
+            session,
+            self.pool,
+            own_node=local.name,
+            kept_at=directory / f"tickets-{session.entry.vo}.json",
+            roams=session.roams,
+            core_nodes=self.registry.core_nodes,
         )
         self.local = local
-        catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.cda.call("settings", {}))
+        catalogues = Catalogues(Path.home(), session.entry.vo, lambda: session.read("settings"))
         self.learner = Learner(
             Path.home() / ".config/xtreemos" / f"needs-{session.credentials.name}@{session.entry.vo}.json", catalogues
         )
@@ -124,6 +137,7 @@ class Agent:
             carrier=native("session-carrier"), tickets=self.tickets, registry=self.registry, learner=self.learner,
             locality=self.locality, away=Away(self.pool, self._confirm) if session.roams else None,
         )  # fmt: skip
+        self.pool.discount(self.core.lines.calls_on)
         if attached:
             self.core.imaging.forbid_imports()
         elif not local.name:
@@ -153,7 +167,9 @@ class Agent:
         vo = self.session.entry.vo
         detached = Detached(self.fabric, self.session, self.tickets, self.registry, self.learner, self.locality)
         self.core.queueing.use(detached.turn)
-        services = Services(self.pool, detached, self.session.cda.call, self.session.cda.ask, self.local.name)
+        services = Services(
+            self.pool, detached, self.session.cda.call, self.session.ask_head, self.local.name, read=self.session.read
+        )
         finder = JobFinder(self.core, detached)
         copier = None if self._attached else Copier(self.core, detached.statuses)
         self.api = JobsApi(
@@ -183,7 +199,7 @@ class Agent:
         self.ghosts.start(self.directory / f"ghost-{vo}.sock", self.shells.launch)  # first: it refuses beside a living agent
         self._outbox = self._open_outbox(detached)
         self.server = await rpc.serve_unix(self.directory / f"agent-{vo}.sock", handlers, allowed_uid=os.getuid())
-        self._beside.start(self._topics().run(), "topics")
+        self._beside.start(self._serve_topics(), "topics")
         if not self._resumed or default_vo(self.directory) is None:
             set_default(self.directory, vo)
         await self.ssh.start()
@@ -234,10 +250,11 @@ class Agent:
 
     def _desk(self) -> Desk:
         async def survey(fact: str) -> list[Candidate]:
-            return [candidate(one) for one in await gather(self.fabric, "", SURVEYED_MAX, GATHER_S, (fact,))]
+            need = Need(more=(fact,), limit=SOME, distinct=True) if fact == "programs" else Need(more=(fact,), from_table=True)
+            return [candidate(one) for one in await gather_on(self.fabric)("", SURVEYED_MAX, GATHER_S, need=need)]
 
         folder, user = Folder(self.directory, self.core.vo), self.core.user
-        learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.cda.call("settings", {}))
+        learning = Learning(folder, user, self.core.vo, survey, lambda: self.session.read("settings"))
         view = View(folder.proc, self.pool, user, self.ghosts.pids, self.local.name)
         return Desk(self.core, self._launch, folder, learning, view, survey, lambda: not self._is_cut())
 
@@ -247,7 +264,23 @@ class Agent:
     def _choose(self, hello: Hello) -> GoTo | NotMine | Awaitable[NotMine | None] | None:
         return self.shells.choose(hello) if self.shells.is_mine(hello) else dispatch.choose(hello.words, self.core.vo)
 
-    def _topics(self) -> Keeper:
+    async def _serve_topics(self) -> None:
+        """Topics are on the core's fabric, so a session at another site has a second connection for them."""
+        while True:
+            site = self.session.site
+            async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+                fabric = (
+                    await stack.enter_async_context(await self.session.core_fabric()) if self.session.site_entry else self.fabric
+                )
+                door = tasks.create_task(self._topics(fabric).run())
+                async for _state in self.fabric.states():
+                    if self.session.site != site:
+                        break
+                door.cancel()
+            if self.session.site == site:  # the connection was closed
+                return
+
+    def _topics(self, fabric: Fabric) -> Keeper:
         """Return who keeps the door by which programs of ours outside of jobs reach the VO's topics."""
         tokens = TopicTokens(lambda: self.session.cda, lambda: self.session.issued)
 
@@ -257,7 +290,7 @@ class Agent:
             return self.session.credentials.name, await tokens.get("", refused=refused)
 
         path, document = self.directory / f"topics-{self.session.entry.vo}.sock", self.session.issued.trust.document
-        return Keeper(path, self.fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
+        return Keeper(path, fabric, document.fabric_ca, vouch, vo=self.session.entry.vo, mode=0o600)
 
     def _failed(self, task: asyncio.Task[Any]) -> None:
         log.critical("task %s failed", task.get_name(), exc_info=task.exception())
@@ -322,7 +355,12 @@ class Agent:
             except XosError:  # it is down: to ask costs nothing, and the next answer may be the home
                 pause_s = HOME_AGAIN_S
             is_there = False
+            self.go_by_grid_file()  # xosd restarts when the node changes its site
             await asyncio.sleep(pause_s * random.uniform(0.5, 1.5))  # no secret
+
+    def go_by_grid_file(self) -> None:
+        """Use the fabric that the grid file names now."""
+        whereabouts.go_by_file(self.session, self.fabric, self.core.grid)
 
     async def _before_ssh(self, node: str | None, pid: int) -> None:
         """A log-in by ssh begins: the node must have the ticket for the user's files before the shell starts."""
@@ -353,7 +391,7 @@ class Agent:
         return self.session.is_over or self._is_refused()
 
     async def _gather(
-        self, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None
+        self, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None, need: Need = ANY_NEED
     ) -> list[dict[str, Any]]:
         """Ask the nodes, if this session still may."""
         if self.session.roams and not self.fabric.state.connected:
@@ -366,7 +404,7 @@ class Agent:
             raise PermissionRefused(
                 f"your session is not valid in VO {self.session.entry.vo} any more", "log in again: xos login USER@VO"
             )
-        return await gather(self.fabric, where, wanted, wait_s, attendance=attendance)
+        return await gather_across(self.fabric, self.session.ask_head)(where, wanted, wait_s, attendance=attendance, need=need)
 
     async def _resume(self, token: str, hello: Hello) -> Run:
         return await self.api.resume(token, hello)
@@ -401,6 +439,8 @@ class Agent:
         params = call.params.get("params") or {}
         if method == "set_storage" and params.get("home_disks", "") not in ("", ANY_DISK):
             await self.registry.check_home_disks_obeyed()
+        if method == "site_list":
+            return await self.session.read(method)
         if method == "set_isolation" and params.get("isolated"):
             return await self._isolate()
         try:
@@ -412,7 +452,7 @@ class Agent:
     async def _isolate(self) -> Any:
         """Isolate the VO, unless a core node would not obey. The answer also names the `old_nodes` that are up."""
         await self.registry.check_cores_know("cda.isolation", "go on sharing volumes and topics")
-        old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S) if ISOLATION_FACT not in one.facts)
+        old = sorted(one.node for one in await self.pool.ask(None, ALL_NODES, GATHER_S, LISTING) if ISOLATION_FACT not in one.facts)
         return {**await self.session.cda.call("set_isolation", {"isolated": True}), "old_nodes": old}
 
     async def _usage(self, call: ServerCall) -> Any:

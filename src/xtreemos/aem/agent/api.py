@@ -22,6 +22,7 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.outbox.model import Entry
 from xtreemos.aem.agent.runs import again, explaining, finding, locating, logs, moving, startable, submitting
 from xtreemos.aem.agent.runs.attaching import Attacher
+from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.copying import Copier, Plan
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe
@@ -35,6 +36,7 @@ from xtreemos.aem.agent.runs.saved import SavedCopies
 from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
 from xtreemos.aem.discovery.attendance import Absent, Attendance
+from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown
@@ -96,6 +98,7 @@ class JobsApi:
         self.vo, self.user, self.grid = core.vo, core.user, core.grid
         self.whoami = whoami
         self.copier = copier
+        self.attributes = Attributes(core.pool, core.user, core.local.name if core.local else "")
         self._core = core
         self._detached = detached
         self._finder = finder
@@ -449,9 +452,11 @@ class JobsApi:
         pool, registry, attendance = self._core.pool, self._core.registry, attendance or Attendance()
         await pool.check_query(where)
         found = await (
-            self._finder.answering_nodes(where or "", attendance) if tolerant else pool.ask_all(where, finding.ASK_S, attendance)
+            self._finder.answering_nodes(where or "", attendance, LISTING)
+            if tolerant
+            else pool.ask_all(where, finding.ASK_S, attendance, LISTING)
         )
-        return with_attested(found, await registry.attested_to_show() if registry else {})
+        return with_attested(found, await registry.attested_to_show([one.node for one in found]) if registry else {})
 
     async def absent(self, attendance: Attendance) -> Absent:
         """Return the nodes whose answers the listings that were made with `attendance` lack."""

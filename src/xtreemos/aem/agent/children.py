@@ -26,6 +26,7 @@ from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.login.vouching import vouch
 from xtreemos.aem.agent.runs import noticing, submitting
+from xtreemos.aem.agent.runs.attributes import Attributes
 from xtreemos.aem.agent.runs.core import AgentCore, Before
 from xtreemos.aem.agent.runs.description import gpus_of
 from xtreemos.aem.agent.runs.detached import Detached
@@ -33,9 +34,11 @@ from xtreemos.aem.agent.runs.finding import JobFinder, mark_parents
 from xtreemos.aem.agent.runs.parallel import Driver, charged
 from xtreemos.aem.agent.runs.remote import Placement, RemoteRun
 from xtreemos.aem.agent.temporary import AskCda, Holder
+from xtreemos.aem.discovery.asking import has_sites, is_large
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import NodePool, gather
+from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import RegistryView
+from xtreemos.aem.discovery.sites import gather_across
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import family
@@ -205,6 +208,7 @@ class _Api(JobsApi):
     ) -> None:
         super().__init__(core, detached, _Finder(kin, core, detached), whoami=whoami)
         self.own_job = kin.parent.spec
+        self.attributes = Attributes(core.pool, core.user, kin.parent.node)
         self.holder = Holder(self, core.pool, ask_cda, beside)
 
     async def submit(self, options: RunOptions, caller: Hello, *, stdin: Owned | Input | None = None, warn: Warn) -> Submitted:
@@ -227,11 +231,15 @@ class JobAgent:
         self._session = session
         self._fabric = fabric
         kin = Kin(parent)
-        self._registry = RegistryView(session.cda, keeps_connection=False)
+        self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
         self.pool = NodePool(
-            session.issued.trust, lambda: session.identity, functools.partial(gather, fabric), registry=self._registry.attested
+            session.issued.trust,
+            lambda: session.identity,
+            gather_across(fabric, session.ask_head),
+            has_sites=lambda: has_sites(fabric),
+            registry=self._registry.attested,
         )
-        tickets = Tickets(session, self.pool)
+        tickets = Tickets(session, self.pool, core_nodes=self._registry.core_nodes)
         detached = _Detached(kin, fabric, session, tickets, self._registry)
         self._core = _Core(kin, grid, self.pool, session, tickets, self._registry, detached)
         self._beside = Tasks()

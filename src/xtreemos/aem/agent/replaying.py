@@ -8,6 +8,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import XosError
 from xtreemos.vo.client import CdaClient
@@ -20,7 +21,7 @@ REPLAY_S: Final = 45.0
 
 async def node_facts(pool: NodePool) -> dict[str, Any]:
     """Return `{cpus, tags}` by name, of the nodes that are up."""
-    found = await pool.ask_all(None, FACTS_S, Attendance())
+    found = await pool.ask_all(None, FACTS_S, Attendance(), LISTING)
     return {one.node: {name: one.facts[name] for name in ("cpus", "tags") if name in one.facts} for one in found}
 
 

@@ -35,6 +35,11 @@ class Attendance:
 
     heard: set[str] = field(default_factory=set)
     """The nodes that have answered some query under their name."""
+    node_count: int = 0
+    """How many nodes there are, by the answers to the last query that went to all."""
+    has_sites: bool = False
+    """Whether these answers say that the VO has further sites."""
+    _has_gap: bool = False
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
     _failed: set[str] = field(default_factory=set)
@@ -43,8 +48,32 @@ class Attendance:
         """Note who has answered a query. None stands for a node of an earlier version that does not match: it gives no name."""
         named = {name for name in answers if name is not None}
         self.heard |= named
+        self.node_count = node_count
         if not answers or len(named) + answers.count(None) < node_count:
             self._short.append(answers)
+
+    def note_asked(self, heard: Collection[str], silent: Collection[str]) -> None:
+        """Note the outcome of a query that went only to the nodes that may match."""
+        self.heard.update(heard)
+        self._failed.update(silent)
+
+    def note_sites(self, has_sites: bool) -> None:
+        """Note what the answers to a query say about sites."""
+        self.has_sites = has_sites
+
+    def note_elsewhere(self, found: Collection[str], silent: Collection[str]) -> None:
+        """Note the outcome at other sites. A named node that is found there was asked in vain at the own site."""
+        self.heard.update(found)
+        self._failed = self._failed.difference(found) | (set(silent) - self.heard)
+
+    def note_gap(self) -> None:
+        """Note that some nodes, whose names are not known, could not be asked."""
+        self._has_gap = True
+
+    def settle(self, members: Collection[str]) -> None:
+        """Name the nodes that are missing so far. The queries went to one site with these `members`, not to the whole registry."""
+        absent = self.absent(members)
+        self._short, self._failed, self._has_gap = [], set(absent.names), absent.has_unnamed
 
     def note_failure(self, node: str) -> None:
         """Note a node that has answered a query, but not the call that followed."""
@@ -57,7 +86,7 @@ class Attendance:
 
     def absent(self, registered: Collection[str]) -> Absent:
         """Return the missing nodes. `registered` has the names of all nodes of the VO, or is empty if no core node has told them."""
-        names, has_unnamed = set(self._failed), False
+        names, has_unnamed = set(self._failed), self._has_gap
         for answers in self._short:
             if None in answers or not registered:
                 has_unnamed = True

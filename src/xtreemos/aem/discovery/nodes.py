@@ -1,6 +1,6 @@
 """The agent's view of the VO's nodes: a few candidates per query, and warm connections to the ones in use.
 
-No list of all nodes is kept: a query is put to the nodes, each answers about itself, and the best few answers are remembered for
+No list of all nodes is kept: a query is put to the nodes (`asking.py` decides to which), each answers about itself, and the best few answers are remembered for
 CANDIDATES_S so that the next program starts without asking. An answer is only a hint: it is judged again with the name that TLS will
 prove and the attested values of the registry, and `verify` checks the node's certificate before anything is sent.
 """
@@ -23,10 +23,12 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, SMALL_MAX, SOME, Need
 from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
 from xtreemos.aem.scheduling.rank import (
     Verdict,
+    at_the_own_site,
     at_the_site_of_its_data,
     books_its_gpus,
     by_name,
@@ -63,13 +65,20 @@ EVERY_ANSWER = 1 << 62
 """As the number of nodes wanted: listen for the whole time, so that no node ends the wait by understating the size of the VO."""
 GATHER_S = 0.6
 PING_EVERY_S = 1.0
+PINGED_MAX = 500  # with more connections the interval grows, up to PING_STRETCH_MAX times
+PING_STRETCH_MAX = 2  # a node counts its FENCE_S from the last ping but one
 PING_LOST_S = 3.0
 PING_SELDOM_S = 90.0  # less than `rpcsockets.SELDOM_S`, so that TCP adds no probes
+QUIET_S = 5.0
+UNUSED_S = 60.0
+"""A pool that has met more than SMALL_MAX nodes stops pinging a connection that is unused for QUIET_S, and closes it after this time."""
 REOPENED_MAX = 3
 CONNECT_S = 3.0
+DIALS_MAX = 32  # on a busy machine, hundreds of TLS handshakes at once would all exceed CONNECT_S
 _ADDRESS = re.compile(r"[A-Za-z0-9_.:-]{1,255}")
 SCORERS: tuple[Scorer, ...] = (
     books_its_gpus,
+    at_the_own_site,
     most_room_for_expected_needs,
     at_the_site_of_its_data,
     fewest_jobs_per_core,
@@ -127,6 +136,8 @@ class Candidate:
     facts: dict[str, Any] = field(default_factory=dict)
     relays: list[str] = field(default_factory=list)
     ledger: ReportedLedger | None = None
+    is_remote: bool = False
+    """It belongs to another site than the asker."""
 
     @property
     def is_shut(self) -> bool:
@@ -147,6 +158,8 @@ class Candidate:
         state = state_of_answer(self.node, self.facts, self.free, self.running, self.ledger)
         if self.is_shut:
             state = state._replace(is_open=False)
+        if self.is_remote:
+            state = state._replace(is_remote=True)
         return state._replace(used=state.used + Resources(slots=started)) if started else state
 
 
@@ -167,26 +180,26 @@ class _UsedFacts(msgspec.Struct):
 Tune = Callable[[socket.socket], None]
 Connected = Callable[[str, Peer], Awaitable[object]]
 """Does something with a connection (node, its peer); must not raise."""
-Registry = Callable[[], Awaitable[Mapping[str, Attested]]]
-"""Returns the current attested values of the VO's nodes; raises Unreachable."""
+Registry = Callable[[Collection[str]], Awaitable[Mapping[str, Attested]]]
+"""Returns the current attested values of at least these nodes; raises Unreachable."""
 
 
 class Gather(Protocol):
-    """`gather`, bound to a fabric."""
+    """Asks the nodes of a fabric; see `asking.gather_on`."""
 
     def __call__(
-        self, where: str, wanted: int, wait_s: float, /, *, attendance: Attendance | None = None
+        self, where: str, wanted: int, wait_s: float, /, *, attendance: Attendance | None = None, need: Need = ANY_NEED
     ) -> Awaitable[list[dict[str, Any]]]: ...
 
 
-async def _none_attested() -> Mapping[str, Attested]:
+async def _none_attested(_nodes: Collection[str]) -> Mapping[str, Attested]:
     return {}
 
 
 async def gather(
-    fabric: Fabric, where: str, wanted: int, wait_s: float, more: tuple[str, ...] = (), *, attendance: Attendance | None = None
+    fabric: Fabric, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None, need: Need = ANY_NEED
 ) -> list[dict[str, Any]]:
-    """Ask the nodes, also for `more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`.
+    """Ask all nodes, also for `need.more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`.
 
     An answer that is malformed, or does not match by its own words, is dropped and does not end the wait for others.
     `attendance` is told who has answered, unless the call raises.
@@ -198,7 +211,7 @@ async def gather(
     found: list[dict[str, Any]] = []
     try:
         await fabric.publish(
-            subjects.nodes("query"), msgspec.msgpack.encode({"where": where, "all": True, "more": more}), reply=inbox
+            subjects.nodes(subjects.QUERY), msgspec.msgpack.encode({"where": where, "all": True, "more": need.more}), reply=inbox
         )
         missing = wanted
         while missing > 0:
@@ -216,6 +229,7 @@ async def gather(
     if not found:
         raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
     if attendance is not None:
+        attendance.note_sites(any(one.get("sites") for one in found))
         attendance.note_query([one.get("candidate", one).get("node") for one in found], max(one["members"] for one in found))
     return [one["candidate"] for one in found if "candidate" in one]
 
@@ -271,15 +285,19 @@ class NodePool:
         tune: Tune | None = None,
         registry: Registry = _none_attested,
         prepare: Callable[[], Awaitable[None]] | None = None,
+        has_sites: Callable[[], bool] = bool,
     ) -> None:
         """`tune` sets options of each connection before it is used. Without a `registry` no node matches a query that names attested values.
 
         `prepare` is awaited before each connection, and may renew the identity.
         """
         self._prepare = prepare
+        self._has_sites = has_sites
         self._pings_seldom = False
         self._ping_due: dict[Peer, asyncio.Event] = {}
         self._used_s: dict[str, float] = {}
+        self._standing: Callable[[Peer], int] = lambda _peer: 0
+        self._own = ""
         self._registry = registry
         self._tune = tune
         self._trust = trust
@@ -287,9 +305,10 @@ class NodePool:
         self._gather = gather
         self._known: dict[str, tuple[float, list[Candidate]]] = {}
         self._cut_short: set[str] = set()
-        """Queries whose known answers are only the first WANTED."""
-        self._all_known: dict[str, tuple[float, asyncio.Task[list[Candidate]]]] = {}
+        """Queries whose known answers are only the first WANTED, or only those of some sites."""
+        self._all_known: dict[tuple[str, Need], tuple[float, asyncio.Task[list[Candidate]]]] = {}
         self._peers: dict[str, Peer] = {}
+        self._dials = asyncio.Semaphore(DIALS_MAX)
         self._connecting: dict[str, asyncio.Task[Peer]] = {}
         self._addresses: dict[str, Candidate] = {}
         self._ways: dict[str, Callable[[], Awaitable[socket.socket]]] = {}
@@ -313,7 +332,9 @@ class NodePool:
         if not attributes.unknown(asked, self._attributes):
             return
         try:
-            await self.ask(None, ALL_NODES, GATHER_S)
+            await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES)
+            for name in attributes.unknown(asked, self._attributes)[:SOME] if len(self._addresses) >= SOME else ():
+                await self.ask(name, 1, GATHER_S)  # the examples may lack a rare attribute
         except NodesSilent:
             return  # nobody can say what nodes have
         for name in attributes.unknown(asked, self._attributes)[:1]:
@@ -323,16 +344,21 @@ class NodePool:
         """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for. Raises as `check_fits`."""
         if not where and node is None:
             return None
-        there = await self.ask(None, ALL_NODES, GATHER_S)
-        if node is not None and node not in {one.node for one in there}:
-            return NoNode(f"no node {node} answers", f"there are {', '.join(sorted(one.node for one in there))}")
+        there = await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES)
+        some = "for example " * (len(there) >= SOME)
+        if (
+            node is not None
+            and node not in {one.node for one in there}
+            and not (some and await self.ask(f"node=='{node}'", 1, GATHER_S))
+        ):
+            return NoNode(f"no node {node} answers", f"there are {some}{', '.join(sorted(one.node for one in there))}")
         if not where:
             return NoNode(f"node {node} did not answer a moment ago", "try again")
         if node is not None:
             await self.check_fits(node, where)
         there = await self._attest(there, parse(where))
         return NoNode(
-            f"no node matches {where!r}", f"they have {attributes.what_there_is(parse(where), [one.facts for one in there])}"
+            f"no node matches {where!r}", f"they have {some}{attributes.what_there_is(parse(where), [one.facts for one in there])}"
         )
 
     async def check_fits(self, node: str, where: str) -> None:
@@ -363,21 +389,23 @@ class NodePool:
         return await asyncio.shield(self._refresh(query))
 
     async def further(
-        self, where: str | None, request: Request, tried: Collection[str], avoid: Collection[str] = ()
+        self, where: str | None, request: Request, tried: Collection[str], avoid: Collection[str] = (), *, every: bool = False
     ) -> list[Candidate]:
         """Return the matching nodes that `candidates` has left out, the best first: all that fit, and up to WANTED of the others.
 
-        All nodes are asked at most once in CANDIDATES_S, however many jobs wait. Raises Unreachable.
+        A large fabric names only some, unless `every` one is wanted.
+        The nodes are asked at most once in CANDIDATES_S, however many equal jobs wait. Raises Unreachable.
         """
         query, now_s = where or "", time.monotonic()
-        if request.node is not None or query not in self._cut_short:
+        if request.node is not None or query not in self._cut_short or (every and len(self._addresses) < SOME):
             return []
         self._all_known = {other: known for other, known in self._all_known.items() if now_s - known[0] <= CANDIDATES_S}
-        if query not in self._all_known:
-            task = asyncio.create_task(self.ask(query, ALL_NODES, GATHER_S), name=f"ask all nodes {query!r}")
+        need = ANY_NEED if every else Need.of(request)
+        if (query, need) not in self._all_known:
+            task = asyncio.create_task(self.ask(query, ALL_NODES, GATHER_S, need), name=f"ask further nodes {query!r}")
             task.add_done_callback(lambda done: done.cancelled() or done.exception())
-            self._all_known[query] = now_s, task
-        found = await asyncio.shield(self._all_known[query][1])
+            self._all_known[query, need] = now_s, task
+        found = await asyncio.shield(self._all_known[query, need][1])
         ranked = self.ordered([one for one in found if one.node not in tried], avoid, request)
         return [one for at, one in enumerate(ranked) if at < WANTED or fits(request, one.state()) is None]
 
@@ -388,16 +416,17 @@ class NodePool:
 
     def know(self, node: str, address: str, port: int) -> None:
         """Take a node's address as known without asking (this machine's own)."""
+        self._own = node
         self._addresses.setdefault(node, Candidate(node, address, port))
 
-    async def ask(self, where: str | None, wanted: int, wait_s: float) -> list[Candidate]:
+    async def ask(self, where: str | None, wanted: int, wait_s: float, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for up to `wanted` nodes that match. If the query names attested values, they are the registry's."""
-        return await self._believed(where, await self._gather(where or "", wanted, wait_s))
+        return await self._believed(where, await self._gather(where or "", wanted, wait_s, need=need))
 
-    async def ask_all(self, where: str | None, wait_s: float, attendance: Attendance) -> list[Candidate]:
+    async def ask_all(self, where: str | None, wait_s: float, attendance: Attendance, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for all nodes that match, and note in `attendance` who has answered. Raises Unreachable."""
         try:
-            return await self._believed(where, await self._gather(where or "", ALL_NODES, wait_s, attendance=attendance))
+            return await self._believed(where, await self._gather(where or "", ALL_NODES, wait_s, attendance=attendance, need=need))
         except Unreachable:
             attendance.note_query([], 0)
             raise
@@ -412,7 +441,7 @@ class NodePool:
         return found
 
     async def _attest(self, found: list[Candidate], asked: Query) -> list[Candidate]:
-        return with_attested(found, await self._registry()) if found and attested.named(asked) else found
+        return with_attested(found, await self._registry([one.node for one in found])) if found and attested.named(asked) else found
 
     async def verify(self, node: str, where: str | None) -> None:
         """Make sure that a node may have a job with this `--on`. Call it directly before sending a program, input or a ticket.
@@ -424,7 +453,7 @@ class NodePool:
         """
         asked = parse(where)
         needs_values = bool(attested.named(asked))
-        values = (await self._registry()).get(node, Attested()) if needs_values else Attested()
+        values = (await self._registry([node])).get(node, Attested()) if needs_values else Attested()
         if not attested.allows(asked, node, values):
             raise NotAttested(
                 f"node {node} does not match {where!r}", f"the VO attests {values}" if needs_values else "see `xos nodes`"
@@ -448,8 +477,9 @@ class NodePool:
         return task
 
     async def _refresh_now(self, query: str) -> list[Candidate]:
-        answers = await self._gather(query, WANTED, GATHER_S)
-        if len(answers) >= WANTED:
+        warm = sorted(self._peers, key=lambda node: (node != self._own, -self._used_s.get(node, 0.0)))[:WANTED]
+        answers = await self._gather(query, WANTED, GATHER_S, need=Need(prefer=tuple(warm)))
+        if len(answers) >= WANTED or self._has_sites():
             self._cut_short.add(query)
         else:
             self._cut_short.discard(query)
@@ -466,7 +496,7 @@ class NodePool:
         self._ours.clear()
         if found and request.node is None:
             self._known[request.where or ""] = time.monotonic(), self.ordered(found, (), request)[:WANTED]
-            if len(found) > WANTED:
+            if len(found) > WANTED or self._has_sites():
                 self._cut_short.add(request.where or "")
 
     def forget(self, query_node: str) -> None:
@@ -541,7 +571,8 @@ class NodePool:
         if one is None:
             raise rpc.NoConnection(f"node {node} does not answer", "see `xos nodes`")
         try:
-            peer = await self._dial(one)
+            async with self._dials:
+                peer = await self._dial(one)
         except rpc.NoConnection:
             self._failed[node] = time.monotonic()
             self._beside.start(self._find_again(node), f"find {node} again")
@@ -610,11 +641,19 @@ class NodePool:
         peer.lost.add_done_callback(lambda _lost: due.set())
         if self._pings_seldom:
             peer.probe_seldom(True)
+        busy_s = time.monotonic()
         while not peer.is_lost:
+            every_s = PING_EVERY_S * min(PING_STRETCH_MAX, 1 + len(self._peers) // PINGED_MAX)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(PING_SELDOM_S if self._pings_seldom else PING_EVERY_S):
+                async with asyncio.timeout(PING_SELDOM_S if self._pings_seldom else every_s):
                     await due.wait()
+            if due.is_set() or node == self._own or len(self._addresses) <= SMALL_MAX or peer.call_count > self._standing(peer):
+                busy_s = time.monotonic()
             due.clear()
+            if (unused_s := time.monotonic() - max(busy_s, self._used_s.get(node, 0.0))) >= QUIET_S:
+                if unused_s >= UNUSED_S:
+                    peer.close()
+                continue
             try:
                 sent_s = time.monotonic()
                 await peer.call("ping", timeout_s=UPLINK.allow(PING_LOST_S))
@@ -628,6 +667,10 @@ class NodePool:
         if self._peers.get(node) is peer:
             del self._peers[node]
         self.forget(node)
+
+    def discount(self, standing: Callable[[Peer], int]) -> None:
+        """Say how many calls are open on a connection although nobody uses it."""
+        self._standing = standing
 
     def ping_seldom(self, seldom: bool) -> None:
         """Say whether a dead connection may go unnoticed for PING_SELDOM_S. Never while a job runs that its node would fence."""

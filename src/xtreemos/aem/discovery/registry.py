@@ -1,22 +1,24 @@
 """The part of the VO's registry that an agent needs to choose nodes: their attested attributes, and its user's standing `--on`.
 
-Members cannot watch the registry, so the agent asks a core node. An answer is used for FRESH_S.
+Members cannot watch the registry, so the agent asks a core node, or a head of its site. An answer is used for FRESH_S.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 import itertools
 import logging
 import math
 import random
 import time
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric.roundtrip import UPLINK
@@ -25,7 +27,8 @@ from xtreemos.foundation import query
 from xtreemos.foundation.attested import Attested
 from xtreemos.images.model import MINE
 from xtreemos.vo.client import CdaClient, Line
-from xtreemos.vo.model import OfferedImage, TemporaryVo
+from xtreemos.vo.model import NAMED_NODES_MAX, OfferedImage, TemporaryVo
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
@@ -36,7 +39,20 @@ CALL_S: Final = 3.0
 OUTAGE_S: Final = 600.0
 """For this time after no core node could be reached, and until one answers, a start waits only WAIT_S for them."""
 
+COPY_S: Final = 5.0
+"""For this time after a change of its own, a login at a site asks the core nodes: the site's copy may lag."""
+EXCERPTS_MAX: Final = 32
+
 T = TypeVar("T")
+
+
+class AtSite(Protocol):
+    """What the view needs of a session."""
+
+    @property
+    def site(self) -> str: ...
+
+    async def read(self, method: str, params: Mapping[str, Any] | None = None) -> Any: ...
 
 
 class OldCoreNode(TryLater):
@@ -81,6 +97,11 @@ class Cached(Generic[T]):
             self.last, self._failed_s = task.result(), -math.inf
 
     @property
+    def is_fresh(self) -> bool:
+        """Whether an answer was asked for within FRESH_S."""
+        return self._task is not None and self._clock_s() - self._asked_s <= FRESH_S
+
+    @property
     def is_in_outage(self) -> bool:
         """Whether the latest fetch has failed, less than OUTAGE_S ago."""
         return self._clock_s() - self._failed_s < OUTAGE_S
@@ -105,10 +126,26 @@ class Cached(Generic[T]):
 class RegistryView:
     """The registry as one log-in, or one job that starts jobs, sees it."""
 
-    def __init__(self, cda: CdaClient, *, keeps_connection: bool, clock_s: Callable[[], float] = time.monotonic) -> None:
-        """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together."""
+    def __init__(
+        self,
+        cda: CdaClient,
+        *,
+        keeps_connection: bool,
+        session: AtSite | None = None,
+        is_large: Callable[[], bool] = bool,
+        clock_s: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Only a log-in `keeps_connection`: a core node allows all jobs of a user few connections together.
+
+        `is_large` tells whether the fabric is known to have many nodes.
+        """
+        self._is_fabric_large, self._node_count = is_large, 0
+        self._clock_s = clock_s
+        self._excerpts: dict[frozenset[str], Cached[Mapping[str, Attested]]] = {}
         self._keeps_connection = keeps_connection
         self._cda = cda
+        self._session = session
+        self._changed_s = -math.inf
         self._answering = ""
         """The endpoint of the core node that has answered last, which is asked first."""
         self._line: Line | None = None
@@ -121,13 +158,42 @@ class RegistryView:
         self._is_closing, self._spent_budget = False, ""
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
-    async def attested(self) -> Mapping[str, Attested]:
-        """Return the current site, owner and labels of all nodes. Raises NoConnection: old values may be void, so none stand in."""
-        return await self._nodes.fresh()
+    async def attested(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
+        """Return the current site, owner and labels of at least these `nodes`, or of all.
 
-    async def attested_to_show(self) -> Mapping[str, Attested]:
+        Raises NoConnection: old values may be void, so none stand in.
+        """
+        return await self._covering(nodes).fresh()
+
+    async def attested_to_show(self, nodes: Collection[str] | None = None) -> Mapping[str, Attested]:
         """Return the same for a listing, which does not wait for core nodes that are down."""
-        return await self._nodes.fresh_or_last() or {}
+        return await self._covering(nodes).fresh_or_last() or {}
+
+    async def lacks(self, node: str) -> bool:
+        """Tell whether the VO is known to have no such node."""
+        known = await self._covering([node]).fresh_or_last()
+        return known is not None and node not in known and (bool(known) or self._is_large)
+
+    async def core_nodes(self) -> list[str]:
+        """Return the names of the core nodes. Raises XosError."""
+        if self._is_large:
+            with contextlib.suppress(RemoteError):  # a core node of an earlier release takes no parameters
+                return await core_nodes(self._cda, {"core": True})
+        return await core_nodes(self._cda, {})
+
+    @property
+    def _is_large(self) -> bool:
+        is_at_site = self._session is not None and self._session.site != CORE_SITE
+        return is_at_site or self._node_count > SMALL_MAX or self._is_fabric_large()
+
+    def _covering(self, nodes: Collection[str] | None) -> Cached[Mapping[str, Attested]]:
+        """Return the whole list of a small VO, and of a large one an excerpt that has these nodes."""
+        if nodes is None or len(nodes) > NAMED_NODES_MAX or not self._is_large or self._nodes.is_fresh:
+            return self._nodes
+        names = next((known for known in reversed(self._excerpts) if known.issuperset(nodes)), frozenset(nodes))
+        excerpt = self._excerpts.pop(names, None) or Cached(functools.partial(self._fetch_excerpt, names), self._clock_s)
+        self._excerpts = dict([*self._excerpts.items(), (names, excerpt)][-EXCERPTS_MAX:])
+        return excerpt
 
     async def standing_on(self) -> str:
         """Return the user's standing `--on`, "" for none; the last known one while no core node answers.
@@ -212,7 +278,9 @@ class RegistryView:
 
     def forget(self) -> None:
         """Ask again at the next use: this log-in has just changed the registry."""
+        self._changed_s = time.monotonic()
         self._nodes.forget()
+        self._excerpts.clear()
         self._standing.forget()
         self._images.forget()
         self._has_rules.forget()
@@ -230,6 +298,16 @@ class RegistryView:
 
     async def _fetch_nodes(self) -> Mapping[str, Attested]:
         answer = await self._call("cda.node_list") or {"nodes": []}
+        self._node_count = len(answer["nodes"])
+        return {row["node"]: msgspec.convert(row, Attested) for row in answer["nodes"]}
+
+    async def _fetch_excerpt(self, nodes: Collection[str]) -> Mapping[str, Attested]:
+        try:
+            answer = await self._call("cda.node_list", nodes=sorted(nodes)) or {"nodes": []}
+        except NoConnection as error:
+            if not isinstance(error.__cause__, RemoteError):
+                raise
+            return await self._nodes.fresh()  # a core node of an earlier release takes no parameters
         return {row["node"]: msgspec.convert(row, Attested) for row in answer["nodes"]}
 
     async def _fetch_standing(self) -> str:
@@ -248,7 +326,21 @@ class RegistryView:
         answer = await self._call("cda.rules")
         return bool(answer and answer["text"].strip())
 
-    async def _call(self, method: str) -> Any:
+    async def _call(self, method: str, **params: Any) -> Any:
+        """Ask the heads of the session's site."""
+        if self._session is None or self._session.site == CORE_SITE:
+            return await self._call_core(method, params)
+        if time.monotonic() - self._changed_s < COPY_S:
+            with contextlib.suppress(NoConnection):  # then the site's copy is the best there is
+                return await self._call_core(method, params)
+        try:
+            return await self._session.read(method.removeprefix("cda."), params)
+        except XosError as error:
+            raise NoConnection(
+                f"no head of site {self._session.site} says which nodes may be used: {error.message}", error.hint
+            ) from error
+
+    async def _call_core(self, method: str, params: dict[str, Any]) -> Any:
         """Call the core nodes until one answers; None if all are of an earlier version, which does not offer the method to this caller."""
         async with self._turn:
             self._used_s = time.monotonic()
@@ -258,7 +350,7 @@ class RegistryView:
                 self.close()
             for endpoint in sorted(endpoints, key=self._answering.__ne__):
                 try:
-                    return await self._call_at(endpoint, method)
+                    return await self._call_at(endpoint, method, params)
                 except XosError as error:
                     if not _is_not_offered(error):
                         failure = error
@@ -266,13 +358,13 @@ class RegistryView:
                 raise NoConnection(f"no core node says which nodes may be used: {failure.message}", failure.hint) from failure
             return None
 
-    async def _call_at(self, endpoint: str, method: str) -> Any:
+    async def _call_at(self, endpoint: str, method: str, params: dict[str, Any]) -> Any:
         """Call one core node. Only a connection that has brought an answer is kept."""
         while True:
             was_kept = self._line is not None
             try:
                 self._line = self._line or await self._cda.connect(endpoint)
-                answer = await self._line.call(method, {}, timeout_s=CALL_S)
+                answer = await self._line.call(method, params, timeout_s=CALL_S)
             except XosError as error:
                 self.close()
                 if not (was_kept and isinstance(error, Unreachable)):
@@ -283,6 +375,11 @@ class RegistryView:
             finally:
                 if not self._keeps_connection:
                     self.close()
+
+
+async def core_nodes(cda: CdaClient, params: dict[str, Any]) -> list[str]:
+    """Return the core nodes of an answer to `node_list`. Raises XosError."""
+    return [row["node"] for row in (await cda.call("node_list", params))["nodes"] if row["core"]]
 
 
 async def narrowed(registry: RegistryView | None, where: str | None) -> str | None:

@@ -15,6 +15,7 @@ from typing import Final
 
 from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.sites.wire import name_of, place_of
 from xtreemos.foundation import filescope
 from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Grant, Question
 
@@ -40,6 +41,8 @@ class _Access:
     """No report of the node puts the end later than this."""
     due_s: float = math.inf
     """The end by `--time`, if the job is never frozen."""
+    origin: str = ""
+    """The name of a guest's origin."""
 
 
 class FileAccess:
@@ -55,15 +58,23 @@ class FileAccess:
         """By job."""
         self._targets: dict[str, _Access] = {}
         """By job: for the node to which it is about to move."""
+        self._expected: dict[tuple[str, str], _Access] = {}
+        """By user and job: for the node to which a job of another site is about to move."""
         self._held: dict[tuple[str, str], dict[str, _Access]] = {}
         """(user, node) -> all access that may count, under a job's name or, for jobs that have left, under their volumes."""
 
     def placed(self, job: Job, now_s: float) -> None:
         """A job was given to the node of its row."""
+        self.expects(job, "", now_s)
         if job.has_files:
             latest_s = _time_over_s(job, now_s + START_S_MAX)
-            access = _Access(job.row.node, filescope.for_node(job.row.user, job.volumes), latest_s, latest_s)
+            access = _Access(job.row.node, filescope.for_node(job.row.user, job.volumes), latest_s, latest_s, origin=_origin(job))
             self._hold(job, self._placed, access)
+
+    def handed(self, job: Job, site: str) -> None:
+        """A job was given to another site, which counts like one node. That site's manager watches the job's `--time`."""
+        if job.has_files:
+            self._hold(job, self._placed, _Access(place_of(site), filescope.for_node(job.user, job.volumes)))
 
     def lasts(self, job: Job, now_s: float) -> bool:
         """Tell whether the node of a job may act for it now. It never may for a job that brings no ticket."""
@@ -86,6 +97,17 @@ class FileAccess:
         if target and target != job.row.node and (access := self._placed.get(job.row.job)) is not None:
             latest_s = min(access.latest_s, now_s + MOVE_S_MAX)
             self._hold(job, self._targets, replace(access, node=target, ends_s=min(access.ends_s, latest_s), latest_s=latest_s))
+
+    def expects(self, job: Job, target: str, now_s: float) -> None:
+        """As `moves`, for a job that runs at another site."""
+        key, name = (job.user, job.row.job), f"expected {job.row.job}"
+        if (before := self._expected.pop(key, None)) is not None:
+            del self._held[job.user, before.node][name]
+        if target and job.has_files:
+            access = self._expected[key] = _Access(
+                target, filescope.for_node(job.user, job.volumes), now_s + MOVE_S_MAX, origin=_origin(job)
+            )
+            self._held.setdefault((job.user, target), {})[name] = access
 
     def left(self, job: Job, now_s: float, *, moved_to: str = "") -> None:
         """The job is no longer on its node. After a move it keeps the end that it had."""
@@ -110,13 +132,17 @@ class FileAccess:
             held = self._held[job.row.user, access.node]
             del held[job.row.job]
             ends_s = min(access.ends_s, now_s)
-            name = "left " + ("" if access.volumes is None else filescope.text_of(access.volumes))  # one entry for a whole array
+            name = f"left {access.origin} " + (
+                "" if access.volumes is None else filescope.text_of(access.volumes)
+            )  # one entry for a whole array
             held[name] = replace(access, ends_s=max(ends_s, held[name].ends_s) if name in held else ends_s)
 
     def forget_old(self, now_s: float) -> None:
         """Drop the jobs that left their nodes too long ago to count."""
         for name in list(itertools.takewhile(lambda name: now_s > self._ended_s[name] + LATE_GRACE_S, self._ended_s)):
             del self._ended_s[name]
+        for user, name in [key for key, access in self._expected.items() if now_s > access.ends_s]:
+            del self._held[user, self._expected.pop((user, name)).node][f"expected {name}"]
         for key, held in list(self._held.items()):
             for name in [
                 name for name, access in held.items() if name.startswith("left ") and now_s > access.ends_s + LATE_GRACE_S
@@ -136,7 +162,12 @@ class FileAccess:
             return Grant(by_ticket=True) if not claim.line or self._end_of_line(claim, claim.line) > since_s else None
         # An older node does not announce its moves, so any node may be the target of one.
         nodes = [claim.node, *(node.name for node in old if node.facts.get("checkpoints"))]
-        found = [one.volumes for node in nodes for one in self._held.get((claim.user, node), {}).values() if one.ends_s > since_s]
+        held = (
+            one
+            for node in ([claim.node] if claim.node.startswith(place_of("")) else nodes)
+            for one in self._held.get((claim.user, node), {}).values()
+        )
+        found = [one.volumes for one in held if one.ends_s > since_s and one.origin == claim.origin]
         return Grant(filescope.union(found)) if found else None
 
     def _end_of_line(self, claim: Claim, line: tuple[str, ...]) -> float:
@@ -154,6 +185,10 @@ class FileAccess:
             return -math.inf
         ends_s = (one.ends_s for (whose, _node), held in self._held.items() if whose == user for one in held.values())
         return max(ends_s, default=-math.inf)
+
+
+def _origin(job: Job) -> str:
+    return "" if job.row.guest is None else name_of(job.row.guest.site)
 
 
 def _time_over_s(job: Job, start_s: float) -> float:

@@ -76,7 +76,7 @@ class Gates:
         row = job.row
         gate = self._gates.get(self._key(row)) or self._make(row, course)
         gate.live.add(row.job)
-        if row.attempt > row.attempts_before:
+        if row.attempt > row.attempts_before or row.state is State.HANDED:
             return False
         gate.held[row.job] = job
         self._due[gate] = None
@@ -94,7 +94,7 @@ class Gates:
             heapq.heappush(self._timed, (course.begin_at, key))
         for name in after:
             row = self._row_of(name)
-            if row is None or row.user != own.user or row.rank >= own.rank:
+            if row is None or row.guest is not None or row.user != own.user or row.rank >= own.rank:
                 gate.broken = f"{SKIPPED}the VO knows no earlier job {name} of yours"
                 continue
             self._awaiting.setdefault(name, {})[gate] = None
@@ -162,6 +162,8 @@ class Gates:
 
     def ends(self, row: Row) -> str:
         """Return what a job is told of those that it waited for, as JSON: how many there are, how many failed, and the first of these, or else the first of all."""
+        if row.guest is not None:
+            return row.guest.ends
         gate = self._gates.get(self._key(row))
         rows = [one for name in (gate.after if gate else ()) if (one := self._row_of(name)) is not None and one.user == row.user]
         failed = [one for one in rows if one.state is not State.ENDED or has_failed(one)]

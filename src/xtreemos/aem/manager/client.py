@@ -82,6 +82,8 @@ class JobsClient:
         self._user = user
         self._clock_s = clock_s
         self._seen_seq = 0
+        self.has_sites = False
+        """The manager has said that the VO has other sites."""
         self._unasked = UNASKED_JOBS_MAX // 10  # a session's first few jobs need no question
 
     async def check_room(self, count: int) -> None:
@@ -243,6 +245,10 @@ class JobsClient:
             await hear(result.get("silent", []))
         return list(result["ended"])
 
+    async def ask(self, method: str, params: dict[str, Any]) -> dict[str, Any]:
+        """Return the manager's result for any method. Raises NoManager, or the manager's error."""
+        return await self._ask(method, params)
+
     async def _ask(self, method: str, params: dict[str, Any], once_s: float = ASK_ONCE_S) -> dict[str, Any]:
         data = encode(Query(method=method, params=params, after_seq=self._seen_seq, role=self._role(method)))
         deadline_s = self._clock_s() + max(ASK_S_MAX, once_s)
@@ -255,6 +261,7 @@ class JobsClient:
                 await asyncio.sleep(RETRY_S)
                 continue
             reply = decode(raw, QueryReply)
+            self.has_sites |= reply.has_sites
             if reply.error is not None:
                 raise RemoteError(reply.error)
             return dict(reply.result)

@@ -16,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery.need import Question
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import (
@@ -26,13 +27,17 @@ from xtreemos.aem.manager.events import (
     AuditKill,
     Effect,
     Event,
+    Fence,
+    FindSites,
     ReadSubmission,
     Reported,
     SendOrders,
     SendSignal,
+    SendSync,
     Settle,
     StepDown,
     Submitted,
+    TellSite,
 )
 from xtreemos.aem.manager.machine import Machine
 from xtreemos.aem.manager.model import (
@@ -51,6 +56,8 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.placement import Matches
 from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Incoming, LeaseLike, Port, Stored, orders_subject
 from xtreemos.aem.manager.signed import Submission, peek_spec, reason_of
+from xtreemos.aem.manager.sites.calls import Calls
+from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers
 from xtreemos.aem.pace import Pace
 from xtreemos.aem.scheduling.fairshare import Share
 from xtreemos.errors import RemoteError, TryLater, XosError, errors_in
@@ -104,6 +111,7 @@ class _Leader:
         self._usage: Usage | None = None
         self._inbox: list[Event] = []
         self._wake = asyncio.Event()
+        self._sites = Calls(owner.port, owner.peers, verify=self._verify_guest, push=self._push, answer=_answer, clock_s=owner.clock_s)
         self.machine: Machine | None = None
 
     # ---- taking over
@@ -133,7 +141,9 @@ class _Leader:
             share=self._owner.share,
             is_member=self._owner.is_member,
             erased=self._owner.erased,
+            members=self._owner.members,
             usage=self._usage,
+            peers=self._owner.peers,
         )
         for job, reason in rejected.items():
             logger.warning("job %s of the log cannot be read any more: %s", job, reason)
@@ -143,8 +153,9 @@ class _Leader:
             tasks.create_task(self._watch_lease())
             tasks.create_task(self._read_submissions(self.machine.seq + 1))
             tasks.create_task(self._hear(subjects.BEATS_FILTER, self._reported))
-            tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, self._asked))
+            tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, lambda incoming: self._routed(incoming, tasks)))
             tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
+            tasks.create_task(self._name_nodes(self.machine))
             tasks.create_task(self._port.tell_new_manager())
             await self._turns(self.machine, tasks)
 
@@ -244,7 +255,7 @@ class _Leader:
         with contextlib.suppress(Unreachable):  # only housekeeping: the next time will do
             await self._port.purge(LOG_STREAM, below)
             self._first = below
-            await self._port.purge(subjects.SUBMIT_STREAM, machine.oldest_needed_seq())
+            await self._port.purge(subjects.SUBMIT_STREAM, self._sites.oldest_needed_seq(machine.oldest_needed_seq()))
 
     # ---- serving
 
@@ -264,6 +275,8 @@ class _Leader:
 
     def _submitted(self, message: Stored) -> Submitted:
         user, job = subjects.part(message.subject, 2), subjects.part(message.subject, 3)
+        if user == model.SYSTEM:  # a guest's, which names no job: see `Calls`
+            return Submitted(message.seq, user, "", b"", None)
         try:
             spec = self._owner.verify(message.data, message.stored_at).spec
             if (spec.user, spec.job) != (user, job):
@@ -272,6 +285,18 @@ class _Leader:
             return Submitted(message.seq, user, job, b"", None, reason_of(error))
         return Submitted(message.seq, user, job, message.data, spec)
 
+    def _verify_guest(self, record: bytes) -> JobSpec:
+        spec = self._owner.verify(record, 0.0).spec  # only its origin knows when it was stored
+        if spec.where is not None:
+            self._owner.matches(spec.where, {})  # placement must never meet a query that cannot be read
+        return spec
+
+    def _routed(self, incoming: Incoming, tasks: asyncio.TaskGroup) -> Event | None:
+        if not self._sites.takes(incoming):
+            return self._asked(incoming)
+        tasks.create_task(self._sites.serve(incoming))
+        return None
+
     async def _hear(self, pattern: str, read: Callable[[Incoming], Event | None]) -> None:
         listening = await self._port.listen(pattern)
         try:
@@ -279,6 +304,22 @@ class _Leader:
                 event = read(await listening.next())
                 if event is not None:
                     self._push(event)
+        finally:
+            await listening.close()
+
+    async def _name_nodes(self, machine: Machine) -> None:
+        """Answer from the table of nodes. That changes no job, so it need not wait for a turn and for the log."""
+        listening = await self._port.listen(subjects.DIRECTORY)
+        try:
+            while True:
+                incoming = await listening.next()
+                try:
+                    page = machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s())
+                    data = encode(msgspec.structs.replace(page, has_sites=self._owner.has_sites()))
+                except XosError as error:
+                    data = encode(QueryReply(error=error.to_wire()))
+                await _answer(incoming, data)
+                await asyncio.sleep(0)  # a flood of questions must not starve the reports and the lease
         finally:
             await listening.close()
 
@@ -315,7 +356,7 @@ class _Leader:
         while True:
             await pace.wait()
             await self._turn(machine, tasks)
-            if self._last - self._first >= COMPACT_AFTER + 2 * len(machine.rows()) // ROWS_PER_BATCH:
+            if self._last - self._first >= COMPACT_AFTER + 2 * machine.statistics()["jobs"] // ROWS_PER_BATCH:
                 await self._compact(machine)
             if not self._inbox:
                 self._wake.clear()
@@ -333,7 +374,7 @@ class _Leader:
             rows.update((row.job, row) for row in step.rows)
             forget.extend(step.forget)
             send.extend(step.send)
-        if rows or forget or step.usage:  # only `Settle`, the last event, saves the usage
+        if rows or forget or step.usage or any(isinstance(effect, Fence) for effect in send):  # only `Settle`, the last event, saves the usage
             await self._persist(list(rows.values()), forget, step.usage)
         for effect in send:
             if not self._lease.held:
@@ -345,7 +386,11 @@ class _Leader:
             case AnswerNode():  # the time is that of sending: before, the log was written
                 return _answer(effect.reply, encode(msgspec.structs.replace(effect.message, now_at=self._owner.wall_at())))
             case AnswerUser():
-                return _answer(effect.reply, encode(effect.message))
+                return _answer(effect.reply, encode(msgspec.structs.replace(effect.message, has_sites=self._owner.peers.has_others())))
+            case FindSites() | SendSync() | TellSite():
+                return self._sites.carry_out(effect)
+            case Fence():
+                return asyncio.sleep(0)  # `_turn` has appended
             case SendOrders():
                 return self._order(effect)
             case SendSignal():
@@ -383,7 +428,8 @@ class _Leader:
             spec = peek_spec(record)
             is_secret = spec.service and spec.input and not self._owner.login_roles(effect.user, decode(effect.reply.data, Query).role)
             wire = None if is_secret else to_wire(spec)
-        await _answer(effect.reply, encode(QueryReply({"spec": wire})))
+        is_signed = wire is not None and decode(effect.reply.data, Query).params.get("signed")  # for an agent at another site
+        await _answer(effect.reply, encode(QueryReply({"record": record} if is_signed else {"spec": wire})))
 
     async def _signal(self, effect: SendSignal) -> None:
         reply = QueryReply(effect.result)
@@ -435,7 +481,10 @@ class ManagerDriver:
         share: Callable[[str], Share] = Share,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
+        members: Callable[[], Collection[str]] = tuple,
+        has_sites: Callable[[], bool] = bool,
         audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
+        peers: Peers = NO_PEERS,
         clock_s: Callable[[], float],
         wall_at: Callable[[], float] = time.time,
     ) -> None:
@@ -455,7 +504,10 @@ class ManagerDriver:
             share: the share under which a user is served.
             is_member: whether the VO has a user of that name.
             erased: the users whose ended jobs are forgotten at once; it only grows.
+            members: the nodes that the registry has for this fabric.
+            has_sites: whether the VO has other fabrics.
             audit: records that an administrator has signalled another user's job.
+            peers: the VO's other sites.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
         """
@@ -471,7 +523,10 @@ class ManagerDriver:
         self.share = share
         self.is_member = is_member
         self.erased = erased
+        self.members = members
+        self.has_sites = has_sites
         self.audit = audit
+        self.peers = peers
         self.lost_after_s = lost_after_s
         self.clock_s = clock_s
         self.wall_at = wall_at
@@ -481,6 +536,15 @@ class ManagerDriver:
     def leads(self) -> bool:
         """Whether this one leads now (it may have been deposed a moment ago)."""
         return self._leader is not None and self._leader.machine is not None
+
+    def node_facts(self) -> list[dict[str, Any]]:
+        """Return what the nodes have reported about themselves; nothing while standing by."""
+        machine = self._leader.machine if self._leader else None
+        return machine.directory.node_facts() if machine else []
+
+    def submitters(self) -> list[str]:
+        """Return the users who have submitted jobs at this site; none while standing by."""
+        return self._leader.machine.submitters() if self._leader and self._leader.machine else []
 
     def statistics(self) -> dict[str, int]:
         """Return counts of the machine; empty while standing by."""

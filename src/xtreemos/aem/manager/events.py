@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Orders, OrdersReply, Query, QueryReply, Report, ReportReply, Row, Usage
+from xtreemos.aem.manager.sites.wire import Found, Message, Sync, SyncReply
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +54,33 @@ class Settle:
     """End of a turn: look at the clock, place what waits, send what is due."""
 
 
-Event = Submitted | Reported | Answered | Asked | Settle
+@dataclass(frozen=True, slots=True)
+class SiteAsked:
+    """A message of another site's manager. `records`: the submissions in it, after their check."""
+
+    site: str
+    message: Message
+    records: Sequence[Submitted]
+    reply: Any
+
+
+@dataclass(frozen=True, slots=True)
+class SiteAnswered:
+    """The outcome of `SendSync`; None: nobody knows whether it arrived."""
+
+    site: str
+    reply: SyncReply | None
+
+
+@dataclass(frozen=True, slots=True)
+class SitesFound:
+    """The outcome of `FindSites`."""
+
+    line: Hashable
+    sites: Sequence[Found]
+
+
+Event = Submitted | Reported | Answered | Asked | Settle | SiteAsked | SiteAnswered | SitesFound
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +144,51 @@ class AuditKill:
     signal: int
 
 
-Effect = SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | StepDown | AuditKill
+@dataclass(frozen=True, slots=True)
+class FindSites:
+    """Search for other sites with `count` nodes that match; feed back `SitesFound`."""
+
+    line: Hashable
+    where: str
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class SendSync:
+    """Call a host; feed back `SiteAnswered`."""
+
+    site: str
+    message: Sync
+
+
+@dataclass(frozen=True, slots=True)
+class TellSite:
+    """Call another site's manager once. Answer `reply`, if there is one, with `result` or with the call's error."""
+
+    site: str
+    message: Message
+    reply: Any = None
+    result: dict[str, Any] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class Fence:
+    """Append to the log in this turn even if no row has changed, so that a deposed manager carries out none of its effects."""
+
+
+Effect = (
+    Fence
+    | FindSites
+    | SendSync
+    | TellSite
+    | SendOrders
+    | SendSignal
+    | AnswerNode
+    | AnswerUser
+    | ReadSubmission
+    | StepDown
+    | AuditKill
+)
 
 
 @dataclass(frozen=True, slots=True)

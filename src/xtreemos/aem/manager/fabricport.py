@@ -113,3 +113,25 @@ class FabricPort:
 
     async def purge(self, stream_name: str, below_seq: int) -> None:
         await stream.api(self._fabric, f"STREAM.PURGE.{subjects.token(stream_name)}", {"seq": below_seq})
+
+
+class PinnedPort:
+    """A `client.ClientPort` to the fabric that a connection has now. A submission that reached two managers would run twice."""
+
+    def __init__(self, fabric: Fabric) -> None:
+        self._fabric = fabric
+        self._settings = fabric.settings
+        self._port = FabricPort(fabric)
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the connection is still to that fabric."""
+        return self._fabric.settings is self._settings
+
+    async def ask_manager(self, subject: str, data: bytes, timeout_s: float) -> bytes:
+        async with self._fabric.pinned(self._settings):
+            return await self._port.ask_manager(subject, data, timeout_s)
+
+    async def append(self, subject: str, data: bytes, *, msg_id: str | None = None) -> int:
+        async with self._fabric.pinned(self._settings):
+            return await self._port.append(subject, data, msg_id=msg_id)

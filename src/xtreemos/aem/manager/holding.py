@@ -44,7 +44,8 @@ _Wait = tuple[float, int]
 
 @dataclass(slots=True, eq=False)
 class _Claim:
-    nodes: list[str]
+    nodes: dict[str, None]
+    """An ordered set: every report of a node looks into it."""
     until_s: float
     """When it is looked at again."""
     passed: dict[str, Resources] = field(default_factory=dict)
@@ -151,11 +152,11 @@ class Holding:
         if (hold := self._holds.get(job)) is None:
             return ""
         more = len(hold.nodes) - NAMES_SHOWN
-        names = ", ".join(hold.nodes[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+        names = ", ".join(itertools.islice(hold.nodes, NAMES_SHOWN)) + (f" and {more} more" if more > 0 else "")
         return f"; room is held for it on {names}"
 
-    def against(self, job: Job, nodes: Nodes) -> dict[str, Job]:
-        """Return the nodes on which a job must leave room, and for which job.
+    def against(self, job: Job, nodes: Nodes, only: str = "") -> dict[str, Job]:
+        """Return the nodes on which a job must leave room, and for which job. `only`: no other node is of interest.
 
         A reservation is a promise, and a job that is kept alive gets its room back. A child passes a hold if jobs start jobs on any
         of its nodes, because a queued job may be waiting for the child's parent. A user who runs nothing and comes earlier in the order
@@ -171,8 +172,8 @@ class Holding:
             and other.row.state is State.QUEUED  # else its parts are booked
             and not (is_idle and accounts.priority(job.user) < accounts.priority(other.user))
             and not (job.request.depth and hold.has_parents(nodes))
-            for name in hold.nodes
-            if name in nodes and not hold.lets_pass(job, other, nodes[name])
+            for name in ([only] if only else hold.nodes)
+            if name in hold.nodes and name in nodes and not hold.lets_pass(job, other, nodes[name])
         }
 
     def protect(self, blocked: Iterable[Job], job: Job, node: NodeView, nodes: Nodes, now_s: float) -> bool:
@@ -184,10 +185,10 @@ class Holding:
             if one not in self._denied and _competes(job, node, one):
                 waits = _waits(one, nodes, now_s)
                 if chosen := self._first_free(one, (name for name in waits if name not in wanted)):
-                    self._holds[one] = _Claim(chosen, now_s + REVIEW_S)
+                    self._holds[one] = _Claim(dict.fromkeys(chosen), now_s + REVIEW_S)
                     users.add(one.user)
                 else:
-                    self._denied[one] = _Claim(list(waits) if len(waits) >= _width(one) else [], now_s + RETRY_S)
+                    self._denied[one] = _Claim(dict.fromkeys(waits) if len(waits) >= _width(one) else {}, now_s + RETRY_S)
             if one in self._denied:
                 wanted.update(self._denied[one].nodes)
         return len(self._holds) > count
@@ -232,7 +233,8 @@ class Holding:
             if now_s < hold.starting_until_s and job.row.state is not State.ENDED and not is_queued(job):
                 continue
             if is_queued(job) and (now_s >= hold.until_s or not all(name in nodes for name in hold.nodes)):
-                hold.nodes, hold.until_s = self._better(job, hold.nodes, _waits(job, nodes, now_s)), now_s + REVIEW_S
+                hold.nodes = dict.fromkeys(self._better(job, list(hold.nodes), _waits(job, nodes, now_s)))
+                hold.until_s = now_s + REVIEW_S
             if not (is_queued(job) and hold.nodes and (_width(job) == 1 or self._allowances[job.user].spend(passed_s, now_s))):
                 del self._holds[job]
                 self._denied.clear()

@@ -35,6 +35,7 @@ from xtreemos.aem.manager import model, parallel
 from xtreemos.aem.manager.access import FileAccess
 from xtreemos.aem.manager.after import Gates
 from xtreemos.aem.manager.ahead import Ahead
+from xtreemos.aem.manager.directory import Directory
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerNode,
@@ -43,11 +44,15 @@ from xtreemos.aem.manager.events import (
     AuditKill,
     Effect,
     Event,
+    Fence,
     ReadSubmission,
     Reported,
     SendOrders,
     SendSignal,
     Settle,
+    SiteAnswered,
+    SiteAsked,
+    SitesFound,
     Step,
     StepDown,
     Submitted,
@@ -76,9 +81,14 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
+from xtreemos.aem.manager.shortlist import Shortlist, shortlist
+from xtreemos.aem.manager.sites.desk import Desk, ticket_of
+from xtreemos.aem.manager.sites.host import as_guest
+from xtreemos.aem.manager.sites.ports import NO_PEERS, Peers, Table
 from xtreemos.aem.manager.spreading import Spreading
 from xtreemos.aem.manager.starting import Starting
 from xtreemos.aem.manager.steps import Steps
+from xtreemos.aem.manager.table import NodeTable
 from xtreemos.aem.manager.throttle import Throttle
 from xtreemos.aem.manager.turns import Turns
 from xtreemos.aem.scheduling.fairshare import Accounts, Share
@@ -136,7 +146,7 @@ def _number(params: Mapping[str, Any], name: str, default: float) -> float:
 def _is_replaced(row: Row, spec: JobSpec) -> bool:
     """Tell whether a submission repeats exactly this failed job. A job can thus repeat only its own children, and each end only once."""
     same_line = [one.job for one in row.ancestors] == [one.job for one in spec.ancestors]
-    return spec.course is not None and spec.course.replaces == row.seq and row.user == spec.user and same_line and has_failed(row)
+    return spec.course is not None and spec.course.replaces == row.seq and row.user == spec.user and same_line and has_failed(row) and not row.guest
 
 
 class Machine:
@@ -161,6 +171,8 @@ class Machine:
         usage: model.Usage | None = None,
         is_member: Callable[[str], bool] = lambda _user: True,
         erased: Collection[str] = (),
+        members: Callable[[], Collection[str]] = tuple,
+        peers: Peers = NO_PEERS,
     ) -> None:
         """Start from the log: `seq` = submissions taken so far; `records` holds those of all rows that have not ended.
 
@@ -168,16 +180,18 @@ class Machine:
         may be silent before its jobs are lost, where their users say nothing of it. `allows` tells whether a node's name and
         attested values permit a query. `now_at` tells the time of day, for start times and for the age of `usage`, the
         last one in the log. `share` returns the share under which a user is served. Nodes can charge only who `is_member`.
-        The ended jobs of the users in `erased`, which only grows, are forgotten at once.
+        The ended jobs of the users in `erased`, which only grows, are forgotten at once. For `members` see `Directory`.
         """
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
         self._erased, self._erased_count = erased, 0
-        self.epoch, self.seq = epoch, seq
+        self.epoch, self.seq, self._since_s = epoch, seq, now_s
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._revocations, self._revocations_seen = revocations, 0
         self._now_s, self._now_at = now_s, now_at
         self._jobs: dict[str, Job] = {}
         self._nodes: dict[str, NodeView] = {}
+        self.table = NodeTable(self._nodes)
+        self.directory = Directory(self.table, members, now_s)
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
         self._queue = FairQueue[Job](self._accounts.priority)
@@ -199,19 +213,28 @@ class Machine:
         self._all_waiters: deque[_Waiter] = deque()
         self._woken: list[_Waiter] = []
         self._due: dict[str, None] = {}
-        self._since_s = now_s
         self._without_folder: dict[str, None] = {}  # jobs that some node had no folder for, perhaps some that run elsewhere by now
         self._gentle: dict[str, None] = {}  # jobs with `gentle`, perhaps some that have none any more
-        self._dirty = True
-        self._next_look_s = now_s
-        self._compared: tuple[float, float | None] = (float("-inf"), None)
-        """When the nodes' clocks were compared last, and by how much most are ahead of ours."""
+        self._dirty, self._next_look_s = True, now_s
+        self._compared: tuple[float, float | None] = (float("-inf"), None)  # when, and by how much most clocks are ahead of ours
         self._live_count = 0
         self._waiting = Counter[str]()  # queued rows, by user
-        self._rows: list[Row] = []
-        self._forget: list[str] = []
-        self._send: list[Effect] = []
+        self._rows, self._forget, self._send = list[Row](), list[str](), list[Effect]()
+        self._sites, self._submitters = Desk(self._for_sites(peers), epoch), Counter[str]()  # rows that are no guests, by user
         self._take_over(rows, records, usage)
+
+    def _for_sites(self, peers: Peers) -> Table:
+        def signal(job: Job, number: int, tree: bool, reply: Any) -> dict[str, Any] | None:
+            return self._kill(Asked(job.user, False, model.Query(method="kill"), reply), job, number, tree=tree)
+
+        return Table(
+            jobs=self._jobs, queue=self._queue, gates=self._gates, access=self._access, peers=peers, allows=self._allows,
+            lost_after_s=self._lost_after_s, now_s=lambda: self._now_s, now_at=self._now_at, nodes=self._live_nodes,
+            fits=lambda job, nodes: not isinstance(self._choose(job, nodes), Waiting), is_full=lambda: self._live_count >= model.LIVE_JOBS_MAX,
+            shown=lambda job: (self._shown_state(job), self._shown_reason(job)), send=lambda effect: self._send.append(effect),  # noqa: PLW0108  # a new list each turn
+            fence=lambda: self._send.append(Fence()), write=self._write, end=self._end, requeue=self._requeue, lose=self._lose,
+            follow=self._follow, call_off=self._call_off_guest, signal=signal, enter=self._enter_guest, forget=self._drop,
+        )  # fmt: skip
 
     def _take_over(self, rows: Iterable[Row], records: Mapping[str, tuple[JobSpec, bytes]], usage: model.Usage | None) -> None:
         if usage is not None:
@@ -224,17 +247,39 @@ class Machine:
         row = job.row
         self._steps.add(job)
         self._outboxes.add(row)
+        self._submitters[row.user] += row.guest is None
+        if row.guest is not None:
+            self._sites.host.add(job)
         if row.state is State.ENDED:
-            (self._ended_steps if row.step else self._ended).append((self._now_s, job))
+            self._keep_ended(job)
             return
         self._live_count += 1
         self._waiting[row.user] += row.state is State.QUEUED
         if record is None:
             self._end(job, Outcome.LOST, "its submission record is gone from the VO's log")
             return
-        job.take_submission(*record, Request.of(record[0]))
+        job.take_submission(record[0] if row.guest is None else as_guest(record[0]), record[1], Request.of(record[0]))
+        self._resume(job)
+
+    def _enter_guest(self, job: Job) -> None:
+        self._jobs[job.row.job], self._dirty = job, True
+        self._live_count += 1
+        self._waiting[job.user] += job.row.state is State.QUEUED
+        self._write(job)
+        self._resume(job)
+        self._due.update({job.row.node: None} if job.row.node else {})
+
+    def _keep_ended(self, job: Job) -> None:
+        if job.row.guest is None:  # the host decides when a guest is forgotten
+            (self._ended_steps if job.row.step else self._ended).append((self._now_s, job))
+
+    def _resume(self, job: Job) -> None:
+        """Take up a live row that another manager has written."""
+        row = job.row
         self._line_up(job)
-        if row.state is State.PLACED:
+        if row.state is State.HANDED:
+            self._sites.origin.add(job)
+        elif row.state is State.PLACED:
             node = self._node(row.node)
             node.store, job.placed_s = node.store or row.store, self._now_s
             node.add(job)
@@ -266,6 +311,8 @@ class Machine:
                 self._on_answered(event)
             case Asked():
                 self._on_asked(event)
+            case SiteAsked() | SiteAnswered() | SitesFound():
+                self._sites.on(event)
             case Settle():
                 self._on_settle()
                 if self._usage_due_s is not None and now_s >= self._usage_due_s:
@@ -287,6 +334,10 @@ class Machine:
         latest = self.seq - AGAIN_MAX
         needed = (job.row.seq for job in self._jobs.values() if job.row.state is not State.ENDED or (job.row.seq > latest and has_failed(job.row)))
         return min(needed, default=self.seq + 1)
+
+    def submitters(self) -> list[str]:
+        """Return the users of whose jobs this site is the origin."""
+        return list(+self._submitters)
 
     def statistics(self) -> dict[str, int]:
         """Return counts for the console and tests."""
@@ -317,6 +368,7 @@ class Machine:
                 row = msgspec.structs.replace(row, outbox=spec.outbox)
                 self._outboxes.add(row)
             job = self._jobs[job_id] = Job(row)
+            self._submitters[event.user] += before is None
             self._live_count += 1
             self._waiting[event.user] += 1
             if spec is None or bad:
@@ -350,13 +402,15 @@ class Machine:
         self._gates.revived(old)
         what = verdict.judge(JobStatus(job=old.job, exit=model.checked_exit(old.exit), outcome=old.outcome, reason=old.reason))[0]
         past = _with(old, f"{what}; repeated by --again") if old.node else old.before
-        return msgspec.structs.replace(row, first_seq=old.rank, attempt=old.attempt, attempts_before=old.attempt, before=past, outbox=old.outbox)
+        return msgspec.structs.replace(row, first_seq=old.rank, attempt=old.attempt, attempts_before=old.attempt, before=past, outbox=old.outbox, handover=old.handover)
 
     def _why_rejected(self, spec: JobSpec | None) -> str:
         if self._live_count + (spec.count if spec else 1) > model.LIVE_JOBS_MAX:
             return f"the VO has {model.LIVE_JOBS_MAX} jobs that did not end"
         if spec is not None and (why := model.why_too_many(spec.count, self._room(spec.user))):
             return why
+        if spec is not None and self._waiting[spec.user] + self._accounts.held(spec.user).slots + spec.count > model.USER_JOBS_MAX:
+            return f"a user may have {model.USER_JOBS_MAX} jobs that did not end"
         try:
             if spec is not None and spec.where is not None:
                 self._matches(spec.where, {})  # placement must never meet a query that cannot be read
@@ -381,8 +435,8 @@ class Machine:
         self._live_count -= 1
         job.record, job.excluded, job.course = b"", {}, None
         self._resting.pop(job.row.job, None)
-        (self._ended_steps if job.row.step else self._ended).append((self._now_s, job))
-        if job.row.user in self._erased:
+        self._keep_ended(job)
+        if job.row.user in self._erased and job.row.guest is None:
             self._spared.append(job)
         job.ended_s = self._now_s
         if job.row.ended_by:
@@ -398,7 +452,10 @@ class Machine:
                 self._woken.append(waiter)
 
     def _leave_node(self, job: Job, moved_to: str = "") -> None:
-        if job.row.node:
+        self._sites.left_node(job)
+        if job.row.state is State.HANDED:
+            self._sites.origin.remove(job)
+        elif job.row.node:
             self._access.left(job, self._now_s, moved_to=moved_to)
             self._node(job.row.node).remove(job)
             self._starting.release(job)
@@ -409,7 +466,7 @@ class Machine:
     def _node(self, name: str) -> NodeView:
         if name not in self._nodes:
             allows = functools.partial(self._allows, name)
-            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts)
+            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts, touch=self.table.touch)
         return self._nodes[name]
 
     def _on_reported(self, report: Report, reply: Any) -> None:
@@ -429,6 +486,7 @@ class Machine:
         self._due[node.name] = None
         want_facts, wanted = node.facts_id != report.facts_id, self._demand_on(node)
         message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
+        message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s))
         self._send.append(AnswerNode(reply, message))
 
     def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
@@ -437,7 +495,7 @@ class Machine:
         if (large := self._holding.held_for(node.name)) is not None:
             lines = sorted(lines, key=lambda line: line[0] is not large)
         lines = itertools.chain(([job] for job in self._starting.bound_for(node)), lines)
-        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes))
+        return demand_on(node, lines, lambda job: self._holding.against(job, self._nodes, only=node.name))
 
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
@@ -462,9 +520,8 @@ class Machine:
         node.capacity, node.draining, node.book = report.capacity, report.draining, report.book
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
-        if report.facts is not None:
-            node.facts, node.facts_id, node.matched = report.facts, report.facts_id, {}
-            self._dirty = True
+        self._dirty |= node.take_facts(report)
+        self.table.set_live(node, True)
 
     def _current(self, node: NodeView, job_id: str, attempt: int) -> Job | None:
         """Return the job if this attempt on this node is the one that counts."""
@@ -531,13 +588,22 @@ class Machine:
         if job.request.where is not None and not self._allows(to.node, job.request.where):
             self._lose(job, f"node {job.row.node} moved it to node {to.node}, which its --on excludes")
             return
-        row, node = job.row, self._node(to.node)
-        self._leave_node(job, to.node)
+        row, site = job.row, self._sites.table.site_of(to.node)
+        if site and row.guest is not None:  # its origin follows it
+            self._end(job, Outcome.EXITED, "", {"moved": msgspec.to_builtins(to)})
+            return
+        self._leave_node(job, "" if site else to.node)
         self._write(job, node=to.node, store=to.store, attempt=row.attempt + 1, arrives=to.arrives, moves=row.moves + 1, signalled=False)
         self._write(job, among=None, before=_with(row, f"it moved to {to.node}"))
         job.confirmed, job.sent_s, job.gentle = False, float("-inf"), 0
-        node.add(job)
-        self._due[node.name] = None
+        if site:
+            self._sites.origin.hand(job, site, to)
+            return
+        if row.state is State.HANDED:
+            self._write(job, state=State.PLACED)
+            self._access.placed(job, self._now_s)
+        self._node(to.node).add(job)
+        self._due[to.node] = None
 
     def _lose(self, job: Job, reason: str) -> None:
         """An attempt's result will never be known: start it again if its user allowed that."""
@@ -658,6 +724,7 @@ class Machine:
         due, self._due = self._due, {}
         for name in due:
             self._send_orders(self._nodes[name])
+        self._sites.settle()
         self._release_held()
         self._answer_waiters()
 
@@ -667,6 +734,8 @@ class Machine:
         self._turns.expire(self._now_s)
         self._starting.expire(self._now_s)
         for node in self._nodes.values():
+            if not node.is_fresh(self._now_s) or self._is_removed(node.name):
+                self.table.set_live(node, False)
             if not node.is_fresh(self._now_s):
                 node.charge_foreground({})
             if not (node.jobs or node.has_foreground):
@@ -694,6 +763,7 @@ class Machine:
         for job in self._spreading.to_restart(self._jobs.values(), self._live_nodes(), self._now_s):
             self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGTERM
         self._end_those_without_folder()
+        self._sites.look_at_clock()
         for job in self._withdrawn():
             self._end(job, Outcome.REJECTED, f"the rights of {job.row.user} were withdrawn after it was submitted")
         self._end_revoked()
@@ -733,9 +803,9 @@ class Machine:
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
             elif job.request.unable and job in self._queue and (why := why_not_executed(job, nodes, verdicts)):
-                self._end(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
+                self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
             elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, nodes)):
-                self._end(job, Outcome.REJECTED, why)
+                self._sites.give_up(job, Outcome.REJECTED, why)
 
     def _patience_s(self, job: Job) -> float:
         """How long its node may be silent before it counts as lost."""
@@ -755,6 +825,7 @@ class Machine:
         if len(self._erased) != self._erased_count:
             self._erased_count = len(self._erased)
             self._spared.extend(job for _ended_s, job in (*self._ended, *self._ended_steps) if job.row.user in self._erased)
+            self._spared.extend(job for job in self._sites.host.released() if job.row.user in self._erased and job.row.state is State.ENDED)
         old = [self._spared.popleft() for _ in range(min(len(self._spared), SPARED_LOOKS))]
         kept = (self._ended, model.KEEP_ENDED_MAX, model.KEEP_ENDED_S), (self._ended_steps, model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
         for ended, count_max, keep_s in kept:
@@ -764,21 +835,34 @@ class Machine:
             if self._gates.needs(job.row.job) or (self._outboxes.needs(job.row) and job.row.user not in self._erased):
                 self._spared.append(job)
             else:
-                self._steps.forget(self._jobs.pop(job.row.job))
-                self._forget.append(job.row.job)
+                self._drop(job)
+
+    def _drop(self, job: Job) -> None:
+        self._steps.forget(self._jobs.pop(job.row.job))
+        self._submitters[job.user] -= job.row.guest is None
+        self._forget.append(job.row.job)
 
     def _live_nodes(self) -> dict[str, NodeView]:
+        if self.table.is_large:
+            return self.table.live  # as of the last look at the clock
         return {name: node for name, node in self._nodes.items() if node.is_fresh(self._now_s) and not self._is_removed(name)}
+
+    def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
+        if not self.table.is_large:
+            return Shortlist(nodes)
+        return shortlist(self.table, job, request, held=held, now_s=self._now_s, ahead=self._ahead.slots)
 
     def _choose(self, job: Job, nodes: Mapping[str, NodeView]) -> tuple[NodeView, int] | Waiting:
         held = self._holding.against(job, nodes)
-        if job.parts is not None and (waiting := parallel.too_few(job, job.parts, nodes, held)) is not None:
+        if job.parts is not None and (waiting := parallel.too_few(job, job.parts, self._shortlist(job, job.part, nodes, held).nodes, held)) is not None:
             return waiting
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
             return parallel.BOOKING
-        found = choose(job, nodes, self._now_s, ahead=self._ahead.slots, held=held)
+        few = self._shortlist(job, job.request, nodes, held)
+        found = choose(job, few.nodes, self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
-            return choose(job, nodes, self._now_s, held=held, is_overdue=True)
+            few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
+            return choose(job, few.nodes, self._now_s, held=held, is_overdue=True, full=few.full)
         return found
 
     def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
@@ -808,7 +892,8 @@ class Machine:
     def _put(self, job: Job, node: NodeView, among: int) -> None:
         if job.parts is not None:
             nodes = self._live_nodes()
-            self._starting.book(job, node, nodes, self._holding.against(job, nodes), self._now_s)
+            held = self._holding.against(job, nodes)
+            self._starting.book(job, node, {**self._shortlist(job, job.part, nodes, held).nodes, node.name: node}, held, self._now_s)
         if job.is_foreground:
             self._turns.grant(job, node)
             self._holding.granted(job, node)
@@ -893,7 +978,7 @@ class Machine:
                 jobs = self._steps.page(event.user, str(params.get("flow")), max(0, start) if isinstance(start, int) else 0, model.FLOW_ROWS_MAX)
                 return {"jobs": [self.view(job) for job in jobs], "features": model.FEATURES, "room": self._room(event.user)}
             case "service":
-                return {"nodes": self._serving(event.user, str(params.get("name")))}
+                return {"nodes": sorted({job.row.node for job in self._serving(event.user, str(params.get("name")))})}
             case "submission":
                 return self._submission(event, check_job(str(params.get("job"))))
             case "parts":
@@ -904,8 +989,13 @@ class Machine:
                 return self._kill(event, self._mine(event, params.get("job")), params.get("signal", model.SIGKILL), tree=params.get("tree") is True)
             case "placed" if event.user == model.SYSTEM:
                 return self._placed(params)
+            case "whereabouts" if event.user == model.SYSTEM:
+                return self._sites.whereabouts(params.get("user"), str(params.get("job")))
+            case "serving" if event.user == model.SYSTEM:
+                jobs = [job for job in self._serving(str(params.get("user")), str(params.get("name"))) if job.request.service and not job.row.guest]
+                return {"nodes": sorted({job.row.node for job in jobs}), "ticket": ticket_of(jobs)}
             case "moving" if event.user == model.SYSTEM:
-                return self._moving(params)
+                return self._moving(params, event.reply)
         raise UsageError(f"the job manager has no method {event.query.method[:40]!r}")
 
     def _submission(self, event: Asked, name: str) -> dict[str, Any] | None:
@@ -914,7 +1004,7 @@ class Machine:
         Anybody with a job's credentials can append records under its user's name. The row of one that failed verification has no `name`.
         """
         job = self._jobs.get(name)
-        if job is None or job.row.user != event.user or not job.row.name:
+        if job is None or job.row.user != event.user or not job.row.name or job.row.guest is not None:
             return {"spec": None}
         self._send.append(ReadSubmission(event.reply, event.user, job.row.seq))
         return None
@@ -969,25 +1059,29 @@ class Machine:
             question = msgspec.convert(params, Question)
         except msgspec.ValidationError as error:
             raise model.BadMessage(f"the question about placements cannot be read: {error}") from error
-        return dict(msgspec.to_builtins(self._access.answer(question, self._nodes.values(), self._now_s)))
+        self.table.update()
+        return dict(msgspec.to_builtins(self._access.answer(question, self.table.earlier.values(), self._now_s)))
 
-    def _moving(self, params: dict[str, Any]) -> dict[str, Any]:
+    def _moving(self, params: dict[str, Any], reply: Any) -> dict[str, Any] | None:
         """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""
         job, target = self._jobs.get(str(params.get("job"))), self._nodes.get(str(params.get("target")))
         if job is None or job.row.state is not State.PLACED or job.row.node != params.get("node"):
             raise model.JobUnknown(f"job {str(params.get('job'))[:20]!r} is not placed on this node")
         fits = target is not None and (job.request.where is None or target.is_match(job.request.where))
         self._access.moves(job, target.name if target is not None and fits else "", self._now_s)
-        return {}
+        return None if self._sites.moves(job, str(params.get("target"))[:255], reply) else {}
 
-    def _serving(self, user: str, service: str) -> list[str]:
-        """Return the nodes on which a user's jobs of a service are placed, without the jobs that were called off or are past their time."""
-        placed = (job for node in self._nodes.values() for job in node.jobs.values() if (job.row.user, job.request.service) == (user, service))
-        return sorted({job.row.node for job in placed if not job.row.cancelled and self._access.lasts(job, self._now_s)})
+    def _serving(self, user: str, service: str) -> list[Job]:
+        """Return a user's jobs of a service that are on nodes, without those that were called off or are past their time."""
+        self.table.update()
+        nodes = (self._nodes[name] for name in self.table.groups.by_word("services").get(service, ()))
+        jobs = itertools.chain(self._sites.origin.jobs(), *(node.jobs.values() for node in nodes))
+        placed = (job for job in jobs if job.row.node and (job.row.user, job.request.service) == (user, service))
+        return [job for job in placed if not job.row.cancelled and self._access.lasts(job, self._now_s)]
 
     def _mine(self, event: Asked, job_id: Any) -> Job:
         job = self._jobs.get(job_id) if isinstance(job_id, str) else None
-        if job is None or not (event.admin or job.row.user == event.user):
+        if job is None or not (event.admin or job.row.user == event.user) or (job.row.guest and event.query.method != "parts"):
             raise model.JobUnknown(f"no detached job {str(job_id)[:20]!r} of yours", "see `xos ps`")
         return job
 
@@ -997,10 +1091,12 @@ class Machine:
             raise UsageError(f"status takes a list of at most {model.LIST_ROWS_MAX} jobs")
         if params.get("known"):  # leave out what is no detached job of theirs: it may be a foreground one
             mine = (
-                name for name in names if isinstance(name, str) and (job := self._jobs.get(name)) and job.row.user == event.user
+                name for name in names if isinstance(name, str) and (job := self._jobs.get(name)) and job.row.user == event.user and not job.row.guest
             )
             names = list(mine)
-        return {"jobs": [self.view(self._mine(event, name)) for name in names]}
+        jobs = [self._mine(event, name) for name in names]
+        proof = {"ticket": ticket_of(job for job in jobs if job.user == event.user)} if params.get("ticket") else {}
+        return {"jobs": [self.view(job) for job in jobs], **proof}
 
     def _list(self, event: Asked, params: dict[str, Any]) -> dict[str, Any]:
         everybody = event.admin and bool(params.get("all"))
@@ -1018,7 +1114,7 @@ class Machine:
                 continue
             if row.seq < after or (row.seq == after and task_index(row.job) <= index):
                 continue
-            if not (everybody or row.user == event.user):
+            if not (everybody or row.user == event.user) or row.guest is not None:
                 continue
             if row.state is State.ENDED and not (params.get("ended") and (array or array_of(row.job) in recent)):
                 continue
@@ -1064,7 +1160,7 @@ class Machine:
         for job in jobs:
             if job.row.state is State.PLACED and self._now_s - self._node(job.row.node).last_s >= model.LEASE_S + model.LEASE_MARGIN_S:
                 waiting.setdefault(job.row.node, []).append(job)
-        found = []
+        found = self._sites.origin.silent(jobs)
         for name, there in waiting.items():
             first = min(there, key=self._patience_s)
             found.append({"node": name, "job": first.row.job, "count": len(there), "reason": self._shown_reason(first)})
@@ -1096,6 +1192,9 @@ class Machine:
                 raise PermissionRefused(f"job {job.row.job} is {job.row.user}'s: an administrator may only end it", "send TERM or KILL")
             self._write(job, ended_by=event.user)
             self._send.append(AuditKill(event.user, job.row.user, job.row.job, signal))
+        if job.row.state is State.HANDED:
+            is_done = self._sites.origin.kill(job, signal, tree=tree, ends_it=ends_it, reply=event.reply, view=self.view(job))
+            return self.view(job) if is_done else None
         if (job.row.state is State.QUEUED or job.unsent) and ends_it:
             self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
         elif signal == model.SIGKILL:
@@ -1117,8 +1216,20 @@ class Machine:
             return None
         return self.view(job)
 
+    def _call_off_guest(self, job: Job, signal: int) -> None:
+        """Call off a job for its origin, which repeats that wish."""
+        if job.row.state is State.QUEUED or job.unsent:
+            self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
+        elif signal == model.SIGKILL:
+            self._cancel(job)
+        elif not job.row.cancelled:
+            self._cancel_gently(job, signal)
+
     def _cancel(self, job: Job) -> None:
         """Never start it again, and kill it until it has ended."""
+        if job.row.state is State.HANDED:
+            self._sites.origin.call_off(job, model.SIGKILL)
+            return
         job.gentle = 0
         self._access.killed(job, self._now_s)
         self._call_off(job, model.SIGKILL)
@@ -1144,10 +1255,11 @@ class Machine:
     def view(self, job: Job) -> dict[str, Any]:
         """Return a job as users see it: see docs of `xos ps --json`."""
         row = job.row
+        started_at = self._sites.origin.started_at(job) if row.state is State.HANDED else job.started_at
         return {
             "job": row.job, "user": row.user, "name": row.name, "state": self._shown_state(job), "node": row.node,
             "attempt": row.attempt, "losses": row.losses, "retry": row.retry, "cancelled": row.cancelled,
-            "submitted_at": row.submitted_at, "started_at": job.started_at, "outcome": row.outcome, "exit": row.exit,
+            "submitted_at": row.submitted_at, "started_at": started_at, "outcome": row.outcome, "exit": row.exit,
             "reason": self._shown_reason(job), "seq": row.seq, "moves": row.moves,
             "always": job.always, "restarts": row.restarts, "before": row.before, "among": row.among, "step": row.step,
             "ancestors": row.ancestors, "has_rights": self._access.lasts(job, self._now_s),
@@ -1160,6 +1272,8 @@ class Machine:
         return job.row.state is State.QUEUED and job.row.job not in self._resting and not self._queue.is_blocked(job)
 
     def _shown_state(self, job: Job) -> str:
+        if job.row.state is State.HANDED:
+            return self._sites.origin.shown(job)[0]
         if job.row.state is not State.PLACED:
             return job.row.state.value
         if self._is_away(job):
@@ -1167,6 +1281,8 @@ class Machine:
         return "running" if job.started_at is not None else "starting"
 
     def _shown_reason(self, job: Job) -> str:
+        if job.row.state is State.HANDED:
+            return self._sites.origin.shown(job)[1]
         if job.row.job in self._resting:
             left = span(max(1.0, self._resting[job.row.job] - self._now_s))
             if job.row.reason:
@@ -1174,7 +1290,7 @@ class Machine:
             where, what = job.row.before[-1]
             return f"waiting: {what} on {where}; it starts again in {left}"
         if job.row.state is State.QUEUED:
-            return self._queue.why(job) + self._holding.why(job) or self._gates.why(job.row) or self._throttle.why(job.row)
+            return self._sites.origin.slices.why(job) or self._queue.why(job) + self._holding.why(job) or self._gates.why(job.row) or self._throttle.why(job.row)
         if not self._is_away(job):
             return job.row.reason
         node = self._node(job.row.node)

@@ -84,6 +84,8 @@ MESSAGE_BYTES_MAX = 900_000
 LIVE_JOBS_MAX = 200_000
 WAITING_JOBS_MAX = 50_000
 """Of one user, so that nobody can fill LIVE_JOBS_MAX alone. It is five arrays of the largest size."""
+USER_JOBS_MAX = LIVE_JOBS_MAX // 2
+"""Of one user, waiting or running: a large grid has more slots than LIVE_JOBS_MAX."""
 NAME_CHARS_MAX = 160
 REASON_CHARS_MAX = 1000
 EXIT_BYTES_MAX = 8192
@@ -182,6 +184,8 @@ class State(StrEnum):
 
     QUEUED = "queued"
     PLACED = "placed"
+    HANDED = "handed"
+    """Another site has it. A manager of an earlier release cannot decode this, so it cannot start the job a second time."""
     ENDED = "ended"
 
 
@@ -214,6 +218,34 @@ class Said(StrEnum):
     REFUSED = "refused"
     FULL = "full"
     EXPIRED = "expired"
+
+
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """The origin's record of the latest time that it gave a job to another site. `number` counts these times."""
+
+    site: str
+    number: int
+    lease_s: float
+    is_taken: bool = False
+    """The host has confirmed the job."""
+    signal: int = 0
+    """The user has called the job off with this signal."""
+    arrival: MovedTo | None = None
+
+
+class Guest(msgspec.Struct, frozen=True, array_like=True):
+    """The host's record of a `Handover` from `site`."""
+
+    site: str
+    number: int
+    lease_s: float
+    until_at: float
+    """The lease lasts at least until then."""
+    ends: str = ""
+    """See `Start`."""
+    end: str = ""
+    """If the end of the row is not the end of the job: the final state of `sites.wire.Update`."""
+    is_released: bool = False
 
 
 class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -267,6 +299,8 @@ class Row(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     won_by: tuple[str, str] | None = None
     ended_by: str = ""
     outbox: str = ""
+    handover: Handover | None = None
+    guest: Guest | None = None
 
     @property
     def rank(self) -> int:
@@ -340,7 +374,7 @@ class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
 class MovedTo(msgspec.Struct, frozen=True):
     """Where the copy of a job waits to be its next attempt: `moved` in the exit record of the attempt that has left. `store`: see `Row`."""
 
-    node: str
+    node: Annotated[str, msgspec.Meta(min_length=1)]
     store: str
     arrives: str
 
@@ -432,6 +466,14 @@ class Capacity(msgspec.Struct, frozen=True, array_like=True):
     """What the foreground jobs of the VO's users hold there, for their accounts."""
 
 
+class FactChanges(msgspec.Struct, frozen=True, array_like=True):
+    """How a node's facts differ from those with the number `base_id`; see `facts.py`."""
+
+    base_id: int
+    changed: dict[str, Any]
+    gone: list[str]
+
+
 class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """A node's heartbeat and outbox. `clock_s` is the node's own clock when sent, good only with `clock_id` (= its boot)."""
 
@@ -449,6 +491,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The fence of a manager, and by how many seconds the node's clock was ahead of that manager's; None: not compared yet."""
     book: Book | None = None
     """If it has reservations."""
+    changes: FactChanges | None = None
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
@@ -470,6 +513,8 @@ class ReportReply(msgspec.Struct, frozen=True, array_like=True):
     """It adds `Live.frozen_s` to the time for which a job with `--time` has its files."""
     knows_programs: bool = False
     """It understands the refusals of NOT_EXECUTED."""
+    is_large: bool = False
+    """Askers find the node through the manager's table, which wants `Report.changes`."""
 
     def __post_init__(self) -> None:
         if not all(is_one_job(one.resources) and one.jobs > 0 for one in self.wanted):
@@ -555,6 +600,8 @@ class QueryReply(msgspec.Struct, frozen=True, array_like=True):
 
     result: Any = None
     error: dict[str, Any] | None = None
+    has_sites: bool = False
+    """The VO has other sites, whose managers may have further jobs of the user."""
 
 
 T = TypeVar("T")

@@ -10,6 +10,7 @@ import functools
 import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Any, Final
@@ -17,8 +18,10 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.course import Course, Parts
+from xtreemos.aem.discovery.need import ANSWER, VISITS
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.model import AWAY_S, Capacity, PartsEnd, Row
+from xtreemos.aem.manager.facts import Telling, received
+from xtreemos.aem.manager.model import AWAY_S, Capacity, PartsEnd, Report, Row
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import explain, not_matching
@@ -53,6 +56,7 @@ from xtreemos.foundation.filescope import Scope
 
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
+MATCHED_MAX: Final = 1024
 SCORERS: Final[tuple[Scorer, ...]] = (
     books_its_gpus,
     most_room_for_expected_needs,
@@ -178,12 +182,17 @@ class Job:
         """Whether `why_nowhere` may find a reason."""
         return bool(self.without_folder or self.without_image or self.cannot_restore)
 
+    def is_refused_for_good(self, node: str) -> bool:
+        """Tell whether a node lacks the job's folder or image, or cannot restore it."""
+        return node in self.without_folder or node in self.without_image or node in self.cannot_restore
+
     def line(self) -> tuple[str, Request, Parts | None, str, bool]:
         """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
         request = self.request
         if request.wall_s is not None or request.data is not None:
             request = request._replace(wall_s=None, data=None)
-        return self.row.user, request, self.parts, self.row.job if self.excluded else "", self.is_foreground
+        apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
+        return self.row.user, request, self.parts, apart, self.is_foreground
 
 
 @dataclass(frozen=True, slots=True)
@@ -229,6 +238,10 @@ class NodeView:
     """By how much its clock is ahead of ours, as it says."""
     facts_id: int = -1
     facts: dict[str, Any] = field(default_factory=dict)
+    card: dict[str, Any] = field(default_factory=dict)
+    """What it reports with its facts and no query can name: ANSWER and VISITS."""
+    touch: Callable[[str], None] = lambda _name: None
+    """Is told its name whenever it may have changed."""
     jobs: dict[str, Job] = field(default_factory=dict)
     in_flight: bool = False
     kills: dict[tuple[str, int], int] = field(default_factory=dict)
@@ -264,6 +277,17 @@ class NodeView:
         """Forget all verdicts. Call it after each report."""
         self._state = None
         self._verdicts.clear()
+        self.touch(self.name)
+
+    def take_facts(self, report: Report) -> bool:
+        """Take the facts of a report; tell whether it has brought any."""
+        if report.facts is None and report.changes is None:
+            return False
+        facts = received(self.facts_id, self.facts | self.card, Telling(report.facts_id, report.facts, report.changes))
+        if facts is not None:
+            self.card = {name: facts.pop(name) for name in (ANSWER, VISITS) if name in facts}
+            self.facts, self.facts_id, self.matched = facts, report.facts_id, {}
+        return facts is not None
 
     def add(self, job: Job) -> None:
         self.jobs[job.row.job] = job
@@ -340,6 +364,8 @@ class NodeView:
 
     def _matches_by_facts(self, where: str) -> bool:
         if where not in self.matched:
+            if len(self.matched) >= MATCHED_MAX:
+                self.matched.clear()
             self.matched[where] = self.matches(where, self.facts)
         return self.matched[where]
 
@@ -461,11 +487,13 @@ def choose(
     ahead: Callable[[Job, NodeView], int] = lambda _job, _node: 0,
     held: Mapping[str, Job] = MappingProxyType({}),
     is_overdue: bool = False,
+    full: AbstractSet[str] = frozenset(),
 ) -> tuple[NodeView, int] | Waiting:
     """Return the best of the live `nodes` for a job and how many fit, or why none does now.
 
     `ahead` tells how many places in a node's own line are open to the job. They count only if no node has a free slot.
     `held` names the nodes on which the job must leave room for another. For `is_overdue` see `Request`.
+    If `nodes` are a shortlist, `full` names all nodes that only lack room.
     """
     request = job.request._replace(is_overdue=True) if is_overdue else job.request
     token = _token(request)
@@ -484,7 +512,7 @@ def choose(
             second = best([one for one in fitting if one is not first])
             job.won_by = (deciding_scorer(first, second, nodes[first.node].scorers(request)) or "").lstrip("_"), second.node
         return nodes[first.node], len(fitting)
-    return Waiting(functools.partial(_why_waiting, request, verdicts, answers), functools.partial(full_nodes, verdicts))
+    return Waiting(functools.partial(_why_waiting, request, verdicts, answers, full), lambda: full or full_nodes(verdicts))
 
 
 @functools.lru_cache(maxsize=256)
@@ -518,7 +546,7 @@ def full_nodes(verdicts: Iterable[Verdict]) -> frozenset[str]:
     return frozenset(one.node for one in verdicts if one.refusal is not None and one.refusal.obstacle is Obstacle.FULL)
 
 
-def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, str]) -> str:
+def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, str], all_full: AbstractSet[str]) -> str:
     """Summarise why no node takes a job, with the reason of each node that its user has not excluded.
 
     `answers`: the refusals of nodes that were sent the job. They take the place of the verdicts on those nodes.
@@ -528,7 +556,7 @@ def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, s
     obstacles = [one.obstacle for one in misfits.values()]
     told = sorted((one for one in misfits.items() if one[1].obstacle is not Obstacle.NOT_MATCHING), key=lambda one: one[1].obstacle)
     reasons = explain([*refused.items(), *((node, f"it {refusal.reason}") for node, refusal in told)])
-    if full := obstacles.count(Obstacle.FULL):
+    if full := obstacles.count(Obstacle.FULL) + len(all_full) - sum(one.node in all_full for one in verdicts):
         summary = f"all {full} nodes that match are full" if full > 1 else "the only node that matches is full"
     elif refused or Obstacle.RESERVED in obstacles:
         return f"waiting: refused by {reasons}"

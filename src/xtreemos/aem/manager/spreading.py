@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Final
 
+from xtreemos.aem.manager.model import State
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.scheduling.queue import Waiting
 
@@ -48,7 +49,7 @@ class Spreading:
         self._next_look_s = now_s + LOOK_S
         services: dict[Service, list[Job]] = {}
         for job in jobs:
-            if job.request.service and job.always and not job.row.cancelled:
+            if job.request.service and job.always and not job.row.cancelled and job.row.state is not State.HANDED:
                 services.setdefault((job.row.user, job.request.service, job.row.seq), []).append(job)
         uneven = {key: copies for key, copies in services.items() if not _are_apart(copies)}
         self._waits = {key: self._waits.get(key) or _Wait(now_s) for key in uneven}

@@ -39,7 +39,7 @@ class Throttle:
             return False
         array = self._arrays.setdefault(_key(job.row), _Array(job.course.at_once))
         array.limit = job.course.at_once  # the latest submission decides
-        if job.row.state is State.PLACED:
+        if job.row.state is not State.QUEUED:
             array.admitted.add(job.row.job)
             return False
         array.held[job.row.job] = job

@@ -40,7 +40,7 @@ class _Entry:
 
     @property
     def until_s(self) -> float:
-        """When it expires. An agent starts parts one after another, and does not ask meanwhile."""
+        """When it expires. An agent does not ask while it starts parts, and one of an earlier release starts them one by one."""
         starts = 1 if self.node is None else max(1, self.wish.parts)
         return self.asked_s + min(starts * LIFE_S, PARTS_START_S)
 

@@ -27,6 +27,7 @@ class Parent(msgspec.Struct, frozen=True):
     attempt: int
     started_at: float
     again: bool = False
+    node: str = ""
 
     @property
     def key(self) -> str:

@@ -17,7 +17,7 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from xtreemos.aem.jobspec import CPUS_MAX, PARTS_MAX, JobSpec, both
+from xtreemos.aem.jobspec import CPUS_MAX, NARROW_PARTS_MAX, JobSpec, both
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, Request, Resources, memory_text
 from xtreemos.errors import UsageError
 from xtreemos.foundation.clocks import span
@@ -68,8 +68,8 @@ class Hold(msgspec.Struct, frozen=True, kw_only=True):
             raise BadReservation(f"--memory is below {MEMORY_BYTES_MIN >> 20}M", "write for example --memory 2G")
         if not 0 < self.ends_at - self.begins_at <= LASTS_S_MAX:
             raise BadReservation(f"a reservation lasts some time, and at most {span(LASTS_S_MAX)}", "write for example --time 2h")
-        if len(self.nodes) > PARTS_MAX:
-            raise BadReservation(f"a reservation has at most {PARTS_MAX} nodes")
+        if len(self.nodes) > NARROW_PARTS_MAX:
+            raise BadReservation(f"a reservation has at most {NARROW_PARTS_MAX} nodes")
 
     def request(self) -> Request:
         """Return the request by which the nodes for this reservation are ranked: that of a job which would fill it."""

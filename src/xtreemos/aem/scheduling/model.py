@@ -191,6 +191,8 @@ class NodeState(NamedTuple):
     """The part of `used` that is booked by detached jobs which will end. Only the manager knows it; see `fit._check_expected`."""
     expected: Resources = NOTHING
     """The part of `used` that jobs are only expected to need. It is in the way of other expected needs, never of a limit, and is not lent."""
+    is_remote: bool = False
+    """The node belongs to another site than the caller."""
 
 
 def why_withheld(facts: Mapping[str, Any]) -> str:

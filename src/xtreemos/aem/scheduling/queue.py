@@ -11,6 +11,7 @@ import heapq
 import itertools
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Generic, Protocol, TypeVar
 
 
@@ -28,12 +29,12 @@ class Queued(Protocol):
 class Waiting:
     """Why a job has to wait. A pass runs after every report of a node, so the text is made only when somebody reads it."""
 
-    def __init__(self, explain: Callable[[], str], nodes: Callable[[], frozenset[str]] = frozenset) -> None:
+    def __init__(self, explain: Callable[[], str], nodes: Callable[[], AbstractSet[str]] = frozenset) -> None:
         self._explain = explain
         self._nodes = nodes
 
     @functools.cached_property
-    def nodes(self) -> frozenset[str]:
+    def nodes(self) -> AbstractSet[str]:
         """The nodes for whose room the job waits; none if the end of other jobs would not be enough."""
         return self._nodes()
 
@@ -60,7 +61,7 @@ class FairQueue(Generic[Job]):
         self._priority = priority
         self._lines: dict[Hashable, deque[Job]] = {}
         self._users: dict[str, dict[Hashable, None]] = {}  # users and their lines, both with the last one served at the end
-        self._awaited: dict[str, frozenset[str]] | None = None
+        self._awaited: dict[str, list[AbstractSet[str]]] | None = None
         self._line_of: dict[Job, Hashable] = {}
         self._why: dict[Hashable, Waiting] = {}
 
@@ -96,12 +97,12 @@ class FairQueue(Generic[Job]):
     def _is_for_room(self, key: Hashable) -> bool:
         return key in self._why and self._why[key].is_for_room
 
-    def _rivals(self) -> dict[str, frozenset[str]]:
-        """Return the users who wait for room in the order of service, each with the nodes for which they wait."""
+    def _rivals(self) -> dict[str, list[AbstractSet[str]]]:
+        """Return the users who wait for room in the order of service, each with the nodes for which their lines wait."""
         if self._awaited is None:
             users = sorted(self._users, key=self._priority)
             found = ((user, [self._why[key].nodes for key in self._users[user] if self._is_for_room(key)]) for user in users)
-            self._awaited = {user: frozenset[str]().union(*nodes) for user, nodes in found if nodes}
+            self._awaited = {user: nodes for user, nodes in found if nodes}
         return self._awaited
 
     def lines_for_room(self) -> Iterator[Sequence[Job]]:
@@ -116,7 +117,7 @@ class FairQueue(Generic[Job]):
         """Return what a waiting job's reason gains by the order of service; "" if nobody else waits for any of its nodes."""
         if (waiting := self._why.get(self._line_of.get(job))) is None:
             return ""
-        users = [user for user, nodes in self._rivals().items() if not nodes.isdisjoint(waiting.nodes)]
+        users = [user for user, lines in self._rivals().items() if not all(nodes.isdisjoint(waiting.nodes) for nodes in lines)]
         if job.user not in users or len(users) == 1:
             return ""
         turn, place = f"; it is the turn of {users[0]}", users.index(job.user) + 1

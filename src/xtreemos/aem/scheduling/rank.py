@@ -76,6 +76,11 @@ def most_room_for_expected_needs(request: Request, node: NodeState) -> float:
     return memory_bytes + cpus
 
 
+def at_the_own_site(request: Request, node: NodeState) -> float:
+    """Prefer the caller's site. A site that stores the job's large files is as good."""
+    return node.is_remote and (request.data is None or node.facts.get("site") not in request.data.sites)
+
+
 def at_the_site_of_its_data(request: Request, node: NodeState) -> float:
     """Prefer the sites that store the job's large files."""
     return request.data is not None and bool(request.data.sites) and node.facts.get("site") not in request.data.sites

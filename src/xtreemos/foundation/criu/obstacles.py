@@ -54,7 +54,7 @@ def open_files(pids: Iterable[int]) -> set[str]:
     return found
 
 
-def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: str = "") -> Obstacle | None:
+def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: tuple[str, ...] = ()) -> Obstacle | None:
     """Return why these processes of one job cannot move; None if nothing is seen. Blocks for some milliseconds.
 
     `inside`: how the addresses begin that are the same wherever the job is.
@@ -69,7 +69,7 @@ def obstacle(pids: Sequence[int], *, drop_connections: bool = False, inside: str
         return None
     net = f"/proc/{pids[0]}/net"
     far = [] if drop_connections else [*far_ends(_text(f"{net}/tcp"), sockets), *far_ends(_text(f"{net}/tcp6"), sockets)]
-    peers = [(Kind.TCP, end) for end in far if not (inside and end.startswith(inside))]
+    peers = [(Kind.TCP, end) for end in far if not end.startswith(inside)]
     peers += [(Kind.UNIX, path) for path in served_outside(_text(f"{net}/unix"), sockets)]
     return next((Obstacle(kind, f"talks to {peer}", peer) for kind, peer in peers), None)
 

@@ -1,4 +1,4 @@
-"""A node that nobody reaches calls out instead: it keeps a line to the relay of each core node, and fetches its callers from there."""
+"""A node that nobody reaches calls out instead: it keeps a line to the relay of each head of its site, and fetches its callers from there."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ class Calling:
             await self._beside.close()
 
     def _wanted(self) -> set[str]:
-        return set(self._runtime.entry.endpoints) if self._runtime.reach.is_shut and not self._runtime.is_out else set()
+        return set(self._runtime.head_endpoints) if self._runtime.reach.is_shut and not self._runtime.is_out else set()
 
     async def _keep(self, relay: str) -> None:
         while relay in self._wanted():

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.errors import NotFound, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.caller import CallerKind
@@ -31,9 +32,11 @@ from xtreemos.node.vo.other_vos import OtherVos
 from xtreemos.node.vo.runtime import VoRuntime, connect_system
 from xtreemos.node.vo.web import Web
 from xtreemos.vo.founding import load_grid
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
+ACCOUNT_LOOK_S = 30.0
 CDA_METHODS = (
     "challenge", "login", "renew", "logout", "whoami", "sessions", "revoke_session", "invite", "accept", "set_password", "members",
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
@@ -50,7 +53,8 @@ CDA_METHODS = (
     "images", "offer_image", "set_default_image",
     "attest_node", "standing_on", "set_standing_on",
     "standing_on_of", "rule_versions", "rule_version", "set_budget",
-    "storage", "set_storage", "shares", "set_share",
+    "storage", "set_storage", "home_site", "shares", "set_share",
+    "create_site", "replace_head", "remove_site", "site_list", "site", "own_site",
 )  # fmt: skip
 
 
@@ -112,6 +116,17 @@ class CoreService(Component):
         node.spawn(backups.back_up_for_ever(runtime.fabric, node.paths.backups(runtime.vo)), f"backups {runtime.vo}")
         runtime.manage(node.spawn)
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
+        node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
+
+    async def _upgrade_account(self, runtime: VoRuntime) -> None:
+        """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""
+        while True:
+            try:
+                if len(runtime.nodes) > SMALL_MAX and not runtime.is_out:
+                    await (await runtime.wait_cda()).desk.upgrade_account()
+            except XosError as error:
+                log.info("VO %s: its account is not upgraded yet: %s", runtime.vo, error)
+            await asyncio.sleep(ACCOUNT_LOOK_S)
 
     async def _serve_providers(self, runtime: VoRuntime) -> None:
         cda = await runtime.wait_cda()
@@ -124,7 +139,10 @@ class CoreService(Component):
         runtime = self._node.vos.get(call.caller.vo)
         if runtime is None or runtime.secrets is None:
             raise NotFound(f"node {self._node.config.name} is no core node of VO {call.caller.vo}", "ask a core node")
-        return await (await runtime.served_cda()).call(name, call.caller, call.params)
+        params = call.params
+        if name == "node_list" and params == {"core": True} and runtime.synced.is_set():  # the CDA would read all records for them
+            params = {"core": True, "nodes": [one.name for one in runtime.heads_of(CORE_SITE)]}
+        return await (await runtime.served_cda()).call(name, call.caller, params)
 
     async def _grid_facts(self, call: ServerCall) -> Any:
         """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before."""

@@ -1,7 +1,7 @@
 """The directory service of XtreemFS on one node: the VO's public bucket for the file system's processes of this machine.
 
 Core nodes write records themselves; the others ask a core node, which takes from a node only the record of its own OSD. The processes
-ask over the admin socket (root), nodes over TLS.
+ask over the admin socket (root), nodes over TLS. `site_directory` has the part of heads.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import errno
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import msgspec
@@ -21,14 +21,16 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import Bucket, Entry, open_bucket
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.node.files import site_directory
+from xtreemos.node.files.heartbeats import Heartbeats, record_of
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.xtreemfs import standing
+from xtreemos.xtreemfs import heartbeat, standing
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import OSD_QUIET_S, MrcRecord, OsdRecord, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import applied
 
-KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume")
+KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "temporary", "closing", "mrc", "osd", "volume", "site", "home", "retired")
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
@@ -45,10 +47,21 @@ class DirService:
         self._vos = vos
         self._node = node
         self._told: dict[tuple[str, str], tuple[float, OsdRecord]] = {}
+        self._heartbeats: dict[str, Heartbeats] = {}
+
+    def add_vo(self, runtime: VoRuntime) -> Heartbeats:
+        """Prepare to serve a VO whose records are not read yet. The caller runs the result."""
+        self._heartbeats[runtime.vo] = Heartbeats(runtime)
+        return self._heartbeats[runtime.vo]
+
+    def _heartbeats_of(self, vo: str) -> Heartbeats:
+        if self._runtime(vo).vo not in self._heartbeats:
+            raise TryLater(f"node {self._node} is starting", "try again")
+        return self._heartbeats[vo]
 
     def local_methods(self) -> dict[str, Handler]:
         """What root's processes of this machine may ask."""
-        return {"dir.watch": self._watch, "dir.put": self._put_local, "dir.change": self._change}
+        return {"dir.watch": self._watch, "dir.put": self._put_local, "dir.change": self._change, "dir.current": self._current}
 
     def _runtime(self, vo: str) -> VoRuntime:
         runtime = self._vos.get(vo)
@@ -60,26 +73,52 @@ class DirService:
         """`dir.watch {vo}` of root: EVENTs `[key, value]` of all records, then `"synced"`, then each change, until the caller goes. A record that is gone has the value nil.
 
         An OSD's record has the site, owner and labels that the registry gives its node now, even if the OSD is down. A watcher that is 4,096 changes behind is ended, and starts afresh.
+        With `{heartbeats: true}`, heartbeats come in batches under the key `heartbeats`, and not as one record each. An empty batch means that records may be older than `dir.current`.
         """
         runtime = self._runtime(str(call.params.get("vo")))
-        await runtime.synced.wait()
+        beats, takes_batches = self._heartbeats_of(runtime.vo), bool(call.params.get("heartbeats"))
+        await beats.loaded.wait()
+        table, is_announced = beats.collector.table, False
         changes: asyncio.Queue[tuple[str, bytes | None]] = asyncio.Queue()
 
+        view = site_directory.SiteView(runtime)
+
         def tell(key: str, value: bytes | None) -> None:
+            for row in view.after(key):
+                changes.put_nowait(row)
             if key.partition(".")[0] in KINDS or key == CLOCK_KEY:
                 changes.put_nowait((key, value))
             elif key.startswith("node.") and (osd := f"osd.{key.partition('.')[2]}") in runtime.public:
                 changes.put_nowait((osd, runtime.public[osd]))
+            elif key.startswith(("site.", "heartbeats.")) and takes_batches and not is_announced:
+                tell_beats(())
+
+        def tell_beats(nodes: Iterable[str]) -> None:
+            heard = [table[node] for node in nodes if node in table]
+            if takes_batches:
+                changes.put_nowait((heartbeat.EVENT_KEY, heartbeat.encode(heard)))
+            else:
+                for beat in heard:
+                    tell(f"osd.{beat.node}", runtime.public[f"osd.{beat.node}"])
 
         def send(key: str, value: bytes | None) -> None:
+            nonlocal is_announced
             if key.startswith("osd.") and value is not None:
+                node = key.partition(".")[2]
                 with contextlib.suppress(msgspec.MsgspecError):  # the watcher reports a record that cannot be read
-                    value = with_attested(value, runtime, key.partition(".")[2])
+                    record = _attested(msgspec.json.decode(value, type=OsdRecord), runtime, node)
+                    value = msgspec.json.encode(table[node].applied_to(record) if node in table else record)
+            if takes_batches and not is_announced and beats.are_sent:
+                is_announced = True
+                call.send_event([heartbeat.EVENT_KEY, heartbeat.encode(())])
             call.send_event([key, value])
 
         runtime.watchers.add(tell)
+        beats.collector.watchers.add(tell_beats)
         try:
             for key, value in list(runtime.public.items()):
+                for row in view.after(key):
+                    send(*row)
                 if key.partition(".")[0] in KINDS:
                     send(key, value)
             if runtime.clock_record:
@@ -90,7 +129,21 @@ class DirService:
                 await call.peer.drain()
         finally:
             runtime.watchers.discard(tell)
+            beats.collector.watchers.discard(tell_beats)
         return {}
+
+    async def _current(self, call: ServerCall) -> Any:
+        """`dir.current {vo, after}` of root: `{beats}`, a page of the object servers' last heartbeats, of the nodes whose names follow `after`."""
+        return {"beats": await self._heartbeats_of(str(call.params.get("vo"))).current(str(call.params.get("after", "")))}
+
+    async def mark(self, call: ServerCall) -> Any:
+        """`dir.mark` of a node: records that its release needs no periodic writes of object servers' records."""
+        await self._heartbeats_of(call.caller.vo).mark(call.caller.name)
+        return {}
+
+    async def exchange(self, call: ServerCall) -> Any:
+        """`dir.heartbeats {beats, within_s, after}` of a node: takes its own heartbeat, or a head's for its site. A head gets `{beats}`, a page of the other sites' recent ones."""
+        return {"beats": await self._heartbeats_of(call.caller.vo).answer_exchange(call.caller, call.params)}
 
     async def _put_local(self, call: ServerCall) -> Any:
         """`dir.put {vo, key, value}` of root: writes a record of this machine's services: its `mrc.NODE` and `osd.NODE`, and `volume.*`."""
@@ -101,8 +154,12 @@ class DirService:
             key.startswith(("osd.", "mrc.")) and key.partition(".")[2] != self._node
         ):
             raise PermissionRefused(f"{key} is no record of node {self._node}")
+        if key.startswith("volume.") and runtime.secrets is None:
+            return await runtime.ask_core("dir.publish", {"volume": value})
         if key.startswith("osd."):
             value = self._as_others_see(runtime, value)
+            if (beats := self._heartbeats_of(runtime.vo)).are_sent:
+                await beats.send(msgspec.json.decode(value, type=OsdRecord))
         if self._is_news(runtime.vo, key, value):
             if runtime.secrets is not None:
                 await _check_node(runtime, self._node)
@@ -118,13 +175,16 @@ class DirService:
         return without_new_files(value) if is_far or runtime.clock_off_s else value
 
     async def _change(self, call: ServerCall) -> Any:
-        """`dir.change {vo, key, was, value}` of root on a core node: writes the record `mrc.*` of a metadata server that runs here, if the record `was` (nil: none) is there. Answers `{held}`, the record that is there then."""
+        """`dir.change {vo, key, was, value}` of root on a core node or a head: writes the record `mrc.*` or `sitemrc.*` of a metadata server that runs here, if the record `was` (nil: none) is there. Answers `{held}`, the record that is there then."""
         runtime = self._runtime(str(call.params.get("vo")))
         key, value, was = str(call.params.get("key")), bytes(call.params.get("value") or b""), call.params.get("was")
         _check(key, value)
-        if not key.startswith("mrc.") or msgspec.json.decode(value, type=MrcRecord).node != self._node:
+        if not key.startswith(("mrc.", "sitemrc.")) or (record := msgspec.json.decode(value, type=MrcRecord)).node != self._node:
             raise PermissionRefused(f"{key[:80]} is no record of a metadata server on node {self._node}")
-        if runtime.secrets is None:
+        if record.site:
+            site_directory.check_own(runtime, record)
+            key = site_directory.LOCAL + key
+        elif runtime.secrets is None:
             raise PermissionRefused(f"node {self._node} is no core node of VO {runtime.vo}", "metadata servers run on core nodes")
         return {"held": await change(runtime, key, None if was is None else bytes(was), value)}
 
@@ -134,10 +194,15 @@ class DirService:
             return True
         record = msgspec.json.decode(value, type=OsdRecord)
         at, told = self._told.get((vo, key), (-OSD_QUIET_S - 1.0, record))
-        moving = {"free_bytes": 0, "used_bytes": 0, "snapshot_bytes": 0, "beat_at": 0}
-        same = msgspec.structs.replace(record, **moving) == msgspec.structs.replace(told, **moving)
-        little = abs(record.free_bytes - told.free_bytes) <= FREE_STEP * max(1, record.total_bytes)
-        if same and record.has_room == told.has_room and little and time.monotonic() - at < OSD_QUIET_S:
+        is_due = time.monotonic() - at >= OSD_QUIET_S
+        if self._heartbeats[vo].replace_writes:
+            runtime = self._vos[vo]
+            held = record_of(runtime, self._node)  # shows whether the last write has arrived
+            is_held = held is not None and not heartbeat.concerns_all(*(_attested(one, runtime, self._node) for one in (record, held)))
+            is_news = heartbeat.concerns_all(record, told) or (is_due and not is_held)
+        else:
+            is_news = is_due or _has_moved(record, told)
+        if not is_news:
             return False
         self._told[vo, key] = (time.monotonic(), record)
         return True
@@ -157,6 +222,13 @@ class DirService:
         return {}
 
 
+def _has_moved(record: OsdRecord, told: OsdRecord) -> bool:
+    moving = {"free_bytes": 0, "used_bytes": 0, "snapshot_bytes": 0, "beat_at": 0}
+    same = msgspec.structs.replace(record, **moving) == msgspec.structs.replace(told, **moving)
+    little = abs(record.free_bytes - told.free_bytes) <= FREE_STEP * max(1, record.total_bytes)
+    return not (same and little and record.has_room == told.has_room)
+
+
 def without_new_files(value: bytes) -> bytes:
     """Return the record of an OSD that others cannot reach, or whose machine's clock is wrong: it counts as full, the word by which every version places no new files there."""
     record = msgspec.json.decode(value, type=OsdRecord)
@@ -165,10 +237,13 @@ def without_new_files(value: bytes) -> bytes:
 
 def with_attested(value: bytes, runtime: VoRuntime, node: str) -> bytes:
     """Return an OSD's record with its node's attested values. Where none was given, the owner's word stays as a hint for `--spread`."""
-    record = msgspec.json.decode(value, type=OsdRecord)
+    return msgspec.json.encode(_attested(msgspec.json.decode(value, type=OsdRecord), runtime, node))
+
+
+def _attested(record: OsdRecord, runtime: VoRuntime, node: str) -> OsdRecord:
     attested, is_core = runtime.attested(node), node in runtime.nodes and runtime.nodes[node].core
     site, owner = attested.site or record.site, attested.owner or record.owner
-    return msgspec.json.encode(msgspec.structs.replace(record, site=site, owner=owner, attested=attested, core=is_core))
+    return msgspec.structs.replace(record, site=site, owner=owner, attested=attested, core=is_core)
 
 
 def names_of(public: Mapping[str, bytes]) -> list[str]:
@@ -177,6 +252,8 @@ def names_of(public: Mapping[str, bytes]) -> list[str]:
     for key, value in public.items():
         if key.startswith("mrc."):
             state = applied(state, key, value)
+        elif key.startswith("local.sitemrc."):  # of this node's own site
+            state = applied(state, key.removeprefix("local."), site_directory.server_record(public, key.removeprefix("local.sitemrc.")))
     return standing.lines(state.mrcs)
 
 
@@ -200,22 +277,27 @@ def _check(key: str, value: bytes) -> None:
 
 
 async def change(runtime: VoRuntime, key: str, was: bytes | None, value: bytes) -> bytes | None:
-    """Write a record on a core node if it is `was`; return what is there then.
+    """Write a record in this head's or core node's own fabric if it is `was`; return what is there then.
 
     Raises:
         TryLater: the other core nodes do not answer, and nothing was written. Unreachable: not known whether it was, unless it is `definite`.
     """
     known = None if was is None else msgspec.json.decode(was, type=MrcRecord)
+    is_local = key.startswith(site_directory.LOCAL)
     while True:
         try:
             async with asyncio.timeout(READ_S):
                 await _check_node(runtime, runtime.node)
-                await runtime.served_cda()  # what is written while the grid grows is lost
+                if not is_local:
+                    await runtime.served_cda()  # what is written while the grid grows is lost
                 bucket, held = await _read_soon(runtime, key)
         except (Unreachable, TimeoutError) as error:
-            raise TryLater("the VO's directory cannot be changed now", "start most core nodes") from error
-        if (None if held is None else msgspec.json.decode(held.value, type=MrcRecord)) != known:
-            return None if held is None else held.value
+            raise TryLater("the VO's directory cannot be changed now", f"start most {'heads' if is_local else 'core nodes'}") from error
+        there = None if held is None else held.value
+        if there is None and is_local:  # a site that was created again goes on from the core's copy
+            there = site_directory.server_record(runtime.public, key.removeprefix("local.sitemrc."))
+        if (None if there is None else msgspec.json.decode(there, type=MrcRecord)) != known:
+            return there
         with contextlib.suppress(KeyExists, RevisionMismatch):  # somebody was faster: look again
             await (bucket.create(key, value) if held is None else bucket.update(key, value, held.revision))
             return value
@@ -266,6 +348,8 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
             old = msgspec.json.decode(held.value, type=VolumeRecord)
             if old.id != record.id and not old.removed:
                 raise FsError(errno.EEXIST, f"a volume {record.name} exists already", "see `xos fs volumes`")
+            if old.site and old.id != record.id:
+                await bucket.put(f"retired.{old.id}", old.site.encode())
             await bucket.update(key, value, held.revision)
             return
         except (KeyExists, RevisionMismatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Mapping
@@ -10,16 +11,21 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.manager.model import SYSTEM, Query, QueryReply, decode, encode
-from xtreemos.errors import RemoteError, Unreachable, UsageError
+from xtreemos.aem.manager.sites import claims
+from xtreemos.errors import RemoteError, Unreachable, UsageError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.rpc import ServerCall
-from xtreemos.foundation.placed import Answer, Grant, Question
+from xtreemos.foundation.placed import ASKED_MAX, Answer, Claim, Grant, Question
 from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
 ASK_S: Final = 2.0
+LATE_S: Final = 0.3
+Late = dict[str, asyncio.Task[Answer | None]]
+"""By site: the latest question to a manager that did not answer in time."""
 
 
 class Placed:
@@ -27,21 +33,62 @@ class Placed:
 
     def __init__(self, vos: Mapping[str, VoRuntime]) -> None:
         self._vos = vos
+        self._late: dict[str, Late] = {}
 
     async def ask(self, call: ServerCall) -> Any:
-        """`files.placed {vo, question}` of root on a core node: the manager's `{grants, is_new}` for the `{claims, grace_s}` of a metadata server."""
+        """`files.placed {vo, question}` of root on a core node or a head: the manager's `{grants, is_new}` for the `{claims, grace_s}` of a metadata server."""
         runtime = self._vos.get(str(call.params.get("vo")))
-        if runtime is None or runtime.secrets is None:
+        if runtime is None or not runtime.is_head:
             raise Unreachable("this node is no core node of that VO, or does not serve it yet")
         try:
             question = msgspec.convert(call.params.get("question"), Question)
         except msgspec.ValidationError as error:
             raise UsageError(f"bad parameters: {error}") from error
-        return msgspec.to_builtins(await ask_manager(runtime, question))
+        return msgspec.to_builtins(await ask_manager(runtime, question, self._late.setdefault(runtime.vo, {})))
 
 
-async def ask_manager(runtime: VoRuntime, question: Question) -> Answer:
-    """On a core node: ask the manager where the tickets of jobs count."""
+async def _ask_site(runtime: VoRuntime, site: str, asked: list[Claim], grace_s: float) -> Answer | None:
+    grants, is_new = list[Grant | None](), False
+    if site != CORE_SITE and site not in runtime.sites:
+        return Answer([None] * len(asked))
+    try:
+        for at in range(0, len(asked), ASKED_MAX):
+            question = msgspec.to_builtins(Question(asked[at : at + ASKED_MAX], grace_s))
+            answer = await runtime.managers.ask(site, "placed", question, Answer)
+            grants, is_new = grants + answer.grants, is_new or answer.is_new
+    except XosError as error:
+        log.debug("site %s does not say where jobs are placed: %s", site, error)
+        return None
+    return Answer(grants, is_new)
+
+
+async def _ask_sites(runtime: VoRuntime, question: Question, late: Late) -> Answer:
+    """Ask all managers that are concerned. A dead site has one question under way, and holds up only the first answer for long."""
+    paths = [claims.paths_of(claim, runtime.site_of) for claim in question.claims]
+
+    async def ask(site: str, asked: list[Claim]) -> Answer | None:
+        if (before := late.get(site)) is not None and not before.done():
+            return None
+        task = asyncio.create_task(_ask_site(runtime, site, asked, question.grace_s))
+        await asyncio.wait([task], timeout=LATE_S if before is not None and before.result() is None else ASK_S)
+        if not task.done() or task.result() is None:
+            late[site] = task
+            return None
+        late.pop(site, None)
+        return task.result()
+
+    sites = claims.questions(paths)
+    answers = await asyncio.gather(*map(ask, sites, sites.values()))
+    return claims.combined(paths, {site: one for site, one in zip(sites, answers, strict=True) if one is not None})
+
+
+async def ask_manager(runtime: VoRuntime, question: Question, late: Late | None = None) -> Answer:
+    """On a head: ask the managers where the tickets of jobs count. Without `late`, a silent one raises Unreachable."""
+    if runtime.sites:
+        answer = await _ask_sites(runtime, question, {} if late is None else late)
+        if answer.silent and late is None:
+            raise Unreachable("a site's job manager does not say where the job is placed", "try again")
+        return answer
     try:
         return msgspec.convert(
             await _ask(runtime, subjects.question(SYSTEM, "placed"), "placed", msgspec.to_builtins(question)), Answer

@@ -30,8 +30,10 @@ from xtreemos.node.config import NodeConfig, carries, listens_at, usable_setting
 from xtreemos.node.files.binds import HOMES, bind_home, bound, is_bound
 from xtreemos.node.files.mounts import READY_S, unwritten
 from xtreemos.node.files.telling import tell
+from xtreemos.node.sites.files import headed_site
 from xtreemos.node.vo.owner_key import owner_word
 from xtreemos.vo.founding import has_grid_keys, has_issuing_keys
+from xtreemos.vo.grid import SiteEntry
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import NoFilesHere, TicketRefused
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino
@@ -80,13 +82,14 @@ class HomeMissing(TryLater):
 
 
 def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[dict[str, Any]]:
-    """Return the file system's rows of the supervisor's list: for each VO an OSD if the owner gives space, an MRC on its core nodes, the mount."""
+    """Return the file system's rows of the supervisor's list: for each VO an OSD if the owner gives space, an MRC on its core nodes and heads, the mount."""
     rows: list[dict[str, Any]] = []
     if config.files != "grid":
         return rows
     host = listens_at(config)
     places = config.vo_places()
-    has_mrc = any(carries(paths, config, vo) or keeps_copies(paths, config, vo) for vo in places)  # all VOs share the state disk
+    headed = {vo: site for vo in places if (site := headed_site(paths, vo)) is not None}
+    has_mrc = bool(headed) or any(carries(paths, config, vo) or keeps_copies(paths, config, vo) for vo in places)  # all VOs share the state disk
     for vo, place in places.items():
         ports = vo_ports(place)
         folder, run = paths.private / "fs" / vo, paths.run / "fs" / vo
@@ -97,13 +100,15 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
             argv = [sys.executable, "-m", f"xtreemos.xtreemfs.{module}", *words, *common]
             return {"name": f"{name}.{vo}", "argv": argv, "env": env}
 
-        if carries(paths, config, vo):
-            words = ["--socket", str(run / "mrc.sock"), "--listen", f"{host}:{ports.mrc}"]
-            rows.append(row("mrc", "mrc", "--folder", str(folder / "mrc"), *words, *_reached(config, host, ports.mrc)))
-        if keeps_copies(paths, config, vo):
+        site = headed.get(vo)
+        stores, of_site = metadata_folder(paths, vo, site), [] if site is None else ["--site", site.name]
+        if site is not None or carries(paths, config, vo):
+            words = ["--socket", str(run / "mrc.sock"), "--listen", f"{host}:{ports.mrc}", *of_site]
+            rows.append(row("mrc", "mrc", "--folder", str(stores / "mrc"), *words, *_reached(config, host, ports.mrc)))
+        if (site is not None and site.size > 1) or keeps_copies(paths, config, vo):
             own = standby_ports(place, max(places.values()) + 1)
-            words = ["--folder", str(folder / "standby"), "--sockets", str(run), "--host", host, "--address", config.address]
-            words += ["--ports", f"{own[0]}-{own[-1]}" if own else ""]
+            words = ["--folder", str(stores / "standby"), "--sockets", str(run), "--host", host, "--address", config.address]
+            words += ["--ports", f"{own[0]}-{own[-1]}" if own else "", *of_site]
             rows.append({**row("standby", "mrc.group", *words), "renews": True})
         if config.storage_for(vo):
             words = ["--socket", str(run / "osd.sock"), "--listen", f"{host}:{ports.osd}", *_reached(config, host, ports.osd)]
@@ -116,6 +121,12 @@ def services(paths: NodePaths, config: NodeConfig, env: dict[str, str]) -> list[
         words = ["--control", str(run / "mount.sock"), "--users", str(run / "users.sock"), "--snapshot", str(paths.snapshot)]
         rows.append({**row("mount", "client", str(GRID_FILES / vo), *words, "--tickets", str(run / "tickets")), "keeps": True})
     return rows
+
+
+def metadata_folder(paths: NodePaths, vo: str, site: SiteEntry | None) -> Path:
+    """Return the folder of a VO's `mrc` and `standby`. Each site has its own, because all its heads know the signing keys in there."""
+    folder = paths.private / "fs" / vo
+    return folder if site is None else folder / f"site-{site.name}"
 
 
 def keeps_copies(paths: NodePaths, config: NodeConfig, vo: str) -> bool:

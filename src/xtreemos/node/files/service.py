@@ -14,6 +14,7 @@ from xtreemos.node.files.home_rule import HomeRule
 from xtreemos.node.files.placed import Placed
 from xtreemos.node.files.roots import RootMounts
 from xtreemos.node.files.servers import Files
+from xtreemos.node.files.site_directory import Publishing, publish_servers
 from xtreemos.node.jobs.service import guarded
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -31,8 +32,11 @@ class FileService(Component):
         self._root_mounts = RootMounts(node.paths)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
+        self._node.spawn(self._directory.add_vo(runtime).run(), f"heartbeats {runtime.vo}")
         if self._node.config.files == "grid":
             self._node.spawn(self._files.follow(runtime.vo, runtime.watchers), f"homes {runtime.vo}")
+            if runtime.is_head and runtime.secrets is None:
+                self._node.spawn(publish_servers(runtime), f"metadata servers of the site in {runtime.vo}")
 
     async def run(self) -> None:
         await self._home_rule.look_for_ever(self._node.vos)
@@ -44,6 +48,9 @@ class FileService(Component):
         user: frozenset[CallerKind] = frozenset({"user"})
         return {
             "dir.put": guarded(frozenset({"node"}), self._directory.put_remote),
+            "dir.publish": guarded(frozenset({"node"}), Publishing(self._node.vos).publish),
+            "dir.mark": guarded(frozenset({"node"}), self._directory.mark),
+            "dir.heartbeats": guarded(frozenset({"node"}), self._directory.exchange),
             "files.delegate": guarded(user, self._delegate),
             "files.ask": guarded(user, self._files.ask),
             "files.roots": guarded(user, self._root_mounts.serve),

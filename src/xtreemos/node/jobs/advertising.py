@@ -1,12 +1,14 @@
-"""Subscribes to `nodes.query` in each VO, and answers with this node's address and free slots (see `queries`)."""
+"""Takes queries in each VO, and answers with this node's address and free slots (see `queries`)."""
 
 from __future__ import annotations
 
 import functools
+from typing import Any
 
-from xtreemos.fabric import subjects
+from xtreemos.aem.discovery.need import ANSWER, PROGRAM_SET
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import programs
 from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.availability import Availability
@@ -49,14 +51,30 @@ class Advertising(Component):
         return {"origin": str(self._jobs.facts(call.caller.vo).get("console", ""))}
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
-        await runtime.fabric.subscribe(subjects.nodes("query"), functools.partial(self._answer, runtime), concurrency=4)
+        await queries.serve(runtime.fabric, self._node.config.name, functools.partial(self._answer, runtime))
 
     async def _answer(self, runtime: VoRuntime, message: Message) -> bytes | None:
         """Answer `nodes.query`, unless this is a core node that was taken out, which still hears it."""
         if runtime.is_out:
             return None
         vo = runtime.vo
-        me = {
+        is_reserved = self._reservations.is_taken(vo)
+        return queries.answer(
+            message.data,
+            self._jobs.facts(vo),
+            self._me(vo),
+            members=runtime.site_size,
+            is_reserved=is_reserved,
+            has_sites=bool(runtime.sites),
+        )
+
+    def card(self, vo: str) -> dict[str, Any]:
+        """Return what the manager needs, beside the facts, to list this node and to send askers here."""
+        me = self._me(vo) | ({"free": 0} if self._reservations.is_taken(vo) else {})
+        return {ANSWER: me, PROGRAM_SET: programs.digest()}
+
+    def _me(self, vo: str) -> dict[str, Any]:
+        return {
             "node": self._node.config.name,
             "address": self._node.config.address,
             "port": RPC_PORT,
@@ -67,5 +85,3 @@ class Advertising(Component):
             "relays": self._reachability.relays(vo),
             "generation": GENERATION,
         }
-        is_reserved = self._reservations.is_taken(vo)
-        return queries.answer(message.data, self._jobs.facts(vo), me, members=len(runtime.nodes), is_reserved=is_reserved)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Final
 
@@ -94,6 +94,7 @@ class Reservations(JobHook, Component):
         self._allowed = allowed
         self._is_void = is_void
         self._changed = changed
+        self._announce: Callable[[str], Awaitable[None]] | None = None
         self._now_at = now_at
         self._path = jobs.paths.private / FILE
         self._kept = {one.id: one for one in load(self._path)}
@@ -121,6 +122,10 @@ class Reservations(JobHook, Component):
         now_s = boot_clock_s()
         self._offered = {name: offer for name, offer in self._offered.items() if now_s < offer[1]}
         return {name: one for name, (one, _lapses_s) in self._offered.items()} | self._firm()
+
+    def announce_by(self, announce: Callable[[str], Awaitable[None]]) -> None:
+        """Confirm a reservation only after `announce(vo)`, so that its user's next command finds this node."""
+        self._announce = announce
 
     def facts(self, vo: str) -> dict[str, Any]:
         return {holds.FACT: [*self.labels(vo)]}
@@ -200,6 +205,8 @@ class Reservations(JobHook, Component):
                 await self._write(self._firm() | {kept.id: kept})
             finally:
                 self._offered.pop(kept.id, None)
+        if self._announce is not None:
+            await self._announce(kept.vo)
         return {}
 
     async def drop(self, call: ServerCall) -> Any:

@@ -85,4 +85,4 @@ def keeper_for(paths: NodePaths, runtime: VoRuntime, accounts: Accounts) -> Keep
             )
         return account.user, await tokens.get(account.user, refused=refused)
 
-    return Keeper(folder / door, runtime.fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)
+    return Keeper(folder / door, runtime.core_fabric, runtime.issued.trust.document.fabric_ca, vouch, vo=runtime.vo, mode=0o666)

@@ -61,6 +61,12 @@ def row_of(label: Label) -> dict[str, Any]:
     return {"id": label.id, "job": label.job, "command": label.command, "node": label.node, "made_at": label.made_at, "bytes": label.size_bytes}
 
 
+def _parts_in_label(image: Image) -> tuple[int, ...]:
+    """Of a wide job only part 0 names all parts, because a listing reads every label."""
+    part = image.spec.part
+    return () if image.roster is None or (part and part.is_wide and part.index) else tuple(image.roster.living)
+
+
 def rows_of(labels: Sequence[Label]) -> list[dict[str, Any]]:
     """Return a row for each checkpoint, however many parts it has; `incomplete` says that a part is missing. Pure.
 
@@ -74,7 +80,7 @@ def rows_of(labels: Sequence[Label]) -> list[dict[str, Any]]:
     for name, its in together.items():
         first = min(its, key=lambda label: label.id)
         row = row_of(first) | {"id": name, "bytes": sum(label.size_bytes for label in its)}
-        if len(its) < len(first.parts):  # agents of earlier versions print every row, so the command says it too
+        if len(its) < len(first.parts) or first.id != name:  # agents of earlier versions print every row, so the command says it too
             row |= {"incomplete": True, "command": f"{first.command}   (incomplete)"}
         rows.append(row)
     return rows
@@ -177,7 +183,7 @@ class Checkpoints:
         label = Label(
             id=name, job=running.job, attempt=running.attempt, user=running.user, vo=running.vo, node=self._jobs.node,
             command=short_name([image.spec.command]) or running.name,
-            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=tuple(image.roster.living) if image.roster else (),
+            made_at=time.time(), size_bytes=image.size_bytes, moment=image.moment, parts=_parts_in_label(image),
             software=image.software,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)

@@ -6,6 +6,7 @@ submission, and a core node confirms that the manager has placed the job on the 
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from xtreemos.fabric.rpc import NoSuchMethod, ServerCall
 from xtreemos.names import check_node
 from xtreemos.node.tree.rights import NoChildren, placed_here
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.sites import CORE_SITE
 
 EXPECTED_S: Final = 60.0
 EXPECTED_MAX: Final = 256  # for each user
@@ -72,8 +74,9 @@ class Consents:
             return None
         runtime = self._vos[sender.vo]
         signed = runtime.verify_submission(submission)
+        ask = runtime.ask_core if runtime.site == CORE_SITE else functools.partial(runtime.ask_site, runtime.site)
         try:
-            answer = await runtime.ask_core("move.placed", {"job": claimed.job, "submission": submission, "node": sender.name})
+            answer = await ask("move.placed", {"job": claimed.job, "submission": submission, "node": sender.name})
         except RemoteError as error:
             if error.code != NoSuchMethod.code:
                 raise
@@ -83,9 +86,10 @@ class Consents:
         return Consent(signed.spec.task(claimed.job), signed.caller.sid)
 
     async def placed(self, call: ServerCall) -> Any:
-        """`move.placed {job, submission, node}` of a node: `{placed}`, whether the manager has that detached job on that node. Core nodes only."""
+        """`move.placed {job, submission, node}` of a node: `{placed}`, whether the manager has that detached job on that node. Core nodes and heads only."""
         runtime, submission = self._vos[call.caller.vo], call.params.get("submission")
-        runtime.require_core()
+        if not runtime.is_head:
+            runtime.require_core()
         if not isinstance(submission, bytes):
             raise UsageError("the job's submission is missing")
         try:

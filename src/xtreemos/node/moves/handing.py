@@ -32,6 +32,7 @@ LOOK_S = 5.0
 SETTLED_S = 60.0  # a job stays so long where it has come, or where a move of it has failed
 NEW_PART = 0.3  # of a mean that each look makes up: it follows within some 15 s
 CLEAR_AGAIN_S = 5.0
+PAUSE_S_MAX = 120.0  # in a large VO each search in vain doubles the pause before the next, up to this
 
 Stays = Callable[[Running, XosError], Awaitable[None]]
 
@@ -78,6 +79,8 @@ class Handing:
         self._since_s: dict[str, float] = {}
         """When each job was first seen here, or tried last."""
         self._policy: tuple[str, Policy] = ("", Stay())
+        self._pauses: dict[str, tuple[float, float]] = {}
+        """By VO, the length and the end of the pause."""
         self._clearing = asyncio.Lock()
         self._beside = Tasks()
 
@@ -156,7 +159,13 @@ class Handing:
         for vo in {one.vo for one in settled}:
             facts = self._jobs.facts(vo)
             own = _site(Candidate(self._jobs.node, "", 0, self._jobs.free, facts=dict(facts)))
-            if self._policy_now().wants(own) and await self._hand_one(vo, own, [one for one in settled if one.vo == vo][:LOOKED_AT_MAX], facts["load"]):
+            pause_s, until_s = self._pauses.get(vo, (LOOK_S, now_s))
+            if now_s < until_s or not self._policy_now().wants(own):
+                continue
+            if self._leaving.is_large(vo):
+                self._pauses[vo] = (pause_s := min(2 * pause_s, PAUSE_S_MAX)), now_s + pause_s
+            if await self._hand_one(vo, own, [one for one in settled if one.vo == vo][:LOOKED_AT_MAX], facts["load"]):
+                self._pauses.pop(vo, None)
                 return  # the figures are old now
 
     async def _hand_one(self, vo: str, own: Site, settled: list[Running], load: float) -> bool:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import logging
 import secrets
 import time
@@ -15,7 +14,8 @@ from typing import Any, Protocol
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested, gather
+from xtreemos.aem.discovery.need import SMALL_MAX, SOME, Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NotAttested
 from xtreemos.aem.jobspec import JobSpec, both
 from xtreemos.aem.keep import GONE_MEANWHILE
 from xtreemos.aem.manager.model import MovedTo
@@ -34,6 +34,7 @@ from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
 from xtreemos.node.moves.saving import Saver
+from xtreemos.node.rss.pools import gather_for
 from xtreemos.node.tree.rights import submission_of
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -52,9 +53,9 @@ class Quiet(Protocol):
 
 
 class Leaving:
-    """Moves jobs of this node. `manager_follows(vo)`: whether the VO's manager of detached jobs would follow one now."""
+    """Moves jobs of this node. `manager_follows(running)`: whether the manager of a detached job would follow it now."""
 
-    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[str], bool], quiet: Quiet) -> None:
+    def __init__(self, saver: Saver, vos: Mapping[str, VoRuntime], manager_follows: Callable[[Running], bool], quiet: Quiet) -> None:
         self._saver = saver
         self._node = saver.jobs.node
         self._vos = vos
@@ -70,15 +71,20 @@ class Leaving:
     async def pool(self, vo: str) -> AsyncIterator[NodePool]:
         """Yield the way to the VO's other nodes."""
         runtime = self._vos[vo]
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), registry=runtime.all_attested)
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), registry=runtime.all_attested)
         try:
             yield pool
         finally:
             await pool.close()
 
-    async def others(self, pool: NodePool, where: str | None = None) -> list[Candidate]:
-        """Return the nodes that match and take running programs from this one, the least loaded first."""
-        return pool.ordered(await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S), ())
+    def is_large(self, vo: str) -> bool:
+        """Tell whether a VO has so many nodes that their searches add up."""
+        return vo in self._vos and len(self._vos[vo].nodes) > SMALL_MAX
+
+    async def others(self, pool: NodePool, where: str | None = None, need: Need | None = None) -> list[Candidate]:
+        """Return the nodes that match and take running programs from this one, the least loaded first; in a large fabric, some of them."""
+        need = need or Need(limit=SOME, is_optional=True)
+        return pool.ordered(await pool.ask(both(where, trust.query(self._node)), ALL_NODES, GATHER_S, need), ())
 
     async def others_differ(self, vo: str) -> bool:
         """Tell whether a node that could go on with this node's jobs has other software. Raises XosError."""
@@ -149,7 +155,7 @@ class Leaving:
             raise NotMoved(why, refusals[-1][1].hint if node else "", refusals=[error for _node, error in refusals])
 
     async def _choose(self, pool: NodePool, running: Running, spec: JobSpec) -> list[str]:
-        request, found = Request.of(spec), await self.others(pool, spec.where)
+        request, found = Request.of(spec), await self.others(pool, spec.where, Need.of(Request.of(spec)))
         reasons = {one.node: f"it {refusal.reason}" for one in found if (refusal := fits(request, one.state())) is not None}
         for one in found:
             if not one.free:  # it may be paused, and a lent slot is no reason to move there
@@ -191,8 +197,8 @@ class Leaving:
             raise Unsettled("another part of its job has just begun or ended", "try again")
 
     def _check_followed(self, running: Running) -> None:
-        if running.detached and not self._manager_follows(running.vo):
-            raise NotMoved("the VO's job manager does not answer, or is of an earlier version", "try again")
+        if running.detached and not self._manager_follows(running):
+            raise NotMoved("the VO's job manager does not answer, or is of an earlier version or of this node's former site", "try again")
         if not running.detached and running.follower is None:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 

@@ -169,8 +169,9 @@ class Saver:
         if running.part is None:
             found = obstacles.obstacle(self.pids(running), drop_connections=drop)
         else:  # CRIU drops all connections or none
-            found = obstacles.obstacle(self.pids(running), inside=layout.addresses_begin(self.jobs.ranges))
-            found = found or _unsettled(running.netns, self.jobs.ranges.parts_prefix)
+            ranges = layout.ranges_of(running.part, self.jobs.ranges)
+            found = obstacles.obstacle(self.pids(running), inside=layout.addresses_begin(ranges))
+            found = found or _unsettled(running.netns, ranges.part_numbers)
         return found and self._named(running.vo, found)
 
     def _named(self, vo: str, found: Obstacle) -> Obstacle:
@@ -378,10 +379,10 @@ def _members(folder: Path) -> tuple[tuple[str, int], ...]:
     return tuple((path.name, path.stat().st_size) for path in sorted(folder.iterdir()))
 
 
-def _unsettled(netns: str | None, prefix: bytes) -> Obstacle | None:
+def _unsettled(netns: str | None, numbers: range) -> Obstacle | None:
     """CRIU saves the sockets of processes. What the kernel alone has of a connection would be lost."""
     try:
-        parts = packets.unsettled(netsockets.tcp_table(netns), prefix) if netns else set()
+        parts = packets.unsettled(netsockets.tcp_table(netns), numbers) if netns else set()
     except OSError:  # it has just ended
         return None
     text = "has a connection that is not accepted yet, or closed with bytes on their way, to part p{}"

@@ -49,7 +49,7 @@ class MoveService(JobHook, Component):
         self,
         jobs: LocalJobs,
         vos: Mapping[str, VoRuntime],
-        manager_follows: Callable[[str], bool],
+        manager_follows: Callable[[Running], bool],
         *,
         cut_off: CutOff,
         quiet: Quiet,
@@ -166,7 +166,7 @@ class MoveService(JobHook, Component):
     async def save_part(self, call: ServerCall) -> Any:
         """`part.save {job, id}` of a user: saves a part of a parallel job of theirs. It waits for an EVENT after each of its own: `ready`, `held {parts, stdin}`, `noted {moment}`; answers as `job.save`, and with `usual_s`, the interval that this node would choose for `--keep`.
 
-        The word after `held` has the `moment` of part 0, for all others.
+        The word after `held` has the `moment` of part 0, for all others. In a wide job, `held` has `count` and `gone` in place of `parts`.
         """
         running, name = await self._own(call), check_checkpoint(str(call.params.get("id")))
         if running.part is None:
@@ -181,12 +181,12 @@ class MoveService(JobHook, Component):
         return await self.checkpoints.rows(self._whose(call))
 
     async def read(self, call: ServerCall) -> Any:
-        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; of a part also with `roster`."""
+        """`checkpoint.read {id, part?}` of a user: the `spec` that the job of a checkpoint of theirs, or a part of it, was started with; of part 0 also with `roster`."""
         name, index = check_checkpoint(str(call.params.get("id"))), call.params.get("part", 0)
         if not isinstance(index, int):
             raise UsageError("a part has a number")
         image = await self.checkpoints.describe(await self.checkpoints.locate(self._whose(call), name), part_name(name, index))
-        return to_wire(image.spec) | ({"roster": image.roster.to_wire()} if image.roster else {})
+        return to_wire(image.spec) | ({"roster": image.roster.to_wire()} if image.roster and not index else {})
 
     async def remove(self, call: ServerCall) -> Any:
         """`checkpoint.remove {id}` of a user: removes a checkpoint of theirs."""

@@ -13,6 +13,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from xtreemos.aem.roster import Roster
 from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.foundation.frames import Frame
@@ -72,8 +73,10 @@ class PartSaving:
     async def _with_moment(self, held: Held) -> Image:
         """Part 0 begins the moment, and the others join it."""
         moments, group, moment = self._saver.moments, self._running.container, b""
+        roster = held.image.roster or Roster()
+        known = {"count": len(roster.nodes), "gone": roster.gone} if self._part.is_wide else {"parts": roster.living}
         try:
-            word = await self._step(type="held", parts=held.image.roster.living if held.image.roster else [], stdin=held.stdin)
+            word = await self._step(type="held", stdin=held.stdin, **known)
             if self._part.index:
                 await moments.join(self._whose, group, held.pids, moment := bytes(word.get("moment") or b""))
             else:

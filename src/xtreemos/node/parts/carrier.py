@@ -12,11 +12,11 @@ from collections.abc import AsyncIterator, Callable
 
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.jobspec import Part
-from xtreemos.aem.roster import Move, Roster
+from xtreemos.aem.roster import LINGER_S, Move, Roster
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation import netsockets, portable
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.node.parts.direct import Direct
 from xtreemos.node.parts.packets import knocks, packets, receiver, reset, unsettled
@@ -30,7 +30,6 @@ WAITING_MAX = 16  # packets, while there is no connection
 AGAIN_S = 0.2
 TELL_S = 10.0
 QUIET_S = 1.0  # what a part wrote last may be on its way still: it is gone when no packet came for so long
-LINGER_S = 120.0  # about as long as the kernel tries to deliver them
 
 
 def tune(sock: socket.socket) -> None:
@@ -47,7 +46,7 @@ class Carrier:
         self.roster = roster
         self.part = part
         self.direct = direct
-        self._prefix = direct.ranges.parts_prefix
+        self._numbers = direct.ranges.part_numbers
         self._tun = tun
         self._network = network
         self._is_cut_off = False
@@ -71,9 +70,8 @@ class Carrier:
     def go_by(self, roster: Roster) -> None:
         """Parts have come, gone or moved. Connections to those that are gone are reset."""
         before, self.roster = self.roster, roster
-        for index, (was, now) in enumerate(zip(before.nodes, roster.nodes, strict=False)):
-            if was and not now:
-                self._beside.start(self._mourn(index), f"part {index} of {self.part.of} is gone")
+        if gone := set(before.living).intersection(roster.gone):
+            self._beside.start(self._mourn(gone), f"parts of {self.part.of} are gone")
         for move in set(roster.moves) - set(before.moves):
             self._unlink(move.index)
             self._beside.start(self.direct.forget(move.index), f"part {move.index} of {self.part.of} has moved")
@@ -99,21 +97,29 @@ class Carrier:
                 for to in self._links:  # a new link brings the route by vxlan back
                     self._unlink(to)
 
-    async def _mourn(self, index: int) -> None:
-        await self.direct.forget(index)
+    async def _mourn(self, gone: set[int]) -> None:
+        await self.direct.forget(*gone)
         with contextlib.suppress(OSError):  # this part has ended, too
-            self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), index, self._prefix)))
+            self.deliver(b"".join(knocks(netsockets.tcp_table(self.direct.netns), gone, self._numbers)))
 
-    async def tell(self, roster: Roster, but: int | None = None) -> None:
-        """Tell the other parts where the parts are."""
+    async def tell(self, roster: Roster, but: int | None = None, *, first: int = 0) -> None:
+        """Tell the other parts, from number `first` on, where the parts are."""
+        news = roster.to_wire()
 
-        async def tell_one(to: int, node: str) -> None:
+        async def tell_one(to: int) -> None:
             try:
-                await self._pool.call(node, "part.news", {**self._asked(to), **roster.to_wire()}, TELL_S)
+                await self._pool.call(roster.nodes[to], "part.news", {**self._asked(to), **news}, TELL_S)
             except XosError as error:
                 log.debug("part %d of %s hears no news: %s", to, self.part.of, error)
 
-        await asyncio.gather(*(tell_one(to, node) for to, node in enumerate(roster.nodes) if node and to not in (self.part.index, but)))
+        await side_by_side(tell_one, (to for to in roster.living if to >= first and to not in (self.part.index, but)))
+
+    async def tell_unannounced(self, roster: Roster) -> None:
+        """As `tell`, for news that the agent of a wide job announces itself. It does not know added parts, so part 0 tells those."""
+        if not self.part.is_wide:
+            await self.tell(roster)
+        elif not self.part.index:
+            await self.tell(roster, first=self.part.count)
 
     def _on_readable(self) -> None:
         batches: dict[int, list[bytes]] = {}
@@ -125,7 +131,7 @@ class Carrier:
             except OSError:  # the device has gone with its network
                 asyncio.get_running_loop().remove_reader(self._tun)
                 break
-            if (to := receiver(packet, self._prefix)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
+            if (to := receiver(packet, self._numbers)) is not None and 0 <= to < len(self.nodes) and not self._is_cut_off:
                 batches.setdefault(to, []).append(packet)
         self._busy_s = time.monotonic()
         for to, batch in batches.items():
@@ -170,7 +176,7 @@ class Carrier:
     def deliver(self, data: bytes | memoryview) -> bool:
         """Give the part packets that came for it; False: it has ended."""
         for packet in packets(data) if self._tun >= 0 and not self._is_cut_off else ():
-            if receiver(packet, self._prefix) == self.part.index:
+            if receiver(packet, self._numbers) == self.part.index:
                 with contextlib.suppress(OSError):  # the kernel does not take it: lost, as on a wire
                     os.write(self._tun, packet)
         return self._tun >= 0
@@ -181,14 +187,15 @@ class Carrier:
         self._busy_s = time.monotonic()
         while (left_s := min(end_s, self._busy_s + QUIET_S) - time.monotonic()) > 0:
             await asyncio.sleep(left_s)
-            if unsettled(netsockets.tcp_table(self.direct.netns), self._prefix) & set(self.roster.living):
+            if unsettled(netsockets.tcp_table(self.direct.netns), self._numbers) & set(self.roster.living):
                 self._busy_s = time.monotonic()
 
     async def close(self, move: Move | None) -> None:
         """The part has ended, or made that move: tell the others, and then carry no more."""
         if move is None:
             await self._linger()
-        await self.tell(self.roster.after(move) if move else self.roster.without(self.part.index))
+        tell = self.tell if move or (self.part.is_late and self.nodes[0]) else self.tell_unannounced
+        await tell(self.roster.after(move) if move else self.roster.without(self.part.index))
         asyncio.get_running_loop().remove_reader(self._tun)
         os.close(self._tun)
         self._tun = -1

@@ -38,7 +38,7 @@ def is_private(config: NodeConfig, far: str) -> bool:
 
 
 def _hardware(index: int) -> str:
-    return f"02:00:0a:f5:00:{index + 1:02x}"
+    return f"02:00:0a:f5:{(index + 1).to_bytes(2, 'big').hex(':')}"
 
 
 class Direct:
@@ -107,11 +107,12 @@ class Direct:
             worked = works
             await asyncio.sleep(PROBE_EVERY_S)
 
-    async def forget(self, to: int) -> None:
-        """Leave the packets for a part to the carrier again."""
-        self._offers.pop(to, None)
+    async def forget(self, *parts: int) -> None:
+        """Leave the packets for these parts to the carrier again."""
+        for to in parts:
+            self._offers.pop(to, None)
         if self._number:
-            await self._change(["ip", f"route flush exact {self.ranges.part_address(to)}/32"])
+            await self._change(["ip", *(f"route flush exact {self.ranges.part_address(to)}/32" for to in parts)])
 
     @contextlib.asynccontextmanager
     async def shut(self) -> AsyncIterator[None]:

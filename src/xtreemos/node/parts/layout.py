@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from ipaddress import IPv4Network
 from pathlib import Path
 
 import msgspec
@@ -20,14 +21,19 @@ SLOTS_FILE = "/run/xos/slots"
 ROSTER_NAME = "parts.json"
 
 
+def ranges_of(part: Part, of_node: Ranges) -> Ranges:
+    """Return the address ranges inside a part."""
+    return of_node.widened() if part.is_wide else of_node
+
+
 def program(ranges: Ranges) -> Path | None:
     """Return the native program with which a part begins; None if it was not built."""
-    return native("part" if ranges.parts == DEFAULTS.parts else "part_ranged")
+    return native("part" if ranges.parts == DEFAULTS.parts else "part_wide" if ranges == ranges.widened() else "part_ranged")
 
 
-def addresses_begin(ranges: Ranges) -> str:
-    """Return the text with which the address of every part begins."""
-    return "".join(f"{byte}." for byte in ranges.parts_prefix)
+def addresses_begin(ranges: Ranges) -> tuple[str, ...]:
+    """Return the texts with one of which the address of every part begins."""
+    return tuple(str(one).removesuffix("0/24") for one in IPv4Network(ranges.parts).subnets(new_prefix=24))
 
 
 def words(part: Part, argv: list[str]) -> list[str]:

@@ -1,6 +1,6 @@
 """IP packets of a job's network: whom they are for, and the answers that tell a program that a part is gone. Pure.
 
-`prefix` is always the first three bytes of the parts' addresses.
+`numbers` is always `Ranges.part_numbers`.
 
 Sources: RFC 791; RFC 9293, 3.10.7.1 (a segment for a closed port); RFC 5961, 4.2 (a SYN on an open connection).
 """
@@ -8,7 +8,7 @@ Sources: RFC 791; RFC 9293, 3.10.7.1 (a segment for a closed port); RFC 5961, 4.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from ipaddress import ip_address
 
 from xtreemos.foundation.tcptable import Address, TcpSocket, sockets_in
@@ -23,9 +23,14 @@ End = tuple[bytes, int]
 """Address and port."""
 
 
-def receiver(packet: bytes | memoryview, prefix: bytes) -> int | None:
+def _part_at(address: bytes | memoryview, numbers: range) -> int | None:
+    number = int.from_bytes(address, "big")
+    return number - numbers.start if len(address) == 4 and number in numbers else None
+
+
+def receiver(packet: bytes | memoryview, numbers: range) -> int | None:
     """Return the number of the part that a packet is for."""
-    return packet[19] - 1 if len(packet) >= HEADER_BYTES and packet[0] >> 4 == 4 and packet[16:19] == prefix else None
+    return _part_at(packet[16:20], numbers) if len(packet) >= HEADER_BYTES and packet[0] >> 4 == 4 else None
 
 
 def packets(data: bytes | memoryview) -> Iterator[memoryview]:
@@ -74,20 +79,20 @@ def _end(address: Address) -> End:
     return ip_address(address[0]).packed, address[1]
 
 
-def _to_parts(table: str, prefix: bytes) -> Iterator[tuple[int, TcpSocket]]:
+def _to_parts(table: str, numbers: range) -> Iterator[tuple[int, TcpSocket]]:
     """Yield each socket of `tcptable` that is connected to a part, with the number of that part."""
     for one in sockets_in(table):
-        if (far := _end(one.remote)[0])[:-1] == prefix:
-            yield far[-1] - 1, one
+        if (part := _part_at(_end(one.remote)[0], numbers)) is not None:
+            yield part, one
 
 
-def unsettled(table: str, prefix: bytes) -> set[int]:
+def unsettled(table: str, numbers: range) -> set[int]:
     """Return the parts to which there is a connection that no process holds: it was not accepted yet, or closed before all had arrived."""
-    return {part for part, one in _to_parts(table, prefix) if not one.inode and one.state in UNSETTLED}
+    return {part for part, one in _to_parts(table, numbers) if not one.inode and one.state in UNSETTLED}
 
 
-def knocks(table: str, gone: int, prefix: bytes) -> Iterator[bytes]:
-    """Make a packet for each open connection to a part. The kernel answers it, and `reset` ends that connection."""
-    for part, one in _to_parts(table, prefix):
-        if part == gone and one.state == ESTABLISHED:
+def knocks(table: str, gone: Container[int], numbers: range) -> Iterator[bytes]:
+    """Make a packet for each open connection to these parts. The kernel answers it, and `reset` ends that connection."""
+    for part, one in _to_parts(table, numbers):
+        if part in gone and one.state == ESTABLISHED:
             yield _segment(_end(one.remote), _end(one.local), SYN)

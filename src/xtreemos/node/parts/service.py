@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.discovery.nodes import NodePool, gather
-from xtreemos.aem.jobspec import PARTS_MAX, Part
+from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.jobspec import NARROW_PARTS_MAX, PARTS_MAX, WIDE_FACT, Part
 from xtreemos.aem.manager.model import Cause, moved_to
-from xtreemos.aem.roster import Move, Roster, roster_in
+from xtreemos.aem.roster import Move, Roster, gone_in, roster_in
 from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import jobnet, netsockets
@@ -35,6 +35,7 @@ from xtreemos.node.jobs.service import after, guarded
 from xtreemos.node.parts import layout
 from xtreemos.node.parts.carrier import Carrier, tune
 from xtreemos.node.parts.direct import Direct
+from xtreemos.node.rss.pools import gather_for
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -54,11 +55,13 @@ class Parts(JobHook, Component):
         self._jobs = jobs
         self._vos = vos
         self._carriers: dict[str, Carrier] = {}
+        self._carried: dict[str, Running] = {}
         self._ending: dict[str, Running] = {}
         """Parts that have ended, and whose last packets are carried."""
-        self._joined = asyncio.Condition()
+        self._carriers_changed = asyncio.Condition()
         self._beside = Tasks()
         self.is_possible = layout.program(jobs.ranges) is not None and os.access(netsockets.TUN, os.W_OK)
+        self._can_widen = jobs.ranges.can_widen and layout.program(jobs.ranges.widened()) is not None
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
@@ -66,12 +69,14 @@ class Parts(JobHook, Component):
             "part.join": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._join)),
             "part.add": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._add)),
             "part.moved": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._moved)),
+            "part.drained": guarded(frozenset({"user"}), after(self._jobs.wait_life, self._wait_drained)),
             "part.news": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._news)),
             "part.link": guarded(frozenset({"node"}), after(self._jobs.wait_life, self._link)),
         }
 
     def facts(self, _vo: str) -> dict[str, Any]:
-        return {"parallel": self.is_possible and self._has_networks, PARTS_FACT: self._jobs.ranges.parts}
+        parallel = self.is_possible and self._has_networks
+        return {"parallel": parallel, WIDE_FACT: parallel and self._can_widen, PARTS_FACT: self._jobs.ranges.parts}
 
     async def prepare(self, start: Start) -> None:
         if (part := start.spec.part) is not None:
@@ -83,14 +88,19 @@ class Parts(JobHook, Component):
         netns = start.running.netns
         if netns is None or not self.is_possible:
             raise TryLater(f"node {self._jobs.node} gives jobs no network of their own")
-        await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, self._jobs.ranges, part.index)
+        ranges = layout.ranges_of(part, self._jobs.ranges)
+        if part.is_wide:
+            if not self._can_widen:
+                raise TryLater(f"node {self._jobs.node} has no addresses for more than {NARROW_PARTS_MAX} parts")
+            await asyncio.to_thread(jobnet.confine_sources, netns, ranges.parts)
+        await asyncio.to_thread(jobnet.add_tun, netns, DEVICE, ranges, part.index)
         self._tuns[netns] = self._open_tun(netns)
         hosts = next((one.source for one in sandbox.work if one.target == "/etc/hosts"), "/etc/hosts")
         return dataclasses.replace(
             sandbox,
             hostname=f"p{part.index}",
             argv=tuple(layout.words(part, start.spec.argv)),
-            work=(*sandbox.work, *layout.binds(part, start.folder, hosts, self._jobs.ranges, len(start.running.cores))),
+            work=(*sandbox.work, *layout.binds(part, start.folder, hosts, ranges, len(start.running.cores))),
         )
 
     def _open_tun(self, netns: str) -> int:
@@ -136,7 +146,9 @@ class Parts(JobHook, Component):
         try:
             await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None)
         finally:
-            del self._carriers[running.key], self._ending[running.key]
+            del self._carriers[running.key], self._ending[running.key], self._carried[running.key]
+        async with self._carriers_changed:
+            self._carriers_changed.notify_all()
 
     async def _carry(self, running: Running, part: Part, roster: Roster) -> None:
         runtime = self._vos.get(running.vo)
@@ -144,19 +156,24 @@ class Parts(JobHook, Component):
             return
         self._note(running, part.count, roster)
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, functools.partial(gather, runtime.fabric), tune=tune)
+        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), tune=tune)
         network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
         folder = self._jobs.paths.jobs / running.key
-        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), lambda: runtime.reach.is_shut, self._jobs.ranges)
+        ranges = layout.ranges_of(part, self._jobs.ranges)
+        direct = Direct(f"/proc/{os.getpid()}/fd/{network}", part.index, folder, self._config(), lambda: runtime.reach.is_shut, ranges)
         self._carriers[running.key] = Carrier(tun, network, part=part, user=running.user, roster=roster, pool=pool, direct=direct)
-        async with self._joined:
-            self._joined.notify_all()
+        self._carried[running.key] = running
+        async with self._carriers_changed:
+            self._carriers_changed.notify_all()
 
     def _note(self, running: Running, known_count: int, roster: Roster) -> None:
-        folder = self._jobs.paths.jobs / running.key
+        assert running.part is not None
+        folder, ranges = self._jobs.paths.jobs / running.key, layout.ranges_of(running.part, self._jobs.ranges)
+        if len(roster.nodes) > len(ranges.part_numbers):
+            raise UsageError(f"job {running.job} has addresses for {len(ranges.part_numbers)} parts")
         try:
             layout.note(folder, roster)
-            layout.rewrite(folder, known_count, roster.nodes, self._jobs.ranges, len(running.cores))
+            layout.rewrite(folder, known_count, roster.nodes, ranges, len(running.cores))
         except OSError as error:
             raise TryLater(f"node {self._jobs.node} cannot note the job's parts: {error.strerror}") from error
 
@@ -189,20 +206,24 @@ class Parts(JobHook, Component):
             await self._carry(running, part, roster)
             if running.state == "held":
                 await self._jobs.go(running)
-        else:
-            self._pass_on(running, carrier, roster)
+        elif self._learn(running, carrier, roster):
+            self._beside.start(carrier.tell(carrier.roster), f"news of {part.of}")
         return {}
 
-    def _pass_on(self, running: Running, carrier: Carrier, news: Roster) -> None:
-        if self._learn(running, carrier, news):
-            self._beside.start(carrier.tell(carrier.roster), f"news of {carrier.part.of}")
-
     async def _moved(self, call: ServerCall) -> Any:
-        """`part.moved {job, moves}` of a user: his job here is a part, and others have moved: rows `[part, attempt, node]`. Answers `{nodes, moves}`, all that it knows then."""
-        (running, _part), news = self._own(call), Roster(moves=roster_in(call.params).moves)
+        """`part.moved {job, moves?, gone?}` of a user: his job here is a part, and others have moved (rows `[part, attempt, node]`) or are gone (numbers). Answers `{nodes, moves}`, all that it knows then; with `gone`, only `{living}`, their count."""
+        (running, part), moves, gone = self._own(call), roster_in(call.params).moves, gone_in(call.params)
         carrier = await self._carrier_of(running)
-        self._pass_on(running, carrier, news)
-        return carrier.roster.to_wire()
+        if self._learn(running, carrier, Roster(carrier.roster.without_all(gone).nodes, moves)):
+            self._beside.start(carrier.tell_unannounced(carrier.roster), f"news of {part.of}")
+        return {"living": len(carrier.roster.living)} if "gone" in call.params else carrier.roster.to_wire()
+
+    async def _wait_drained(self, call: ServerCall) -> Any:
+        """`part.drained {job}` of a user: answers when this node carries no packets for that part of theirs, at once if it has none."""
+        asked = call.caller.vo, call.caller.name, call.params.get("job")
+        async with self._carriers_changed:
+            await self._carriers_changed.wait_for(lambda: all((one.vo, one.user, one.job) != asked for one in self._carried.values()))
+        return {}
 
     async def _add(self, call: ServerCall) -> Any:
         """`part.add {job, node}` of a user: his job here is part 0, and is to get one more part on `node`. Answers `{nodes, moves}`, which the parts know by then; the new one is the last."""
@@ -210,8 +231,8 @@ class Parts(JobHook, Component):
         if part.index:
             raise UsageError(f"job {running.job} is part p{part.index} of job {part.of}", "name that")
         carrier = await self._carrier_of(running)
-        if len(carrier.nodes) >= PARTS_MAX:
-            raise UsageError(f"job {running.job} has had {PARTS_MAX} parts")
+        if len(carrier.nodes) >= (PARTS_MAX if part.is_wide else NARROW_PARTS_MAX):
+            raise UsageError(f"job {running.job} has had {len(carrier.nodes)} parts")
         self._learn(running, carrier, roster := Roster((*carrier.nodes, node), carrier.roster.moves))
         await carrier.tell(roster, but=len(roster.nodes) - 1)
         return roster.to_wire()
@@ -220,8 +241,8 @@ class Parts(JobHook, Component):
 
     async def _carrier_of(self, running: Running) -> Carrier:
         try:
-            async with asyncio.timeout(JOIN_S), self._joined:
-                await self._joined.wait_for(lambda: running.key in self._carriers)
+            async with asyncio.timeout(JOIN_S), self._carriers_changed:
+                await self._carriers_changed.wait_for(lambda: running.key in self._carriers)
         except TimeoutError:
             raise TryLater(f"node {self._jobs.node} was not told where the other parts are") from None
         return self._carriers[running.key]
@@ -235,7 +256,8 @@ class Parts(JobHook, Component):
             raise NoSuchJob(f"node {self._jobs.node} has no such part")
         running = max(found, key=lambda one: one.attempt)  # beside it there may be the copy of a move that has failed
         carrier = await self._carrier_of(running)
-        if (call.params.get("from"), call.caller.name) not in list(enumerate(carrier.nodes)):
+        sender = call.params.get("from")
+        if not (isinstance(sender, int) and 0 <= sender < len(carrier.nodes) and carrier.nodes[sender] == call.caller.name):
             raise PermissionRefused(f"{call.caller} has no part of that job")
         return running, carrier
 

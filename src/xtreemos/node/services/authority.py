@@ -37,7 +37,7 @@ class Asked(msgspec.Struct, frozen=True):
 
 
 class Authority(Component):
-    """Of one node. It answers only in the VOs of which it is a core node."""
+    """Of one node. A head says where a service runs, and only a core node signs proofs."""
 
     def __init__(self, vos: Mapping[str, VoRuntime]) -> None:
         self._vos = vos
@@ -55,13 +55,15 @@ class Authority(Component):
         return runtime
 
     async def _find(self, call: ServerCall) -> Any:
-        """`service.find {name}` of a user or node: `{nodes}`, where the manager has placed the service; `{}` if the manager is too old to say. Core nodes only."""
-        runtime, name = self._core(call), check_service(str(call.params.get("name")))
+        """`service.find {name}` of a user or node: `{nodes}`, where the manager has placed the service; `{}` if the manager is too old to say. Heads only."""
+        runtime, name = self._vos[call.caller.vo], check_service(str(call.params.get("name")))
+        if not runtime.is_head:
+            runtime.require_core()
         record = record_of(runtime, name)
         if record is None:
             return {"nodes": []}
         nodes = await JobsClient(runtime.port, record.user, clock_s=time.monotonic).service(name)
-        return {} if nodes is None else {"nodes": nodes}
+        return {} if nodes is None else {"nodes": sorted({*nodes, *await runtime.managers.serving_elsewhere(record.user, name)})}
 
     async def _proof(self, call: ServerCall) -> Any:
         """`service.proof {name, job?, submission?, ticket?, node?}` of a node: `{proof}`, by which a node that runs a user's program calls that service for 10 minutes; with the name `@ports`, the ports of that user. Core nodes only.

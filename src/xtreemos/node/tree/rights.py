@@ -30,10 +30,10 @@ from xtreemos.vo.limits import bounds_of
 from xtreemos.vo.model import Proofs, PublicKeys
 
 VOUCH_S: Final = 15.0
-OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask"})
+OPEN: Final = frozenset({"ping", "grid.facts", "job.list", "reserve.list", "relay.open", "run.carry", "files.delegate", "cda.trust", "cda.node_list", "cda.standing_on", "cda.images", "cda.temporary_vo", "policy.ask", "site.ask", "site.submit", "rss.nodes", "attr.set", "site.token", "site.registry"})
 OWN_TEMPORARY: Final = frozenset({"cda.create_temporary_vo", "cda.renew_temporary_vo", "cda.end_temporary_vo"})
 """The CDA itself keeps a job to the temporary VOs that it has created."""
-ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.save"})
+ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait", "job.logs", "job.follow", "job.vouch", "job.stat", "part.join", "part.add", "part.moved", "part.drained", "part.save"})
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
 """A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`)."""
@@ -190,7 +190,11 @@ async def placed_here(runtime: VoRuntime, record: bytes, job: str, node: str) ->
     """On a core node: check that `record` is the submission of `job`, and that the manager has placed that job on `node`."""
     submission = runtime.verify_submission(record)
     spec = submission.spec.task(job)
-    views = await JobsClient(runtime.port, spec.user, clock_s=time.monotonic).known([spec.job])
+    if runtime.sites:
+        found = await runtime.managers.placement(spec.origin, spec.user, spec.job)
+        views = [msgspec.structs.asdict(found) | {"state": "placed" if found.is_live else "ended"}]
+    else:
+        views = await JobsClient(runtime.port, spec.user, clock_s=time.monotonic).known([spec.job])
     if not any(view["node"] == node and view["state"] != "ended" for view in views):
         raise NoChildren(f"job {spec.job} does not run on node {node}")
     if not views[0].get("has_rights", True):  # an older manager does not say

@@ -141,7 +141,7 @@ class Trees(Component):
     def _parent(self, running: Running) -> bytes:
         """Return what the agent has to know of a job: its limits and ancestors."""
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
-        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again))
+        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node))
 
     def _account(self, running: Running) -> Account:
         return Account(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo))

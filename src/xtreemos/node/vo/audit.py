@@ -103,6 +103,7 @@ def files_of(paths: NodePaths, vo: str) -> list[Path]:
     """Return this node's audit files of a VO: its own, its file servers', and those about programs."""
     own, servers = paths.private / "vo" / vo, paths.private / "fs" / vo
     folders = (own, servers / "mrc", servers / "osd", *sorted(servers.glob("standby/*")))
+    folders += (*sorted(servers.glob("site-*/mrc")), *sorted(servers.glob("site-*/standby/*")))
     files = (*(folder / "audit.jsonl" for folder in folders), own / programs.OLDER, own / programs.FILE)
     return [path for path in files if path.exists()]
 

@@ -162,7 +162,7 @@ def _should_ask(runtime: VoRuntime | None, since_s: float) -> bool:
         return since_s >= CORE_ASK_S
     if runtime.secrets is not None:
         return since_s >= (CORE_ASK_S if runtime.cda is not None and runtime.fabric.state.connected else LOOK_S)
-    return since_s >= LOOK_S and not runtime.fabric.state.connected
+    return since_s >= LOOK_S and not runtime.uplink.state.connected
 
 
 async def _last_words(runtime: VoRuntime, document: bytes) -> None:

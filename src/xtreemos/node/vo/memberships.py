@@ -35,6 +35,8 @@ class Memberships(Component):
         self._moved = moved
         self._quorum = quorum
         self._revocations = revocations
+        self._followed: dict[str, tuple[object, set[str]]] = {}
+        """By VO: the configuration, and the keys of the core nodes' records, when these were last acted on."""
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         runtime.tell(
@@ -64,8 +66,15 @@ class Memberships(Component):
         kind, _dot, name = (key or "").partition(".")
         if key is None or (kind == "user" and not self._guests.is_current(runtime.vo, name, runtime.users.get(name))):
             self._guests.update({vo: self._node.vos.get(vo) for vo in self._node.config.vos})
+        config, cores = self._followed.get(runtime.vo, (None, set()))
+        is_core = key in cores or (kind == "node" and name in runtime.nodes and runtime.nodes[name].core)
+        if key is not None and not is_core and config == (self._node.config, runtime.entry):
+            return  # the rest goes through all nodes
+        self._followed.pop(runtime.vo, None)
+        config = self._node.config, runtime.entry
         try:
             self._follow_cores(runtime)
+            self._followed[runtime.vo] = config, {f"node.{one.name}" for one in runtime.nodes.values() if one.core}
         except OSError as error:  # a full disk: the next start hears it anew
             log.warning("VO %s: where its core nodes are cannot be written down: %s", runtime.vo, error)
         self._quorum.look(runtime)

@@ -44,6 +44,7 @@ from xtreemos.node.jobs.detached.nodestore import NodeStore
 from xtreemos.node.jobs.output.saving import unsaved
 from xtreemos.node.people.accounts import drop_from_snapshot
 from xtreemos.node.renewing import STOP_S, end_process, renew
+from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.usage import store as usage
 from xtreemos.node.vo import archive
@@ -226,9 +227,12 @@ def _folders_of(paths: NodePaths, attempts: Iterable[tuple[str, int]]) -> list[P
 
 
 def _wait_servers_ended(paths: NodePaths, vo: str) -> None:
-    """The supervisor ends them, since they are off its list."""
+    """The supervisor ends them, since they are off its list. Among them is the nats-server of a site's head."""
+    was_head = HeadFiles.of(paths, vo).folder.exists() and all(
+        row["name"] != "nats-server" for row in start.services(paths, load_node(paths))
+    )
     for name, row in read_pids(str(paths.run)).items():
-        if name.partition(".")[2] == vo and not end_process(int(row["pid"]), 0, STOP_S):
+        if (name.partition(".")[2] == vo or (name == "nats-server" and was_head)) and not end_process(int(row["pid"]), 0, STOP_S):
             raise TryLater(f"the process {name} does not end", f"try again: xos leave --purge {vo}")
 
 

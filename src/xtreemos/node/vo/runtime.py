@@ -14,7 +14,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +38,7 @@ from xtreemos.fabric.kv import Bucket, Deleted, Entry, WatchEvent, ensure_bucket
 from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.nkeys import KeyKind, KeyPair
+from xtreemos.fabric.rpc import NoConnection
 from xtreemos.fabric.stream import Synced, copies_possible, stream_info
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation import attested, query
@@ -45,14 +46,19 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
-from xtreemos.foundation.paths import NATS_PORT, NodePaths
+from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
+from xtreemos.node.sites import copying
+from xtreemos.node.sites.connecting import connect_as_head
+from xtreemos.node.sites.files import HeadFiles
 from xtreemos.node.vo.account import VoAccount
 from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
+from xtreemos.node.vo.managers import Managers
 from xtreemos.node.vo.owner_key import owner_key
+from xtreemos.vo import sites
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
@@ -62,13 +68,14 @@ from xtreemos.vo.document import Trust, open_document
 from xtreemos.vo.end_dates import Expiry
 from xtreemos.vo.errors import BadCredential, BadKeyFile, Revoked, VoClosing
 from xtreemos.vo.founding import GridSecrets, IssuingKeys, VoSecrets, fabric_dns, load_grid, load_vo, save
-from xtreemos.vo.grid import VoEntry
+from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.model import (
     Closing,
     Isolation,
     JobSettings,
     PublicNode,
     PublicUser,
+    Record,
     Revocation,
     Rules,
     Shares,
@@ -78,6 +85,9 @@ from xtreemos.vo.model import (
 from xtreemos.vo.programs import ProgramLog
 from xtreemos.vo.registry import Registry
 from xtreemos.vo.revocation import RevocationSet, is_revocation, subject_key
+from xtreemos.vo.site_access import SiteAccess
+from xtreemos.vo.site_calls import ASK_S, SiteCalls, connect_head
+from xtreemos.vo.sites import CORE_SITE, Site
 from xtreemos.vo.temporary import Reaper
 from xtreemos.vo.temporary_view import TemporaryView
 from xtreemos.vo.tokens import sign_consent
@@ -95,11 +105,14 @@ LEASE_S = 5
 RETRY_S = 60.0
 DUE_LOOK_S = 10.0
 CUT_S = 10.0
+CORE_IDLE_S = 10.0
+CORE_DOWN_S = 3.0  # a change to another core node's server takes less
 RETRY_VOID_S = 5.0  # nobody can use the node meanwhile
 SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
 _ISOLATED_FILE = "isolated"
 _FORMER_FILE = "former-certificates"
+_RECORDS: dict[str, type[Record]] = {"user": PublicUser, "node": PublicNode, "site": Site}
 
 
 @functools.lru_cache(16)
@@ -149,6 +162,12 @@ class VoRuntime:
         self.folder = folder
         self.issued = issued
         self.fabric = fabric
+        """The fabric of this node's site."""
+        self.core_fabric = fabric
+        """On a node of another site it rests unless it is held: for topics, former jobs, and a head's copy of the registry."""
+        self._site_access: SiteAccess | None = None
+        self._site_nodes: frozenset[str] | None = None
+        self._has_manager = asyncio.Event()
         self.port = FabricPort(fabric)
         """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
@@ -161,6 +180,12 @@ class VoRuntime:
         self.clock = DayClock()
         self.users: dict[str, PublicUser] = {}
         self.nodes: dict[str, PublicNode] = {}
+        self.sites: dict[str, Site] = {}
+        """The sites that have heads of their own; `CORE_SITE` is not among them."""
+        self.site = CORE_SITE
+        """The site whose fabric this daemon uses. xosd restarts to change it, or `is_head`."""
+        self.is_head = secrets is not None
+        self._site_calls = SiteCalls(lambda: self.issued, self.head_addresses)
         self.erased: set[str] = set()
         """Former members whose data is to be erased."""
         self.cda: Cda | None = None
@@ -168,6 +193,7 @@ class VoRuntime:
         self.first_account_jwt = ""
         self.manager: ManagerDriver | None = None
         self.backup_schedule: Schedule | None = None
+        self.managers = Managers(self)
         self._managing: list[asyncio.Task[Any]] = []
         self._on_users: Callable[[str | None], None] | None = None
         self._on_revoked: Callable[[str, Revocation], Awaitable[None]] | None = None
@@ -190,11 +216,36 @@ class VoRuntime:
         fabric = await connect_fabric(node, entry, issued, secrets, wait_s=None)
         runtime = cls(node=node, entry=entry, folder=folder, issued=issued, fabric=fabric, secrets=secrets)
         fabric.set_credentials(runtime.fabric_credentials)
+        if secrets is None and entry.site is not None:
+            await runtime._enter(entry.site)
         if secrets is not None:  # the CA of the document may have ended, and nobody could sign another one without the fabric
             runtime._trust_fabric(load_grid(NodePaths(folder.parents[2]).private).fabric_ca_pem)
             if secrets.document != issued.trust.signed:
                 runtime.take_secrets(msgspec.structs.replace(secrets, document=issued.trust.signed))
         return runtime
+
+    async def _enter(self, site: SiteEntry) -> None:
+        """Use the fabric of a site. A head that has lost its keys is a plain node there."""
+        record = HeadFiles(self.folder).load() if site.is_head else None
+        if record is not None and record.id == site.id:
+            self.fabric, self.is_head = await connect_as_head(self.node, site, record.keys), True
+        else:
+            access = self._site_access = SiteAccess(site, lambda: self.issued)
+            self.fabric = await Fabric.connect(access.settings, access.credentials, wait_s=None)
+        self.site, self.port = site.name, FabricPort(self.fabric)
+
+    def note_site(self, site: SiteEntry | None) -> None:
+        """Take what the grid file says of this node's site. Other heads count at once, another fabric after a restart."""
+        before, self.entry = self.entry.site, msgspec.structs.replace(self.entry, site=site)
+        if site is not None and before is not None and site.id == before.id:
+            self.fabric.set_servers(site.servers)
+            if self._site_access is not None:
+                self._site_access.go_by(site)
+
+    @property
+    def uplink(self) -> Fabric:
+        """The connection by which changes of the registry reach this machine."""
+        return self.core_fabric if self.is_head else self.fabric
 
     def tell(self, *, users: Callable[[str | None], None], revoked: Callable[[str, Revocation], Awaitable[None]], renewed: Callable[[], None]) -> None:
         """Call these when a public record changes (with its key; None: all were read), when something is revoked, and when this node has new credentials."""
@@ -203,13 +254,13 @@ class VoRuntime:
     def go_by(self, endpoints: list[str], fabric: list[str]) -> None:
         """Look for the VO's core nodes at these places."""
         self.entry = msgspec.structs.replace(self.entry, endpoints=endpoints, fabric=fabric)
-        self.fabric.set_servers(tuple(fabric))
+        self.core_fabric.set_servers(tuple(fabric))
         if self.cda is not None:
             self.cda.desk.go_by(endpoints)
 
     def _trust_fabric(self, ca_pem: str) -> None:
         """Accept the fabric's servers by this certificate of its CA, too."""
-        self.fabric.settings.tls.load_verify_locations(cadata=ca_pem)
+        self.core_fabric.settings.tls.load_verify_locations(cadata=ca_pem)
 
     def fabric_credentials(self) -> FabricCredentials:
         """What this node shows to the fabric, now."""
@@ -251,8 +302,13 @@ class VoRuntime:
             node=self.node,
             node_extra=node_extra,
         )
+        self.cda.desk.ask_nodes_by(self._ask_node)
         self._served.set()
         self.backup_schedule = Schedule(vo, self.node, functools.partial(run_in_process, NodePaths(self.folder.parents[2]), self.vo))
+        self.serve_manager(vo)
+
+    def serve_manager(self, vo: Bucket) -> ManagerDriver:
+        """On a head: make the candidate for the site's manager, whose lease is in the bucket `vo`. The caller runs it."""
         self.manager = ManagerDriver(
             FabricPort(self.fabric),
             lambda: Lease(vo, MANAGER_LEASE, self.node, LEASE_S, sole=True),  # one xosd per node: its supervisor sees to that
@@ -271,9 +327,24 @@ class VoRuntime:
             share=self.share,
             is_member=lambda user: user in self.users,
             erased=self.erased,
+            members=lambda: self.site_nodes,
+            has_sites=lambda: bool(self.sites),
             audit=self._audit_kill,
+            peers=self.managers,
             clock_s=boot_clock_s,
         )
+        self._has_manager.set()
+        return self.manager
+
+    async def wait_manager(self) -> ManagerDriver:
+        """Return this head's candidate for the manager as soon as it exists."""
+        await self._has_manager.wait()
+        assert self.manager is not None
+        return self.manager
+
+    async def _ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:
+        with contextlib.closing(await connect_head(node.attested.site, {node.name: node.addresses[0]}, self.issued)) as peer:
+            return await peer.call(method, dict(params), timeout_s=ASK_S)
 
     def require_core(self) -> None:
         """Raise NotFound unless this node is a core node of the VO."""
@@ -312,7 +383,7 @@ class VoRuntime:
 
     async def _is_live(self, user: str, job: str) -> bool | None:
         views = await JobsClient(self.port, user, clock_s=time.monotonic).known([job])
-        return views[0]["state"] != "ended" if views else None
+        return views[0]["state"] != "ended" if views else await self.managers.is_live_elsewhere(user, job)
 
     @property
     def is_isolated(self) -> bool:
@@ -396,7 +467,9 @@ class VoRuntime:
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
         while True:
             try:
-                pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=self.secrets is None)
+                pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
+                if self.site != CORE_SITE:
+                    await copying.wait_complete(pub)
                 async with asyncio.TaskGroup() as tasks:
                     revocations: asyncio.Queue[WatchEvent] = asyncio.Queue(REVOCATIONS_MAX)
                     tasks.create_task(follow(revocations.get, self.revoked, self._was_revoked))
@@ -415,7 +488,7 @@ class VoRuntime:
         One watch for both: an idle one costs its server a message a second.
         """
         synced = False
-        async for event in pub.watch(">"):
+        async for event in pub.watch_and_serve():
             if isinstance(event, Synced) or is_revocation(event.key):
                 await revocations.put(event)
             if isinstance(event, Synced):
@@ -462,27 +535,74 @@ class VoRuntime:
         kind, _dot, name = event.key.partition(".")
         if kind == "erased" and value is not None:
             self.erased.add(name)
-        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes}
+        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes, "site": self.sites}
         table = tables.get(kind)
         if table is None:
             return
+        if kind != "user":
+            self._site_nodes = None
         if isinstance(event, Deleted):
             table.pop(name, None)
             return
         try:
-            table[name] = (PublicUser if kind == "user" else PublicNode).from_bytes(event.value)
+            table[name] = _RECORDS[kind].from_bytes(event.value)
         except msgspec.MsgspecError:
             log.warning("VO %s: the record %s cannot be read", self.vo, event.key)
         if event.key == f"node.{self.node}":
             self._attested_changed.set()
 
-    async def all_attested(self) -> dict[str, Attested]:
-        """Return the attested values of all nodes, for a `NodePool`."""
-        return {name: node.attested for name, node in self.nodes.items()}
+    async def all_attested(self, nodes: Collection[str]) -> dict[str, Attested]:
+        """Return the attested values of these nodes, for a `NodePool`."""
+        return {name: self.attested(name) for name in nodes}
 
     def attested(self, node: str) -> Attested:
         """Return a node's site, owner and labels as the registry has them now."""
         return self.nodes[node].attested if node in self.nodes else Attested()
+
+    def site_of(self, node: str) -> str:
+        """Return the name of a node's site by the registry."""
+        return sites.site_of(node, self.nodes, self.sites)
+
+    @property
+    def site_nodes(self) -> frozenset[str]:
+        """The nodes that belong on this daemon's fabric."""
+        if self._site_nodes is None:
+            self._site_nodes = frozenset(name for name in self.nodes if self.site_of(name) == self.site)
+        return self._site_nodes
+
+    @property
+    def site_size(self) -> int:
+        """The number of `site_nodes`."""
+        return len(self.site_nodes if self.sites else self.nodes)
+
+    @property
+    def head_endpoints(self) -> list[str]:
+        """`host:port` of the heads that this node depends on: its site's, or for a head the core nodes."""
+        if self.entry.site is None or self.is_head:
+            return self.entry.endpoints
+        return [f"{address}:{RPC_PORT}" for address in self.entry.site.heads.values()]
+
+    def heads_of(self, site: str) -> list[PublicNode]:
+        """Return the heads of a site; none if there is no such site."""
+        return sites.heads_of(site, self.nodes, self.sites)
+
+    def head_addresses(self, site: str) -> dict[str, str]:
+        """Return the addresses of a site's heads, by node name."""
+        return {one.name: one.addresses[0] for one in self.heads_of(site)}
+
+    def headed_by(self, caller: Caller) -> str | None:
+        """Return the site of which a TLS caller is a head, or None."""
+        return sites.headed_by(caller, self.nodes, self.sites) if caller.vo == self.vo else None
+
+    def is_cut_from(self, site: str) -> bool:
+        """Tell whether a call to a site would only wait for its timeout. A head knows that of the core, to which it keeps a connection."""
+        return site == CORE_SITE != self.site and self.is_head and self.core_fabric.cut_s() > CORE_DOWN_S
+
+    async def ask_site(self, site: str, method: str, params: Mapping[str, Any], *, timeout_s: float = ASK_S) -> Any:
+        """Call any head of a site once, as this node. Raises Unreachable, which is definite if nothing was sent, or the head's error."""
+        if self.is_cut_from(site):
+            raise NoConnection(f"site {self.site} is cut off from the core nodes", "see `xos status` on a head")
+        return await self._site_calls.ask(site, method, params, timeout_s)
 
     @property
     def rules(self) -> str:
@@ -585,7 +705,8 @@ class VoRuntime:
                 continue
             self._take(with_newest(issued, self.issued.trust))  # a core node of an earlier version may have an older document
             if self.secrets is None:
-                self.fabric.renew()
+                self.core_fabric.renew()
+                self.uplink.renew()
 
     async def _wait_due(self) -> None:
         """Wait until the credentials are to be renewed, a second at least; a node that is cut off asks whether that is because the VO has other keys.
@@ -599,7 +720,7 @@ class VoRuntime:
                 if self.node in self.nodes and self.attested(self.node) != self.issued.attested:
                     return
             client = self.core()
-            if self.fabric.cut_s() > CUT_S and await client.learn():
+            if self.uplink.cut_s() > CUT_S and await client.learn():
                 self.take_trust(client.trust)
             else:
                 with contextlib.suppress(TimeoutError):
@@ -640,7 +761,8 @@ class VoRuntime:
 
     async def close(self) -> None:
         """End the connection."""
-        await self.fabric.close()
+        self._site_calls.close()
+        await asyncio.gather(*(fabric.close() for fabric in {self.fabric, self.core_fabric}))
         self.audit.close()
         self.programs.close()
 
@@ -649,6 +771,7 @@ async def connect_fabric(node: str, entry: VoEntry, issued: Issued, secrets: VoS
     """Connect to a VO's account: with `secrets` as a service (core nodes), else as this node."""
     if secrets is None:
         settings = fabric_settings(entry, issued, subjects.node_inbox(node), f"xosd {node}")
+        settings = dataclasses.replace(settings, idle_s=CORE_IDLE_S if entry.site else None)
         return await Fabric.connect(settings, lambda: FabricCredentials(issued.credentials.nats, issued.keys.nats), wait_s=wait_s)
     settings = dataclasses.replace(
         fabric_settings(entry, issued, subjects.service_inbox(node), f"xosd {node}"), renew_s=SERVICE_LINK_S

@@ -12,7 +12,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from xtreemos.errors import TryLater, Unreachable
+from xtreemos.errors import PermissionRefused, TryLater, Unreachable
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs import protocol_backup as pb
@@ -81,7 +81,9 @@ class BackupService:
         """List all volumes."""
         await self._synced()
         records = self._client.directory.state.volumes.values()
-        return [pb.LiveVolume(row.name, row.id, row.owner, row.created_at) for row in records if not row.removed]
+        return [
+            pb.LiveVolume(row.name, row.id, row.owner, row.created_at) for row in records if not row.removed and not row.pending
+        ]
 
     async def _snapshots(self, call: ServerCall) -> dict[str, int]:
         """List the snapshots of a volume {name}, each with its time in nanoseconds since 1970."""
@@ -105,6 +107,12 @@ class BackupService:
         """Answer the manifest of a volume {name}, and show owners by its numbers."""
         record = await self._record(call)
         manifest = calls.answer_of(await self._ask(record.mrc, "mrc.describe", lambda _who: pb.Describe(record.name)), pb.Manifest)
+        if (manifest.name, manifest.owner, manifest.kind) != (
+            record.name,
+            record.owner,
+            record.kind,
+        ):  # a recovery would believe it
+            raise PermissionRefused(f"the metadata server on {record.mrc} describes another volume than {record.name}")
         self._map(record.mrc, manifest.principals, manifest.principals)
         return manifest
 

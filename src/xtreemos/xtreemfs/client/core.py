@@ -16,12 +16,14 @@ from zlib import crc32
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.xtreemfs.authority import Authority
 from xtreemos.xtreemfs.client.cache.inodes import INODES_MAX, Inode, Inodes
 from xtreemos.xtreemfs.client.data.file import FileData
 from xtreemos.xtreemfs.client.data.limits import Limits
 from xtreemos.xtreemfs.client.data.osds import Dialer, Osds
 from xtreemos.xtreemfs.client.identity import Identities
 from xtreemos.xtreemfs.client.ledger import Ledger
+from xtreemos.xtreemfs.client.session.confinement import Confinement
 from xtreemos.xtreemfs.client.session.grants import Grants
 from xtreemos.xtreemfs.client.session.locks import LockBook
 from xtreemos.xtreemfs.client.session.session import Caches, Session
@@ -100,6 +102,7 @@ class Core:
         self.started_ns = time.time_ns()
         self.id = client_id or secrets.token_hex(16)
         self._former = former
+        self._authority = Authority(directory)
         self._dialer = dialer
         self._admitted = asyncio.Event()
         if not self.ledger.generation:
@@ -120,9 +123,9 @@ class Core:
         """Return how far an OSD is: 0 on this node, then those of this site. Of others each node prefers another one, so that all have readers."""
         if osd == self.directory.node:
             return 0
-        records = self.directory.state.osds
-        here, there = records.get(self.directory.node), records.get(osd)
-        is_near = here is not None and there is not None and here.site == there.site
+        state = self.directory.state
+        here, there = state.osds.get(self.directory.node), state.osds.get(osd)
+        is_near = there is not None and there.site == (state.node_sites.get(self.directory.node, "") if here is None else here.site)
         return 1 + crc32(f"{self.directory.node} {osd}".encode()) + (0 if is_near else 1 << 32)
 
     def volume_record(self) -> VolumeRecord | None:
@@ -187,9 +190,11 @@ class Core:
         """Return the session with the MRC on a node."""
         session = self.sessions.get(mrc)
         if session is None:
+            confinement = Confinement(self.directory, self._authority, mrc)
             session = self.sessions[mrc] = Session(
                 mrc, self.id, self._dial(mrc), self.identities, self.caches, self.inodes, self.ledger, self.start,
-                former=self._former, anew=bool(self.ledger.generation),
+                former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
+                osd_count=lambda: len(self.directory.state.osds),
             )  # fmt: skip
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session

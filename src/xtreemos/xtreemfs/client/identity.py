@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 ACTOR_MARGIN_S = 30  # an actor is asked for anew so long before its ticket ends
 TICKETS_SHOWN = 4  # of one user, one after the other, if the MRC refuses
+_OF_SITE = "jobs of site"
 _CHILDREN: Final = "children"
 # Principals' numbers end where this begins, as do a node's accounts.
 ABSENT: Final = range(2 * FIRST_PRINCIPAL, 3 * FIRST_PRINCIPAL)
@@ -94,7 +95,10 @@ def groups_of(pid: int) -> tuple[int, ...]:
 class Actors:
     """The actors of one connection to one MRC after another: made when first needed, forgotten with the connection."""
 
-    def __init__(self, identities: Identities, clock: Clock, principals: Principals) -> None:
+    def __init__(
+        self, identities: Identities, clock: Clock, principals: Principals, is_on_head: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_on_head = is_on_head
         self._identities = identities
         self._clock = clock
         self._principals = principals
@@ -188,6 +192,8 @@ class Actors:
         taken: dict[str, protocol.Acting] = {}
         refusals: dict[str, list[RemoteError]] = {}
         tickets, known = await self._identities.tickets(uid) or [b""], self._void.get(uid, {})
+        if self._is_on_head():  # no placement binds these to a node, so the head could use them itself
+            tickets = [ticket for ticket in tickets if not _kind_of(ticket).startswith(_CHILDREN)] or [b""]
         void = self._void[uid] = {ticket: known[ticket] for ticket in tickets if ticket in known}
         for ticket in tickets:
             kind = _kind_of(ticket)
@@ -197,8 +203,8 @@ class Actors:
             try:
                 taken[kind] = await self.show(peer, ticket, root_of)
             except RemoteError as error:
-                if is_busy(error) and not taken:
-                    raise
+                if is_busy(error) and not taken and not any(_kind_of(one).startswith(_OF_SITE) for one in tickets):
+                    raise  # with sites, the manager of another job may answer
                 log.info("a ticket of local user %d is refused: %s", uid, error)
                 refusals.setdefault(kind, []).append(error)
                 if is_of_children and error.code == TicketRefused.code:
@@ -206,6 +212,8 @@ class Actors:
                 continue
             if not kind or root_of:
                 break
+        if not taken and (busy := [error for errors in refusals.values() for error in errors if is_busy(error)]):
+            raise busy[0]
         if not taken:
             raise next(iter(refusals.values()))[-1] if refusals else next(iter(void.values())).with_traceback(None)
         return min(taken.values(), key=lambda acting: acting.expires_at)
@@ -225,6 +233,8 @@ def _kind_of(record: bytes) -> str:
             return f"{_CHILDREN} {ticket.purpose}"
     except TicketRefused:
         return ""
+    if ticket.origin:  # each site has its own manager, and is believed only within a ticket's volumes
+        return f"{_OF_SITE} {ticket.origin} {ticket.purpose}"
     return "jobs" if ticket.job else ticket.purpose
 
 

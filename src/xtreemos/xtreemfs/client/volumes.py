@@ -24,18 +24,20 @@ import msgspec
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs import calls, disks, health, protocol, protocol_snapshots
 from xtreemos.xtreemfs.client.access import Guard
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.session import updates
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.directory import State
-from xtreemos.xtreemfs.errors import ActorUnknown, Untold, VolumeLost, VolumeUnknown
+from xtreemos.xtreemfs.errors import ActorUnknown, HomeCutOff, Untold, VolumeLost, VolumePending, VolumeUnknown
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino, volume_of
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities, OwnerRoot
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
-from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks, Struck
+from xtreemos.xtreemfs.protocol_copies import SetCopies, SetDisks, SetSiteReplicas, Struck
 from xtreemos.xtreemfs.protocol_health import AskHealth, Health
 from xtreemos.xtreemfs.protocol_repair import NAMED_MAX, Lacking, Only, OnlyAt, Repairs, together
 from xtreemos.xtreemfs.standing import line_of
@@ -48,6 +50,8 @@ COUNT_S = 3.0  # a retried job's output waits for this count, and one metadata s
 MAKE_S = 4.0  # an MRC that has not made a volume by then is left for the next one
 KNOWN_S = 10.0  # so long after it was made a volume is in the directory
 AGAIN_S = 0.5  # between tries to follow a volume whose metadata server has ended
+CUT_OFF_S = 4.0  # a server at another site that has been unreachable for so long is not waited for
+FAR_HOME_S = 12.0  # nor one that is silent for so long; xosd gives up after 15 s
 HOME_MODE = 0o700
 CALLS_EACH_MAX = 64
 """Calls of one uid that are open at a time: each may take a call on the mount's own connection to a metadata server, which has 4,096 for all files."""
@@ -58,7 +62,7 @@ _ADMIN_TICKET: ContextVar[bytes] = ContextVar("admin_ticket", default=b"")
 
 def mrcs_for(state: State, name: str) -> list[str]:
     """Return where a new volume may be made, the best first: each name has its own order, so volumes spread and all nodes choose alike."""
-    return sorted(state.mrcs, key=lambda node: hashlib.sha256(f"{name}\0{node}".encode()).digest(), reverse=True)
+    return sorted(state.mrcs_at(""), key=lambda node: hashlib.sha256(f"{name}\0{node}".encode()).digest(), reverse=True)
 
 
 class VolumeService:
@@ -98,7 +102,7 @@ class VolumeService:
             "volumes": self._volumes, "mkvol": self._mkvol, "rmvol": self._rmvol, "volstat": self._volstat, "setquota": self._setquota,
             "snapshot": self._snapshot, "rmsnapshot": self._rmsnapshot, "snapshots": self._snapshots, "setnights": self._setnights,
             "status": self._tell_status, "events": self._events, "share": self._share, "setahead": self._setahead, "shares": self._shares,
-            "setverify": self._setverify,
+            "setverify": self._setverify, "setsitereplicas": self._set_site_replicas,
             "setcopies": self._setcopies, "struck": self._struck, "repairs": self._repairs, "onlyat": self._only_at,
             "ownonlyat": self._own_only_at, "disks": self._disks, "health": self._health, "paths": self._paths,
         }  # fmt: skip
@@ -156,7 +160,42 @@ class VolumeService:
                     raise
                 record = await self._heard(lambda: self._home_record(user))  # another node had it made, at another MRC
         self._check_there(record)
+        await self._check_reached(record)
+        await self._wait_created(record)
         return {"path": str(self._mountpoint / record.name), "ino": make_ino(record.id, 1)}
+
+    async def _check_reached(self, home: VolumeRecord) -> None:
+        """Raise HomeCutOff if a home is at another site that does not answer. A failover within this node's site is waited for."""
+        state = self._client.directory.state
+        here = state.node_sites.get(self._client.directory.node, "") if state.heads else ""
+        if home.site == (here if here in state.heads else ""):
+            return
+        session = self._client.session_at(home.mrc)
+        if session.link.peer is not None and session.valid_ns():
+            return
+        probe = asyncio.ensure_future(session.link.call("mrc.names", protocol.Names(()), list[Any], deadline_s=FAR_HOME_S))
+        try:
+            while not (await asyncio.wait({probe}, timeout=AGAIN_S))[0]:
+                if session.link.away_s > CUT_OFF_S:
+                    raise HomeCutOff(home.site)
+            probe.result()
+        except FuseError as error:
+            raise HomeCutOff(home.site) from error
+        finally:
+            await cancel_all([probe])
+
+    async def _wait_created(self, record: VolumeRecord) -> None:
+        """Wait until the site to which a volume is assigned has created it. TryLater."""
+
+        def created() -> VolumeRecord | None:
+            now = self._client.directory.state.volumes.get(record.name)
+            return now if now is not None and now.pending is None else None
+
+        try:
+            if record.pending is not None:
+                await self._heard(created)
+        except TryLater:
+            raise VolumePending(record.name, record.site) from None
 
     def _home_record(self, user: str) -> VolumeRecord | None:
         for record in self._client.directory.state.volumes.values():
@@ -192,6 +231,8 @@ class VolumeService:
             return await self._heard(lambda: self._client.directory.state.volume_by_id(made.id))  # noqa: B023  # the loop ends here
         if untold is not None:
             raise untold
+        if self._client.directory.state.heads:
+            raise TryLater("no core node answers, and only core nodes register new volumes", "existing volumes of this site work on")
         raise TryLater("no metadata server of this VO answers", "see `xos status` on a core node")
 
     async def _heard(self, find: Callable[[], VolumeRecord | None]) -> VolumeRecord:
@@ -237,10 +278,12 @@ class VolumeService:
             raise VolumeUnknown(f"there is no volume {name[:64]!r}", "`xos fs volumes` lists them")
         if not may_be_lost:
             self._check_there(record)
+            if record.pending is not None:
+                raise VolumePending(record.name, record.site)
         return record
 
     def _check_there(self, record: VolumeRecord) -> None:
-        if record.mrc not in self._client.directory.state.mrcs:
+        if not self._client.directory.state.is_served(record):
             raise VolumeLost(record.name, record.mrc)
 
     def _uid(self, call: ServerCall) -> int:
@@ -256,7 +299,7 @@ class VolumeService:
         return uid
 
     async def _volumes(self, call: ServerCall) -> Any:
-        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks, temporary}.
+        """List volumes: rows {name, owner, kind, mrc, path, created_at, width, placement, quota_bytes, copies, spread, names, verify, backed_up_at, account, disks, temporary, site, site_replicas, readers}.
 
         `names`: what is to be said of the volume's metadata server. `disks`: the query in force; "" allows every machine.
         """
@@ -271,25 +314,29 @@ class VolumeService:
                 "quota_bytes": record.policy.quota_bytes, "copies": record.policy.copies, "spread": record.policy.spread,
                 "names": said.get(record.mrc, ""), "verify": record.policy.verify, "backed_up_at": record.backed_up_at,
                 "account": msgspec.to_builtins(record.account), "disks": disks.query_of(record, self._client.directory.state),
-                "temporary": record.is_of_temporary_vo,
+                "temporary": record.is_of_temporary_vo, "site": record.site or CORE_SITE,
+                "site_replicas": record.policy.site_replicas, "readers": sorted(record.readers),
             }
             for record in found if not record.removed
         ]  # fmt: skip
 
     async def _mkvol(self, call: ServerCall) -> Any:
-        """Make a shared volume {name, mode, policy, group, temporary}; answers {name, path, mrc}."""
+        """Make a shared volume {name, mode, policy, group, temporary, site}; answers {name, path, mrc, site}."""
         name, uid = str(call.params.get("name")), self._uid(call)
         mode, policy = int(call.params.get("mode") or 0o700), dict(call.params.get("policy") or {})
         group, temporary = str(call.params.get("group") or ""), str(call.params.get("temporary") or "")
-        record = await self._make(name, uid, lambda who: protocol.MakeVolume(who, name, "shared", mode, policy, group, temporary))
-        return {"name": record.name, "path": str(self._mountpoint / record.name), "mrc": record.mrc}
+        site = "" if call.params.get("site") in (None, CORE_SITE) else str(call.params["site"])
+        record = await self._make(name, uid, lambda who: protocol.MakeVolume(who, name, "shared", mode, policy, group, temporary, site))
+        await self._wait_created(record)
+        return {"name": record.name, "path": str(self._mountpoint / record.name), "mrc": record.mrc, "site": record.site or CORE_SITE}
 
     async def _rmvol(self, call: ServerCall) -> Any:
         """Remove a volume {name, force}. With `force` also one that is lost with its MRC: any other one sees to that."""
         name, force = str(call.params.get("name")), bool(call.params.get("force"))
         record = self._record(name, may_be_lost=force)
         mrcs = self._mrcs_for(name)
-        mrc = record.mrc if record.mrc in mrcs or not mrcs else mrcs[0]
+        is_served = self._client.directory.state.is_served(record) and record.pending is None
+        mrc = record.mrc if is_served or not mrcs else mrcs[0]
         await self._ask(mrc, "mrc.rmvol", self._uid(call), lambda who: protocol.RemoveVolume(who, record.name, force))
         return {}
 
@@ -327,6 +374,12 @@ class VolumeService:
         await self._ask(record.mrc, "mrc.setverify", self._uid(call), lambda who: protocol.SetVerify(who, record.name, on))
         return {}
 
+    async def _set_site_replicas(self, call: ServerCall) -> Any:
+        """Say whether each site that reads a volume gets a replica of its files {name, on}."""
+        record, on = self._record(str(call.params.get("name"))), bool(call.params.get("on"))
+        await self._ask(record.mrc, "mrc.setsitereplicas", self._uid(call), lambda who: SetSiteReplicas(who, record.name, on))
+        return {}
+
     async def _setcopies(self, call: ServerCall) -> Any:
         """Say how many copies new files of a volume have {name, copies}, and how far apart {spread}."""
         record, copies, spread = self._record(str(call.params.get("name"))), int(call.params["copies"]), call.params.get("spread") or ""
@@ -345,7 +398,7 @@ class VolumeService:
         if (wanted := call.params.get("disks")) is not None:
             await self._ask(record.mrc, "mrc.setdisks", uid, partial(SetDisks, name=record.name, disks=str(wanted)))
             record = msgspec.structs.replace(record, policy=msgspec.structs.replace(record.policy, disks=str(wanted).strip()))
-        return disks.describe(record, self._client.directory.state, self._client.directory.now())
+        return disks.describe(record, await self._client.directory.current(), self._client.directory.now())
 
     async def _health(self, call: ServerCall) -> Any:
         """Report on the files of the VO, with {paths} if that is true: `xtreemfs.health.Report` by its fields' names."""
@@ -360,8 +413,9 @@ class VolumeService:
                     raise
                 log.debug("%s does not report on its files: %s", mrc, error)
 
-        await asyncio.gather(*map(ask, self._client.directory.state.mrcs))
-        return msgspec.to_builtins(health.report(self._client.directory.state, answers, self._client.directory.now()))
+        directory = self._client.directory
+        current, _asked = await asyncio.gather(directory.current(), asyncio.gather(*map(ask, directory.state.mrcs_in_use())))
+        return msgspec.to_builtins(health.report(current, answers, directory.now()))
 
     async def _paths(self, call: ServerCall) -> Any:
         """Return rows (inode, VOLUME/FOLDER/NAME) of the files {inos}, to root of a core node; see `AskHealth`."""
@@ -384,7 +438,7 @@ class VolumeService:
             except (XosError, TimeoutError) as error:
                 log.info("%s does not say which copies were struck out: %s", mrc, error)
 
-        await asyncio.gather(*map(ask, self._client.directory.state.mrcs))
+        await asyncio.gather(*map(ask, self._client.directory.state.mrcs_in_use()))
         return dict(found)
 
     async def _repairs(self, call: ServerCall) -> Any:
@@ -398,7 +452,7 @@ class VolumeService:
             except (XosError, TimeoutError) as error:
                 log.info("%s does not say which files lack copies: %s", mrc, error)
 
-        mrcs = [*self._client.directory.state.mrcs]
+        mrcs = self._client.directory.state.mrcs_in_use()
         await asyncio.gather(*map(ask, mrcs))
         told = msgspec.structs.asdict(together(found))
         return told if len(found) == len(mrcs) else {**told, "leaving": ()}  # a server that does not answer may have files there
@@ -406,7 +460,7 @@ class VolumeService:
     async def _only_at(self, call: ServerCall) -> Any:
         """Say which files have no copy but on an object server {node}, for administrators: protocol_repair.Only of all metadata servers, and which do not answer {silent}."""
         uid, node, found, silent = self._uid(call), str(call.params.get("node")), list[Only](), list[str]()
-        for mrc in self._client.directory.state.mrcs:
+        for mrc in self._client.directory.state.mrcs_in_use():
             try:
                 async with asyncio.timeout(CALL_S):
                     found.append(calls.answer_of(await self._ask(mrc, "mrc.onlyat", uid, lambda who: OnlyAt(who, node)), Only))
@@ -427,7 +481,8 @@ class VolumeService:
                 log.info("%s does not say which files are only on %s: %s", mrc, node, error)
                 return 0
 
-        return {"files": sum(await asyncio.gather(*map(count, self._client.directory.state.mrcs)))}
+        mrcs = self._client.directory.state.mrcs_in_use(self._identities.name_of("u", uid) or "")
+        return {"files": sum(await asyncio.gather(*map(count, mrcs)))}
 
     async def _snapshot(self, call: ServerCall) -> Any:
         """Make a snapshot of a volume {name}, called {snapshot} or by date and time; answers as protocol_snapshots.SnapshotRow, with its path."""
@@ -487,7 +542,7 @@ class VolumeService:
     async def _tell_status(self, call: ServerCall) -> Any:
         """Numbers of this mount, and what its object servers have."""
         self._uid(call)
-        osds = [msgspec.to_builtins(record) for record in self._client.directory.state.osds.values()]
+        osds = [msgspec.to_builtins(record) for record in (await self._client.directory.current()).osds.values()]
         return {**self._status(), "osd_records": osds}
 
     async def _events(self, call: ServerCall) -> Any:

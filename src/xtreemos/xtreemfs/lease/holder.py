@@ -184,6 +184,10 @@ class Holder:
         told = held.told_through == held.through == level and not held.declared and not held.telling
         return told and self._open
 
+    def only_caches(self) -> bool:
+        """Tell whether nothing is open, under way or held for writing."""
+        return all(held.idle and max(held.level, held.shared) < WRITE for held in self._held.values())
+
     def valid_s(self, now_s: float) -> float:
         """Tell for how many seconds the session will still stand if nothing is heard of the MRC."""
         return max(0.0, self._until_s - now_s) if self._standing else 0.0

@@ -1,4 +1,4 @@
-"""`python -m xtreemos.xtreemfs.mrc`: one MRC of one VO on one core node. Root starts it: xosd, or a person for a file system without a grid."""
+"""`python -m xtreemos.xtreemfs.mrc`: one MRC of one VO on one core node or head. Root starts it: xosd, or a person for a file system without a grid."""
 
 from __future__ import annotations
 
@@ -29,6 +29,7 @@ def _arguments(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--address", default="", metavar="HOST:PORT", help="where others reach --listen, if not there")
     parser.add_argument("--credential", type=Path, help="folder of the node's credential of the VO")
     parser.add_argument("--group", default="", metavar="NODE", help="keep a copy of that node's names, and serve them if it is away")
+    parser.add_argument("--site", default="", help="the site of which this node is a head; none on a core node")
     found = parser.parse_args(argv)
     if bool(found.listen) != bool(found.credential):
         parser.error("--listen and --credential belong together")
@@ -40,7 +41,7 @@ async def _main(found: argparse.Namespace) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     directory = open_directory(found.directory, vo=found.vo, node=found.node)
-    options = Options(found.folder, found.socket, found.listen, found.address, found.credential, found.group)
+    options = Options(found.folder, found.socket, found.listen, found.address, found.credential, found.group, found.site)
     await serve(options, directory, stop)
 
 

@@ -174,7 +174,8 @@ class Actors:
             del table[next(iter(table))]
         if not actor.is_admin:
             newest = {key: number for key, number in self._newest[peer].get(actor.user, {}).items() if number in table}
-            newest[actor.claim or ("" if actor.volumes is None else filescope.text_of(actor.volumes))] = self._next
+            scope = "" if actor.volumes is None else filescope.text_of(actor.volumes)
+            newest[f"{actor.claim} {scope}" if actor.claim and actor.claim.origin else actor.claim or scope] = self._next
             self._newest[peer][actor.user] = newest
         return self._next
 
@@ -213,6 +214,8 @@ class Actors:
         if held.claim is None or self._placements is None:
             return _ALL if held.volumes is None else Grant(held.volumes)
         grant = self._placements.find(held.claim)
+        if grant is not None and held.claim.origin:  # a head is believed only within what the user has signed
+            return Grant(filescope.common(grant.volumes, held.volumes))
         return Grant(held.volumes) if grant is not None and grant.by_ticket else grant
 
     def _current(self, actor: Actor | None) -> Grant | None:

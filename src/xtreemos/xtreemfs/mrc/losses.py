@@ -120,7 +120,8 @@ class Losses:
             if osd not in self._checks and self._patience.ready(osd, time.monotonic()):
                 self._checks[osd] = asyncio.create_task(self._check(osd, record.boot, known.seq))
             return None
-        is_alive, self._beats[osd] = self._beats.get(osd) != record.beat_at, record.beat_at
+        # After a restart, xosd may repeat an earlier heartbeat, which is no sign of life.
+        is_alive, self._beats[osd] = record.beat_at > self._beats.get(osd, -1), record.beat_at
         told, at_s = self._told.setdefault(osd, (seq, time.monotonic()))
         if not is_alive or time.monotonic() < at_s + SYNCED_S:
             return None

@@ -63,6 +63,8 @@ class Placements:
         """Claim -> its grant, and when the manager confirmed it last."""
         self._waiting: dict[asyncio.Event, Claim] = {}
         self._wanted = asyncio.Event()
+        self._silent: set[Claim] = set()
+        """The claims of the latest round about which another site has said nothing."""
 
     def find(self, claim: Claim) -> Grant | None:
         """Return the grant that counts for a claim now; None if there is none."""
@@ -83,11 +85,13 @@ class Placements:
         self._wanted.set()
         try:
             await asyncio.wait_for(answered.wait(), UNKNOWN_WAIT_S if known is None else KNOWN_WAIT_S)
+            is_silent = claim in self._silent
         except TimeoutError:
-            if self.find(claim) is None:
-                raise FsError(errno.EAGAIN, "the VO's job manager does not say where the job is placed", "try again") from None
+            is_silent = True
         finally:
             del self._waiting[answered]
+        if is_silent and self.find(claim) is None:
+            raise FsError(errno.EAGAIN, "the VO's job manager does not say where the job is placed", "try again")
 
     async def run(self) -> None:
         """Ask about new claims at once, and about known ones every POLL_S; for ever."""
@@ -116,13 +120,15 @@ class Placements:
         except XosError as error:
             log.debug("the job manager does not say where jobs are placed: %s", error)
             return False
+        self._silent.intersection_update(self._waiting.values())
         for answered in waiting:
             answered.set()
         return True
 
     def _take(self, claims: Sequence[Claim], answer: Answer) -> None:
-        for claim, grant in zip(claims, answer.grants, strict=True):
-            known = self.find(claim) if answer.is_new else None
+        for index, (claim, grant) in enumerate(zip(claims, answer.grants, strict=True)):
+            (self._silent.add if index in answer.silent else self._silent.discard)(claim)
+            known = self.find(claim) if answer.is_new or index in answer.new or index in answer.silent else None
             if grant is not None:
                 volumes = grant.volumes if known is None else filescope.union([grant.volumes, known.volumes])
                 self._known[claim] = msgspec.structs.replace(grant, volumes=volumes), self._clock_s()

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Collection, Container, Iterable, Mapping
+import random
+from collections.abc import Callable, Collection, Container, Iterable, Mapping
 
 import msgspec
 
@@ -11,6 +12,8 @@ from xtreemos.xtreemfs.capability import is_before
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, OSD_SILENT_S, Layout, OsdRecord, Replica, VolumePolicy
 from xtreemos.xtreemfs.mrc.machine.model import Inode
+
+SAMPLE = 16
 
 
 class Beats:
@@ -47,6 +50,40 @@ def usable(record: OsdRecord) -> bool:
 def candidates(osds: Iterable[OsdRecord], silent: Container[str]) -> list[OsdRecord]:
     """Return the OSDs that can take new files, by node."""
     return sorted((record for record in osds if usable(record) and record.node not in silent), key=lambda record: record.node)
+
+
+class Pool:
+    """Candidates for a volume's new files, indexed so that a file costs no more among thousands of them than among SAMPLE."""
+
+    def __init__(self, records: list[OsdRecord]) -> None:
+        self.records = records
+        self._by_node = {record.node: record for record in records}
+        self._groups = {field: _grouped(records, field) for field in ("site", "owner")}
+
+    def sample(self, policy: VolumePolicy, *, near: str, turn: int, is_shunned: Callable[[str], bool]) -> list[OsdRecord]:
+        """Return the servers among which to `choose`: random ones, the near one, and enough sites and owners to keep replicas apart."""
+        count = max(SAMPLE, 2 * policy.copies * policy.width)
+        if len(self.records) > count:
+            chance = random.Random(turn)  # no secret
+            found = {record.node: record for record in chance.sample(self.records, count)}
+            if policy.placement == "near" and near in self._by_node:
+                found[near] = self._by_node[near]
+            for field in {"site": ("site",), "owner": ("owner", "site")}.get(policy.spread, ()):
+                groups, present = self._groups[field], {getattr(record, field) for record in found.values()}
+                wanted = min(len(groups), (policy.copies - 1) * policy.width + 1)
+                if len(present) < wanted or (policy.width > 1 and wanted > 1):
+                    for group in chance.sample(groups, wanted):
+                        found.update((record.node, record) for record in chance.sample(group, min(policy.width, len(group))))
+            if not any(map(is_shunned, found)):
+                return list(found.values())
+        return [record for record in self.records if not is_shunned(record.node)] or self.records
+
+
+def _grouped(records: list[OsdRecord], field: str) -> list[list[OsdRecord]]:
+    groups: dict[str, list[OsdRecord]] = {}
+    for record in records:
+        groups.setdefault(getattr(record, field), []).append(record)
+    return list(groups.values())
 
 
 def keeps_snapshots(layout: Layout, osds: Mapping[str, OsdRecord]) -> bool:

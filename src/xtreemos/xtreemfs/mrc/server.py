@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from xtreemos.errors import PermissionRefused, XosError
 from xtreemos.fabric import rpc
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Method, Peer, Prompt, ServerCall
 from xtreemos.foundation.files import write_atomically
 from xtreemos.vo.audit import Audit, Refusals
@@ -29,6 +30,7 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import Level, MrcRecord, Share, Standby
 from xtreemos.xtreemfs.mrc.accounts import Accounts
 from xtreemos.xtreemfs.mrc.actors import Actors, VerifyTicket
+from xtreemos.xtreemfs.mrc.assigned import AssignedVolumes
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.group.post import Post, read_note, standbys_of
 from xtreemos.xtreemfs.mrc.group.shipping import Shipping
@@ -44,6 +46,7 @@ from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.mrc.methods.events import Events
 from xtreemos.xtreemfs.mrc.methods.locks import Locking
 from xtreemos.xtreemfs.mrc.methods.names import Files
+from xtreemos.xtreemfs.mrc.methods.readers import Readers
 from xtreemos.xtreemfs.mrc.methods.sessions import Opening
 from xtreemos.xtreemfs.mrc.methods.snapshots import Snapshots
 from xtreemos.xtreemfs.mrc.methods.volumes import Admin
@@ -80,6 +83,8 @@ class Options:
     credential: Path | None = None
     group: str = ""
     """Node whose names these are, if not our own: see `mrc.group`."""
+    site: str = ""
+    """The site of which this node is a head; "" on a core node."""
 
 
 def load_signer(folder: Path) -> Signer:
@@ -183,7 +188,7 @@ class Server:
         self.events = Events(store.seq)
         self.core = Core(
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
-            group=self._options.group, here="" if self._doors.has_identity else self._options.group,
+            group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
         self.locking = Locking(self.core, grace=sessions)
         self.opening = Opening(self.core, self._refuse, self._reclaim, self.neighbours.wait_known)
@@ -195,6 +200,7 @@ class Server:
         self.backups = Backups(self.core, self.admin, self._refuse)
         self.repairing = Repairing(self.core, osds)
         self.copies = Copies(self.core, self.admin.telling, self.admin.owned, self.repairing.check_others)
+        self.readers = Readers(self.core, self.admin)
         self.lost = Lost(self.core, self.repairing, self._refuse)
         self.worker.begin(self.core, self.opening, self.locking)
         if not sessions:
@@ -203,9 +209,14 @@ class Server:
         self.post = Post(directory, folder, self.record())
         self.shipping = Shipping(
             store, self.journal, self.post, (folder / KEYS_FILE).read_bytes(), standbys=self._standbys,
-            has_begun=has_begun, home=self.core.group, reach=self._reach, replaced=self._was_replaced,
+            has_begun=has_begun, home=self.core.group, reach=self._reach, replaced=self._was_replaced, may_follow=self._may_follow,
             is_anybody_late=lambda: self.leasing.table.is_anybody_late(self.leasing.now_s()),
         )  # fmt: skip
+
+    def _may_follow(self, caller: Caller) -> bool:
+        """Tell whether a node may have a copy of the store, and with it the signing key."""
+        site = self._options.site
+        return caller.name in self._directory.state.heads.get(site, ()) if site else caller.has_role("core")
 
     def _actors(self, verify: VerifyTicket | None) -> Actors:
         directory = self._directory
@@ -255,7 +266,7 @@ class Server:
             self.files.handlers(), self.attrs.handlers(), self.opening.handlers(), self.locking.handlers(), self.admin.handlers(),
             self.making.handlers(), self.copies.handlers(), self.repairing.handlers(), self.lost.handlers(), self.snapshots.handlers(),
             self.backups.handlers(), {"mrc.relocate": Relocating(self.core, self.files.layout).relocate},
-            Reporting(self.core, self.repairing).handlers(),
+            Reporting(self.core, self.repairing).handlers(), self.readers.handlers(),
             {"mrc.follow": self.shipping.follow, "mrc.alone": self.shipping.be_alone},
         )  # fmt: skip
         return {method: self._guarded(handler) for handlers in tables for method, handler in handlers.items()}
@@ -334,17 +345,17 @@ class Server:
         self._directory.on_change(self._heard_directory)
         self.neighbours.begin()
         await self._doors.open(self.handlers())
-        await self._tell()
+        await self._tell(volumes=not self._options.site)  # a head must not wait for the core nodes before it serves
 
     def record(self) -> MrcRecord:
         """Our record for the directory, without its standbys."""
         options, node = self._options, self._directory.node
         return MrcRecord(
             node=node, address=options.address or options.listen, keys=(self.signer.public,), socket=str(options.socket),
-            group=options.group if options.group != node else "", term=self._term,
+            group=options.group if options.group != node else "", term=self._term, site=options.site,
         )  # fmt: skip
 
-    async def _tell(self) -> None:
+    async def _tell(self, *, volumes: bool = True) -> None:
         """Write what the directory should know and does not."""
         if self.journal.safe < 0:  # it may know better
             return
@@ -356,7 +367,8 @@ class Server:
         except (XosError, OSError) as error:
             log.info("the directory does not take our record: %s", error)
             return
-        await self.admin.tell_all()
+        if volumes:
+            await self.admin.tell_all()
 
     async def run(self) -> None:
         """Work, follow the credential; for ever, or until the disk fails."""
@@ -366,6 +378,9 @@ class Server:
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")
             tasks.create_task(TemporaryVolumes(self.core, self.admin).run(), name="temporary volumes")
+            if self._options.site:
+                tasks.create_task(AssignedVolumes(self.core, self.admin).run(), name="assigned volumes")
+            tasks.create_task(self.readers.run(), name="readers")
             tasks.create_task(self.shipping.run(), name="shipping")
             tasks.create_task(self._telling(), name="telling")
             tasks.create_task(self._doors.follow_credential(), name="credential")

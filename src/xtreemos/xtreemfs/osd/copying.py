@@ -165,7 +165,7 @@ class Copying:
 
     async def _pull(self, call: ServerCall) -> Pulled:
         message = message_of(call.params, OsdPull)
-        self._service.only_mrc(call.caller)
+        self._service.check_copy_order(call.caller, message.ino, message.rights)
         if not 0 <= message.column < WIDTH_MAX or message.at < 0 or message.at % SUM_BYTES:
             raise HostileRequest(f"there is no column {message.column} with a block at {message.at}")
         if not self._has_room():
@@ -176,7 +176,7 @@ class Copying:
     async def _heal(self, call: ServerCall) -> Healed:
         """For metadata servers only."""
         message, paced_s = message_of(call.params, OsdHeal), time.monotonic()
-        self._service.only_mrc(call.caller)
+        self._service.check_copy_order(call.caller, message.ino, message.rights)
         if not 0 <= message.column < WIDTH_MAX or min(message.at, message.layer, message.bad) < 0 or message.at % SUM_BYTES:
             raise HostileRequest(f"there is no column {message.column} with a block at {message.at}")
         if (key := Key(message.ino, message.column)) in self._healing:
@@ -197,7 +197,7 @@ class Copying:
 
     async def _empty(self, call: ServerCall) -> list[int]:
         message = message_of(call.params, OsdEmpty)
-        self._service.only_mrc(call.caller)
+        self._service.only_mrc(call.caller, (ino for ino, _width, _version in message.files))
         if not all(0 < width <= WIDTH_MAX for _ino, width, _version in message.files):
             raise HostileRequest("there are no such columns")
         return [await self._empty_one(*row) for row in message.files]

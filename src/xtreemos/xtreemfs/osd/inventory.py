@@ -1,9 +1,9 @@
-"""`osd.columns`: what an OSD has, for the file system's check. Root of the node and nodes with an MRC may ask."""
+"""`osd.columns`: what an OSD has, for the file system's check. Root of the node and nodes with an MRC may ask; a head sees its site's files."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from xtreemos.fabric.caller import Caller
@@ -30,7 +30,7 @@ def may_ask(caller: Caller, mrcs: Iterable[str], node: str) -> None:
     raise CapabilityRefused(f"{caller} has no metadata server of this VO", "root of a core node or of the node itself may ask")
 
 
-async def columns(store: Store, call: ServerCall) -> dict[str, Any]:
+async def columns(store: Store, call: ServerCall, is_shown: Callable[[int], bool] = lambda _ino: True) -> dict[str, Any]:
     """Send all columns as EVENTs of `ColumnRow`s, or (`inos`) those of some files with their lengths. Answers how many rows."""
     message = message_of(call.params, OsdColumns)
     if len(message.inos) > INOS_MAX:
@@ -39,7 +39,7 @@ async def columns(store: Store, call: ServerCall) -> dict[str, Any]:
         raise FsError(errno.EIO, "a disk of this object server is missing", "mount it; if it is gone for good: xos up --drop-disk DIR there")
     count = 0
     for shelf in store.shelves:
-        rows = await store.thread(rows_of, shelf, frozenset(message.inos))
+        rows = [row for row in await store.thread(rows_of, shelf, frozenset(message.inos)) if is_shown(row.ino)]
         if message.inos:
             rows = [await _with_length(store, row) for row in rows]
         for at in range(0, len(rows), ROWS):

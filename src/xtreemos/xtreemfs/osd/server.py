@@ -152,6 +152,7 @@ class Server:
             site=self._options.site,
             owner=self._options.owner,
             keeps=True,
+            knows_heads=True,
             leaving=self._leaving.is_on,
             scrubbed_at=self.keeper.scrubbed.ended_at,
             snapshot_bytes=self._space.taken_in(FOLDER),
@@ -220,9 +221,12 @@ class Server:
         return run
 
     def _only_operators(self, call: ServerCall) -> None:
-        may_ask(call.caller, self._directory.state.mrcs, self._directory.node)
+        may_ask(call.caller, self._directory.state.mrcs_at(""), self._directory.node)
 
     async def _columns(self, call: ServerCall) -> dict[str, Any]:
+        authority = self.service.authority
+        if call.caller.kind == "node" and (site := authority.headed_by(call.caller.name)) is not None:
+            return await columns(self.store, call, lambda ino: authority.site_of(ino) == site)
         self._only_operators(call)
         return await columns(self.store, call)
 

@@ -11,7 +11,7 @@ import errno
 import logging
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -22,11 +22,12 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.vo.errors import AuditBroken
+from xtreemos.xtreemfs.authority import Authority
 from xtreemos.xtreemfs.calls import message_of, parts_of
 from xtreemos.xtreemfs.capability import Fence, Verifier, check_fence, check_rights, is_lost
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.errors import LOST, CapabilityRefused, FsError, HostileRequest, SessionEnded, SignerUnknown, errno_of
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, WIDTH_MAX, Capability, MrcRecord, volume_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, WIDTH_MAX, Capability, MrcRecord, make_ino, volume_of
 from xtreemos.xtreemfs.osd.blocks import Buffer, sums_of
 from xtreemos.xtreemfs.osd.column import Column
 from xtreemos.xtreemfs.osd.early import EarlySyncs
@@ -108,6 +109,8 @@ class Service:
         self.removed = asyncio.Event()  # files were: there may be room again
         self._mrcs: Mapping[str, MrcRecord] = {}
         self._told = asyncio.Event()  # of other MRCs than before; a new one each time
+        self._volumes: object = None
+        self.authority = Authority(directory)
         self._verifier = Verifier(directory.vo, self._keys)
         directory.on_change(self._changed)
 
@@ -120,9 +123,12 @@ class Service:
         return record.keys if record is not None else ()
 
     def _changed(self, state: State) -> None:
-        if state.mrcs != self._mrcs:
-            self._mrcs = state.mrcs
+        has_other_keys = state.mrcs is not self._mrcs and state.mrcs != self._mrcs
+        if has_other_keys:
             self._verifier.forget()
+        has_other_volumes = bool(state.heads) and state.volumes is not self._volumes
+        self._mrcs, self._volumes = state.mrcs, state.volumes
+        if has_other_keys or has_other_volumes:
             self._told.set()
             self._told = asyncio.Event()
 
@@ -215,6 +221,8 @@ class Service:
             raise HostileRequest(f"there is no column {column}")
         record, ino = rights.capability, rights.ino
         capability = self._verifier.numbered(record, ino) if ino else self._verifier.capability(record)
+        if (signer := self._directory.state.mrcs.get(capability.mrc)) is not None and signer.site:
+            self.authority.check_files(signer.site, (capability.ino,))
         node = None if self._single else self._node_of(call.caller)
         try:
             check_rights(capability, self._verifier.session(rights.session), node=node, now_s=self._now(), write=write)
@@ -481,15 +489,19 @@ class Service:
 
     # ---------------------------------------------------------------------------------------------------------------- MRC
 
-    def _only_mrc(self, caller: Caller) -> None:
-        known = self._directory.state.mrcs
+    def only_mrc(self, caller: Caller, inos: Iterable[int]) -> str:
+        """Raise CapabilityRefused unless the caller may give orders about these files; return its site, "" for a core node."""
+        if (site := self.authority.headed_by(self._node_of(caller))) is not None:
+            self.authority.check_files(site, inos)
+            return site
+        known = self._directory.state.mrcs_at("")
         if self._node_of(caller) in {*known, *(record.node for record in known.values())} or (self._single and known):
-            return
+            return ""
         raise SignerUnknown(f"node {self._node_of(caller)} has no MRC of this VO that is known here", "try again soon")
 
     async def _fence(self, call: ServerCall) -> list[OsdWritten]:
         message = message_of(call.params, OsdFence)
-        self._only_mrc(call.caller)
+        self.only_mrc(call.caller, (message.ino, *(row.ino for row in message.more)))
         return [
             msgspec.structs.replace(self._written((length, blocks)), digest=digest)
             for length, blocks, digest in await fence(self._store, message)
@@ -501,23 +513,24 @@ class Service:
             raise FsError(errno.EBUSY, f"file {capability.ino:x} may lack bytes here since the power went", "ask another copy, or again")
 
     async def _old_blocks(self, call: ServerCall) -> list[tuple[int, int]]:
-        self._only_mrc(call.caller)
+        site = self.only_mrc(call.caller, ())
         found = Counter[int]()
         for shelf in self._store.shelves:
             found += await self._store.thread(shelf.past.taken_by_volume)
-        return list(found.items())
+        return [row for row in found.items() if not site or self.authority.site_of(make_ino(row[0], 1)) == site]
 
     async def _note_judged(self, call: ServerCall) -> None:
         message = message_of(call.params, OsdJudged)
-        self._only_mrc(call.caller)
+        self.only_mrc(call.caller, ())
         record = self._directory.state.mrcs.get(message.mrc)
         if not self._single and (record is None or record.node != self._node_of(call.caller)):  # it may just have taken over
             raise SignerUnknown(f"{call.caller} is not known here to serve the names of {message.mrc[:64]}", "try again soon")
         self._judged.note(message.mrc, message.boot, int(self._now()))
 
-    def only_mrc(self, caller: Caller) -> None:
-        """Raise SignerUnknown unless a node with an MRC of the VO calls."""
-        self._only_mrc(caller)
+    def check_copy_order(self, caller: Caller, ino: int, rights: Rights) -> None:
+        """As `only_mrc`. A head's order must also read from that very file, and not by rights that its own OSD was once shown."""
+        if self.only_mrc(caller, (ino,)) and (rights.ino or self._verifier.capability(rights.capability).ino != ino):
+            raise CapabilityRefused(f"the capability is not for file {ino:x}")
 
     def judge_copy(self, call: ServerCall, rights: Rights, column: int, *, past: bool) -> tuple[Key, Check]:
         """Return the column that somebody may read to copy it, also what it was (`past`), and who judges its fence. Raises as each read."""
@@ -528,7 +541,7 @@ class Service:
 
     async def _delete(self, call: ServerCall) -> None:
         message = message_of(call.params, OsdDelete)
-        self._only_mrc(call.caller)
+        self.only_mrc(call.caller, message.inos)
         if len(message.inos) > INOS_MAX:
             raise HostileRequest(f"more than {INOS_MAX} files in one call")
         if not 0 < message.width <= WIDTH_MAX:

@@ -74,14 +74,14 @@ class Agent(core.AgentCore):
         self.live = {node: {} for node in sizes}
         self.facts = {node: {"node": node, "cpus": 2, "memory": gib * G, "parallel": True} for node, gib in sizes.items()}
         self.ledgers = {node: Ledger(node, 32, lambda _vo, node=node: self.facts[node], self.live[node]) for node in sizes}
-        detached = SimpleNamespace(statuses=nothing, statuses_of=nothing, tasks=nothing)
+        detached = SimpleNamespace(statuses=nothing, statuses_of=nothing, tasks=nothing, unless_absent=lambda error: error)
         self.api = JobsApi(self, detached, JobFinder(self, detached), whoami=dict)
         self.pool.call = self._list
 
     async def _list(self, *_words, **_named):
         return {"jobs": []}
 
-    async def _gather(self, where, wanted, _wait_s, attendance=None):
+    async def _gather(self, where, wanted, _wait_s, attendance=None, need=None):
         if attendance is not None:
             attendance.note_query(list(self.facts), len(self.facts) + 1)
         rows = [

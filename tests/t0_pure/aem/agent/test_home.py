@@ -34,6 +34,7 @@ async def home_after(down_s: float, refused_s: float) -> float:
         back.set_result(loop.time())
 
     agent = SimpleNamespace(home_problem="", pool=SimpleNamespace(peer=peer), tickets=SimpleNamespace(mount_home=mount_home))
+    agent.go_by_grid_file = lambda: None
     keeping = asyncio.create_task(Agent._keep_home(agent, "n1"))
     found = await back
     keeping.cancel()

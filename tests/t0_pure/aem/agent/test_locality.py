@@ -99,7 +99,7 @@ def test_jobs_with_different_data_share_a_line_of_the_queue():
     assert len({Job(row, Request(data=data)).line() for data in (None, Data((), ("n1",)), Data((), ("n2",)))}) == 1
 
 
-async def _sites():
+async def _sites(_nodes):
     return SITES
 
 

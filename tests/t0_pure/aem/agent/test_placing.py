@@ -43,7 +43,7 @@ class Agent(AgentCore):
     def book(self, node, job):
         self.live[node][job.job] = Running(job.job, 1, job.user, job.vo, "", "", False, False, False, 0.0, use=Use.of(job, 0.0))
 
-    async def _gather(self, where, wanted, _wait_s):
+    async def _gather(self, where, wanted, _wait_s, need):
         self.asked.append(wanted)
         nodes = [node for node in self.answering if "node==" not in where or f"'{node}'" in where][:wanted]
         rows = [{"node": node, "facts": self.facts[node], "ledger": self.ledgers[node].summary("demo")} for node in nodes]

@@ -203,3 +203,26 @@ def test_a_submission_is_refused_while_the_vo_is_closing():
         await startable.check_open(spec, view)
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("is_large", "is_old", "expected"),
+    [(False, False, [{}]), (True, False, [{"nodes": ["n1", "n2"]}]), (True, True, [{"nodes": ["n1", "n2"]}, {}])],
+)
+def test_a_start_in_a_large_vo_fetches_only_the_records_of_its_candidates(is_large, is_old, expected):
+    asked = []
+
+    class Noting(Core):
+        async def call(self, method, params, *, timeout_s):
+            asked.append(params)
+            if params and is_old:
+                raise RemoteError({"code": "usage", "message": "unknown field"})
+            return await super().call(method, params, timeout_s=timeout_s)
+
+    async def main():
+        view = RegistryView(Noting(), keeps_connection=True, is_large=lambda: is_large, clock_s=float)
+        assert await view.attested(["n2", "n1"]) == await view.attested(["n1"]) == {"n1": Attested(site="s1")}
+        assert [await view.lacks(node) for node in ("n1", "n2")] == [False, True]
+
+    asyncio.run(main())
+    assert asked == expected

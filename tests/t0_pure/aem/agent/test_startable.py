@@ -24,7 +24,7 @@ class Vo:
         self.calls += 1
         return self.standing
 
-    async def attested(self):
+    async def attested(self, _nodes):
         return {"n1": Attested(site="s1"), "n2": Attested(site="s2")}
 
     async def trusted(self):

@@ -107,7 +107,11 @@ def test_file_servers_hear_of_changed_attested_values_although_the_disk_writes_n
         runtime.public, runtime.nodes = {"osd.n2": msgspec.json.encode(BOASTS)}, {"n2": SimpleNamespace(core=False)}
         runtime.synced.set()
         call = SimpleNamespace(params={"vo": "demo"}, send_event=events.put_nowait, peer=SimpleNamespace(drain=runtime.synced.wait))
-        watch = asyncio.create_task(directory.DirService({"demo": runtime}, "n1").local_methods()["dir.watch"](call))
+        runtime.vo, runtime.fabric = "demo", None
+        service = directory.DirService({"demo": runtime}, "n1")
+        service.add_vo(runtime).loaded.set()
+        runtime.watchers.clear()
+        watch = asyncio.create_task(service.local_methods()["dir.watch"](call))
         assert applied(State(), *await events.get()).osds["n2"].attested == NOTHING
         assert await events.get() == "synced"
         registry["n2"] = AT_S2

@@ -91,6 +91,7 @@ def test_only_a_new_member_or_other_groups_make_a_node_walk_its_members(started,
     start, accounts = started
     runtime = vo("alice", "bob")
     runtime.vo, runtime.users = "demo", Counted(runtime.users)
+    runtime.entry, runtime.nodes = None, {}
     node = SimpleNamespace(vos={"demo": runtime}, config=SimpleNamespace(vos=["demo"]))
     guests, quorum = start(), SimpleNamespace(look=lambda _runtime: None)
     memberships = Memberships(node, guests=guests, ssh=None, moved=None, quorum=quorum, revocations=None)

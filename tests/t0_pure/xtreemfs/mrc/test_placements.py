@@ -20,13 +20,15 @@ class Manager:
     def __init__(self, **grants):
         self.grants = {Claim(user, "n2"): grant for user, grant in grants.items()}
         self.now_s, self.is_away, self.is_new, self.questions = 0.0, False, False, []
+        self.silent = set()
         self.placements = Placements(self.ask, lambda: self.now_s)
 
     async def ask(self, question):
         self.questions.append(question)
         if self.is_away:
             raise Unreachable("no manager")
-        return Answer([self.grants.get(claim) for claim in question.claims], self.is_new)
+        silent = [at for at, claim in enumerate(question.claims) if claim in self.silent]
+        return Answer([self.grants.get(claim) for claim in question.claims], self.is_new, silent=silent)
 
     def confirm(self, *claims):
         async def work():
@@ -41,6 +43,15 @@ class Manager:
         self.now_s += after_s
         asyncio.run(self.placements.refresh(everything=True))
         return self.placements.find(ALICE)
+
+
+def test_a_silent_site_keeps_its_grants_for_a_while_and_gets_no_new_ones():
+    manager = Manager(alice=Grant())
+    manager.confirm(ALICE)
+    manager.grants, manager.silent = {}, {ALICE, BOB}
+    with pytest.raises(FsError, match="does not say where"):
+        manager.confirm(BOB)
+    assert [manager.poll(KEPT_S - 1), manager.poll(2)] == [Grant(), None]
 
 
 def test_many_jobs_of_a_user_on_a_node_cost_one_question():

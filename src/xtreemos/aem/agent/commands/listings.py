@@ -10,6 +10,8 @@ from collections import Counter
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
+from xtreemos.aem.jobspec import NARROW_PARTS_MAX
+from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.model import why_withheld
 from xtreemos.aem.status import JobStatus
 from xtreemos.foundation import attested
@@ -85,7 +87,8 @@ def with_parts(driver: JobStatus, others: Sequence[JobStatus]) -> JobStatus:
 
 def _job_of_parts(statuses: Sequence[JobStatus]) -> JobStatus:
     parts = sorted(statuses, key=lambda one: one.part or 0)
-    where = ", ".join(f"p{one.part} on {one.node}" for one in parts)
+    places = [f"p{one.part} on {one.node}" for one in parts]
+    where = names_text(places) if len(places) > NARROW_PARTS_MAX else ", ".join(places)
     stays = next((f"; p{one.part} cannot move: {one.stays}" for one in parts if one.stays), "")
     count = len({one.node for one in parts})
     return parts[0].having(

@@ -86,6 +86,7 @@ _ROWS = (
     Command("why", JOBS, "Explain where a job runs or would run, who refuses it, and what would help."),
     Command("top", JOBS, "Show your jobs and the nodes, refreshed every second.", in_jobs=True),
     Command("nodes", JOBS, "List the nodes of the VO.", in_jobs=True),
+    Command("attr", JOBS, "Set, list or remove your own attributes of nodes.", in_jobs=True),
     Command("job-vo", JOBS, "In a job: create a temporary VO that ends with this job.", in_jobs=True),
     Command("attach", JOBS, "Connect this terminal to a running job.", follows_job=True),
     Command("flow", JOBS, "Run a workflow of dependent steps from a TOML file."),

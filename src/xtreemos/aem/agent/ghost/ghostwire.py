@@ -27,6 +27,7 @@ _WORDS = struct.Struct("<cI")
 _KILL = struct.Struct("<cBB")
 _NUMBER = struct.Struct("<cQ")
 _LINE = struct.Struct("<cBBQ")
+_WIDE_LINE = struct.Struct("<cHBQ")
 _READ = struct.Struct("<c?Q")
 _STOP = struct.Struct("<cBQQ")
 
@@ -222,7 +223,9 @@ def read_input(replay_bytes_max: int) -> bytes:
 
 
 def begin_line(line: Line) -> bytes:
-    """`D`, which goes with the line's socket."""
+    """`D` or `d`, which goes with the line's socket."""
+    if line.part > 0xFF:
+        return _WIDE_LINE.pack(b"d", line.part, line.how, line.input_offset)
     return _LINE.pack(b"D", line.part, line.how, line.input_offset)
 
 

@@ -14,7 +14,7 @@ import re
 import stat
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -121,7 +121,9 @@ class Locality:
     """The looks of one login session. `registry` returns the sites of the nodes, and does not raise."""
 
     def __init__(
-        self, registry: Callable[[], Awaitable[Mapping[str, Attested]]], look: Callable[[Iterable[str]], list[File]] = large_files
+        self,
+        registry: Callable[[Collection[str]], Awaitable[Mapping[str, Attested]]],
+        look: Callable[[Iterable[str]], list[File]] = large_files,
     ) -> None:
         self._registry = registry
         self._look = look
@@ -155,4 +157,5 @@ class Locality:
 
     async def _find(self, paths: tuple[str, ...]) -> Data | None:
         files = await asyncio.to_thread(self._look, paths)
-        return data_of(files, await self._registry()) if files else None
+        nodes = {node for file in files for replica in file.replicas for node in replica}
+        return data_of(files, await self._registry(nodes)) if files else None

@@ -14,15 +14,16 @@ import random
 import ssl
 import time
 import zlib
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 from cryptography.hazmat.primitives import serialization
 
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric import nkeys, subjects
-from xtreemos.fabric.connection import REFUSED, Fabric, Settings
+from xtreemos.fabric.connection import REFUSED, CredentialSource, Fabric, Settings
 from xtreemos.fabric.link import Credentials as FabricCredentials
 from xtreemos.fabric.rpc import NoConnection
 from xtreemos.foundation import keyring
@@ -31,8 +32,11 @@ from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import open_document
 from xtreemos.vo.errors import BadCredential, Replayed, Revoked
 from xtreemos.vo.founding import fabric_dns
-from xtreemos.vo.grid import VoEntry
+from xtreemos.vo.grid import SiteEntry, VoEntry
 from xtreemos.vo.model import SKEW_S, Credentials
+from xtreemos.vo.site_access import SiteAccess
+from xtreemos.vo.site_calls import ASK_S, SiteCalls
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.vo.tls import Identity
 
 log = logging.getLogger(__name__)
@@ -77,6 +81,8 @@ class Session:
         self.entry = entry
         self.issued = issued
         self.cda = CdaClient(issued.trust, entry.endpoints, lambda: self.identity, prepare=self.revive)
+        self._access: SiteAccess | None = None
+        self._site_calls = SiteCalls(lambda: self.issued, lambda _name: self.site_entry.heads if self.site_entry else {})
         self._on_renewed: Callable[[], Awaitable[None]] | None = None
         self._key_names: tuple[str, ...] = ()
         self._renewing = asyncio.Lock()
@@ -121,13 +127,55 @@ class Session:
         return FabricCredentials(self.credentials.nats, self.issued.keys.nats)
 
     async def fabric(self, *, waits: bool = True) -> Fabric:
-        """Connect to the VO's fabric as this session; unless it `waits`, in the background."""
+        """Connect to the fabric of this machine's site as this session; unless it `waits`, in the background."""
+        return await Fabric.connect(*self._way_in(), wait_s=10 if waits else None)
+
+    async def core_fabric(self) -> Fabric:
+        """Return a further connection, to the core's fabric, which rests while it is not held."""
+        return await Fabric.connect(dataclasses.replace(self._core_settings(), idle_s=IDLE_S), self.fabric_credentials, wait_s=None)
+
+    def _core_settings(self) -> Settings:
         settings = fabric_settings(
             self.entry, self.issued, subjects.user_inbox(self.credentials.sid), f"agent {self.credentials.name}"
         )
-        if self.roams:
-            settings = dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S, prepare=self.revive)
-        return await Fabric.connect(settings, self.fabric_credentials, wait_s=10 if waits else None)
+        return dataclasses.replace(settings, ping_s=ROAMING_PING_S, idle_s=IDLE_S, prepare=self.revive) if self.roams else settings
+
+    def _way_in(self) -> tuple[Settings, CredentialSource]:
+        access = self._access = SiteAccess(self.site_entry, lambda: self.issued) if self.site_entry else None
+        return (access.settings, access.credentials) if access else (self._core_settings(), self.fabric_credentials)
+
+    def steer(self, fabric: Fabric) -> None:
+        """Point the connection that `fabric()` has made at the servers that `entry` names now."""
+        site, access = self.site_entry, self._access
+        if site is None and access is None:
+            fabric.set_servers(tuple(self.entry.fabric))
+        elif site is not None and access is not None and site.id == access.site.id:
+            access.go_by(site)
+            fabric.set_servers(site.servers)
+        else:
+            fabric.change_to(*self._way_in())
+
+    @property
+    def site_entry(self) -> SiteEntry | None:
+        """The site of this machine's node; None for the core's site, and on a laptop, whose grid file may be a node's copy."""
+        return None if self.roams else self.entry.site
+
+    @property
+    def site(self) -> str:
+        """The name of the site whose fabric this session uses."""
+        return self.site_entry.name if self.site_entry else CORE_SITE
+
+    async def ask_head(self, method: str, params: Mapping[str, Any], *, timeout_s: float = ASK_S) -> Any:
+        """Call any head of this session's site. Raises Unreachable, or the head's error."""
+        if self.site_entry is None:
+            return await self.cda.ask(method, params, timeout_s=timeout_s)
+        return await self._site_calls.ask(self.site, method, params, timeout_s)
+
+    async def read(self, method: str, params: Mapping[str, Any] | None = None) -> Any:
+        """Call one of the CDA's methods that heads answer, too (`site.registry`)."""
+        if self.site_entry is None:
+            return await self.cda.call(method, params or {})
+        return await self.ask_head("site.registry", {**(params or {}), "method": method})
 
     def is_refused_by(self, fabric: Fabric) -> bool:
         """Tell whether the VO has refused a renewal, or this connection to its fabric."""

@@ -20,6 +20,7 @@ import msgspec
 
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.ssh import sshclients
+from xtreemos.aem.discovery import registry
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import NoConnection, Peer
@@ -74,10 +75,18 @@ class Tickets:
     """Makes the tickets of one session and brings them to nodes."""
 
     def __init__(
-        self, session: Session, pool: NodePool, *, own_node: str = "", kept_at: Path | None = None, roams: bool = False
+        self,
+        session: Session,
+        pool: NodePool,
+        *,
+        own_node: str = "",
+        kept_at: Path | None = None,
+        roams: bool = False,
+        core_nodes: Callable[[], Awaitable[list[str]]] | None = None,
     ) -> None:
         """`own_node`: this machine's, if it is a log-in's. `kept_at`: a file in which the agent's successor finds what to renew."""
         self._session = session
+        self._core_nodes = core_nodes or (lambda: registry.core_nodes(session.cda, {}))
         self._pool = pool
         self._roams = roams
         self._own_node = own_node
@@ -251,8 +260,7 @@ class Tickets:
             yield self._own_node
         if time.monotonic() > self._cores[0] + FRESH_S:
             try:
-                rows = (await self._session.cda.call("node_list", {}))["nodes"]
-                self._cores = time.monotonic(), [row["node"] for row in rows if row["core"]]
+                self._cores = time.monotonic(), await self._core_nodes()
             except XosError as error:
                 log.info("the VO does not say which nodes are core: %s", error)
         for node in self._cores[1]:

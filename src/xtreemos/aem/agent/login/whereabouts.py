@@ -36,7 +36,7 @@ async def follow(session: Session, fabric: Fabric, grid: Path) -> None:
 
 
 def go_by_file(session: Session, fabric: Fabric, grid: Path) -> None:
-    """Look for the core nodes where the grid file says."""
+    """Look for the core nodes, and for the heads of this machine's site, where the grid file says."""
     try:
         known = load_grid(grid)
         check_name_free(known, session.entry.vo, session.entry.root_sha256)
@@ -44,9 +44,9 @@ def go_by_file(session: Session, fabric: Fabric, grid: Path) -> None:
     except (XosError, OSError) as error:  # this machine has left the VO, or the file cannot be read now
         log.info("where the VO's core nodes are is not known anew: %s", error)
         return
-    if (entry.endpoints, entry.fabric) != (session.entry.endpoints, session.entry.fabric):
+    if (entry.endpoints, entry.fabric, entry.site) != (session.entry.endpoints, session.entry.fabric, session.entry.site):
         session.go_by(entry)
-        fabric.set_servers(tuple(entry.fabric))
+        session.steer(fabric)
 
 
 async def _renew_file(session: Session, grid: Path) -> None:

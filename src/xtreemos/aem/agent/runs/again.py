@@ -84,12 +84,12 @@ class _Submissions:
 
     def __init__(self, detached: Detached) -> None:
         self._detached = detached
-        self._by_seq: dict[int, JobSpec | None] = {}
+        self._by_seq: dict[tuple[int, str], JobSpec | None] = {}  # with the array: each site counts for itself
 
     async def of(self, status: JobStatus) -> JobSpec | None:
-        if status.seq not in self._by_seq:
-            self._by_seq[status.seq] = await self._detached.submission(status.job)
-        found = self._by_seq[status.seq]
+        if (key := (status.seq, array_of(status.job))) not in self._by_seq:
+            self._by_seq[key] = await self._detached.submission(status.job)
+        found = self._by_seq[key]
         return None if found is None else found.task(status.job)
 
 

@@ -26,7 +26,7 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
-from xtreemos.aem.agent.runs import beside, executing, exposed, startable
+from xtreemos.aem.agent.runs import beside, executing, exposed, startable, wide
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.description import describe, within_volumes
 from xtreemos.aem.agent.runs.display import Display, has_windows
@@ -45,7 +45,7 @@ from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
-from xtreemos.aem.jobspec import DISPLAY, JobSpec, to_wire
+from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
 from xtreemos.aem.manager.model import NOT_EXECUTED
 from xtreemos.aem.scheduling.foreground import Order
 from xtreemos.aem.scheduling.rank import Verdict
@@ -213,6 +213,8 @@ class AgentCore:
     ) -> ParallelRun | KeptParallelRun:
         """Begin to place and start a parallel job, see `ParallelRun` and `KeptParallelRun`."""
         place = functools.partial(self.place, wait_for_room=False)
+        if count > NARROW_PARTS_MAX:
+            wide.claim_descriptors(specs[0], count)
 
         def start(parts: list[JobSpec], driver: Driver | None) -> ParallelRun:
             run = self._parallel[parts[0].job] = ParallelRun(
@@ -386,11 +388,21 @@ class AgentCore:
                 raise
             return None
 
-    async def place(self, spec: JobSpec, attempt: int, avoid: frozenset[str], say: Say, *, wait_for_room: bool = True) -> Placement:
+    async def place(
+        self,
+        spec: JobSpec,
+        attempt: int,
+        avoid: frozenset[str],
+        say: Say,
+        offer: Candidate | None = None,
+        *,
+        wait_for_room: bool = True,
+    ) -> Placement:
         """Find a node that takes this attempt and start it there; one of `avoid`, which lost the attempt before, only if no other does.
 
         Waits for its turn while every matching node is full, and up to LOST_S for nodes that are away (the user is told); gives up
         at once when none matches or all refuse. Without `wait_for_room` it raises the refusal of a full node.
+        `offer`: a fresh answer of the node that `spec` names, which saves the first query.
 
         Raises:
             NoNode, or what the last node said. Definite: not started.
@@ -399,7 +411,7 @@ class AgentCore:
             await before(spec, say)
         place = Place(self.queueing, spec, may_wait=wait_for_room)
         try:
-            return await self._search(spec, attempt, avoid, say, place, wait_for_room=wait_for_room)
+            return await self._search(spec, attempt, avoid, say, place, offer=offer, wait_for_room=wait_for_room)
         except RemoteError as error:
             if error.code == "folder-missing" and self.local is not None and not self.local.name:
                 raise RemoteError(error.to_wire() | {"hint": folder_hint(spec.cwd or "/")}) from error
@@ -408,7 +420,15 @@ class AgentCore:
             place.leave()
 
     async def _search(
-        self, spec: JobSpec, attempt: int, avoid: frozenset[str], say: Say, place: Place, *, wait_for_room: bool
+        self,
+        spec: JobSpec,
+        attempt: int,
+        avoid: frozenset[str],
+        say: Say,
+        place: Place,
+        *,
+        offer: Candidate | None,
+        wait_for_room: bool,
     ) -> Placement:
         patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
@@ -416,15 +436,19 @@ class AgentCore:
             if place.node and (placement := await self._take_turn(spec, attempt, say, place)) is not None:
                 placing.note_start(placement.node, [one for one in patience.refusals if one[0] != placement.node])
                 return placement
-            found, silence = await self._look(spec, avoid, placing)
+            found, silence = ([offer], None) if offer else await self._look(spec, avoid, placing)
+            offer = None
             unable = {node: error for node, error in patience.refusals if error.code in NOT_EXECUTED}
             if silence is not None:
                 placement, refusals = None, await self._silence(spec, silence, patience)
             else:
                 placement, refusals = await self._try_each(spec, attempt, found, say, place.order, unable)
-                if placement is None and (further := await self._look_further(spec, found, avoid)):
-                    placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
-                    found, refusals = found + further, refusals + more
+                for every in (False, True):  # all nodes of a large fabric are asked only for a job that would fail otherwise
+                    if placement is not None or (every and any(error.code in FULL for _node, error in refusals)):
+                        break
+                    if further := await self._look_further(spec, found, avoid, every=every):
+                        placement, more = await self._try_each(spec, attempt, further, say, place.order, unable)
+                        found, refusals = found + further, refusals + more
             if placement is not None:
                 placing.note_start(placement.node, refusals)
                 return placement
@@ -471,10 +495,12 @@ class AgentCore:
             return found
         return found + await self._look_further(spec, found, frozenset())
 
-    async def _look_further(self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str]) -> list[Candidate]:
+    async def _look_further(
+        self, spec: JobSpec, tried: list[Candidate], avoid: frozenset[str], *, every: bool = False
+    ) -> list[Candidate]:
         """Return more nodes to try, after those that answered first have all refused."""
         try:
-            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid)
+            return await self.pool.further(spec.where, self.unable.request(spec), {one.node for one in tried}, avoid, every=every)
         except Unreachable as error:
             log.info("no further nodes for %s: %s", spec.job, error)
             return []

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import itertools
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
@@ -13,19 +15,26 @@ from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.login.tickets import Tickets
+from xtreemos.aem.agent.runs.origins import Origins
 from xtreemos.aem.agent.runs.silence import Silence
 from xtreemos.aem.agent.runs.within import entered
+from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.manager.client import JobsClient
-from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import LISTED_S, PartsEnd, Turn, TurnWish, features_needed
+from xtreemos.aem.manager.fabricport import PinnedPort
+from xtreemos.aem.manager.model import LISTED_S, NoManager, PartsEnd, Turn, TurnWish, features_needed
 from xtreemos.aem.manager.role import sign_role
 from xtreemos.aem.manager.signed import sign_submission
+from xtreemos.aem.manager.sites.client import AllSitesClient
 from xtreemos.aem.status import ExitRecord, JobStatus
-from xtreemos.errors import Unreachable
+from xtreemos.errors import NotFound, Unreachable, XosError
 from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.errors import FabricChanged
 from xtreemos.names import task_index
+from xtreemos.vo.sites import CORE_SITE
+
+FIND_AGAIN_S = 120.0
+"""After a change of site, the new heads know the former site's jobs within this time."""
 
 
 class Detached:
@@ -46,9 +55,22 @@ class Detached:
         self._registry = registry
         self._session = session
         self._tickets = tickets
-        self._client = JobsClient(
-            FabricPort(fabric),
+        self._origins = Origins(session, registry)
+        self._line = self._connect()
+
+    @property
+    def _client(self) -> AllSitesClient:
+        """A client knows positions in the log of one fabric, so it is replaced when this machine changes its site."""
+        if not self._line[0].is_current:
+            self._line = self._connect()
+        return self._line[1]
+
+    def _connect(self) -> tuple[PinnedPort, AllSitesClient]:
+        port, session = PinnedPort(self._fabric), self._session
+        return port, AllSitesClient(
+            port,
             session.credentials.name,
+            self._origins,
             clock_s=time.monotonic,
             role=lambda method: sign_role(session.issued, int(time.time()), method),
         )
@@ -67,13 +89,18 @@ class Detached:
         await self._client.check_room(spec.count)
         spec = await within_standing(self._registry, await entered(self._registry, spec))
         is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
-        spec = msgspec.structs.replace(spec, files=b"" if is_notice else self._tickets.for_job(spec.job, spec.volumes))
+        client = self._client  # it refuses the job if this machine changes its site meanwhile
+        if elsewhere := client.site_for(spec):
+            await self._origins.check_allowed(elsewhere, spec.where)
+        origin = elsewhere or self._session.site
+        named = spec.job if origin == CORE_SITE else f"{spec.job}@{origin}"  # see `Ticket.origin`
+        spec = msgspec.structs.replace(spec, origin=origin, files=b"" if is_notice else self._tickets.for_job(named, spec.volumes))
         if self._learner is not None:
             spec = self._learner.with_needs(spec)
         if self._locality is not None:
             spec = await self._locality.with_data(spec, is_urgent=False)
         record = sign_submission(spec, self._session.credentials.x509, self._session.issued.keys.x509)
-        job = await self._client.submit(record)
+        job = await client.submit_at(elsewhere, record)
         if self._learner is not None:
             self._learner.submitted(spec)
         return job
@@ -88,11 +115,21 @@ class Detached:
         """See `JobsClient.turn`."""
         return await self._client.turn(wish)
 
-    async def statuses(self, *, everybody: bool = False, ended_since: float | None = None) -> list[JobStatus]:
+    async def statuses(
+        self, *, everybody: bool = False, ended_since: float | None = None, attendance: Attendance | None = None
+    ) -> list[JobStatus]:
         """Return the user's detached jobs, or for an administrator those of all users: also those that ended within a day or since then."""
         since_at = time.time() - LISTED_S if ended_since is None else min(ended_since, time.time() - LISTED_S)
         views = await self._client.list_jobs(everybody=everybody, ended=True, since_at=since_at)
+        for head in itertools.chain(*self._client.absent().values()):
+            (attendance or Attendance()).note_failure(head)
         return self._seen(views)
+
+    def unless_absent(self, unknown: XosError) -> XosError:
+        """Return the error for a job that was not found: `unknown`, or NoManager if a silent site may have it."""
+        if not (sites := self._client.absent()):
+            return unknown
+        return NoManager(f"site {min(sites)} does not answer, and at the other sites {unknown.message}", "try again soon")
 
     async def statuses_of(self, jobs: Iterable[str]) -> list[JobStatus]:
         """Return those of `jobs` that are detached jobs of the user."""
@@ -121,7 +158,10 @@ class Detached:
 
     async def tasks(self, array: str) -> list[str]:
         """Return the job ids of an array's tasks in order; [] if the manager knows none that are the user's."""
-        return sorted((row["job"] for row in await self._client.list_jobs(ended=True, array=array)), key=task_index)
+        views = await self._client.list_jobs(ended=True, array=array)
+        if not views and self._client.absent():
+            raise self.unless_absent(NotFound(f"there is no array {array} of yours"))
+        return sorted((row["job"] for row in views), key=task_index)
 
     async def submission(self, job: str) -> JobSpec | None:
         """Return what the user submitted as this job or its array; None if it is not known any more."""
@@ -146,5 +186,19 @@ class Detached:
             for line in silence.lines(silent, time.monotonic()):
                 await say(line)
 
-        ended = self._client.wait_jobs(jobs, every=True, hear=hear)
-        return {view["job"]: self._seen([view])[0].exit or {} async for view in ended}
+        names = list(jobs)
+        while True:
+            try:
+                ended = self._client.wait_jobs(names, every=True, hear=hear)
+                return {view["job"]: self._seen([view])[0].exit or {} async for view in ended}
+            except FabricChanged:
+                await self._find_again(names)
+
+    async def _find_again(self, jobs: list[str]) -> None:
+        """Look up jobs from this machine's new site. Those that are not found make the next wait fail."""
+        end_s = time.monotonic() + FIND_AGAIN_S
+        while time.monotonic() < end_s:
+            with contextlib.suppress(NoManager, FabricChanged):
+                if len(await self._client.known(jobs)) == len(jobs):
+                    return
+            await asyncio.sleep(1.0)

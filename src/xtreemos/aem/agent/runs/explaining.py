@@ -19,6 +19,7 @@ from xtreemos.aem.agent.runs.finding import ASK_S
 from xtreemos.aem.agent.runs.needs import needs_of
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import LISTING, SOME
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate, NoNode
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager.model import REASON_CHARS_MAX
@@ -48,7 +49,7 @@ class _Survey(NamedTuple):
 
 async def _survey(core: AgentCore, request: Request) -> _Survey:
     attendance = Attendance()
-    matching = await core.pool.ask_all(request.where, ASK_S, attendance)
+    matching = await core.pool.ask_all(request.where, ASK_S, attendance, LISTING)
     core.pool.remember(request, matching)
     registered = await core.registry.attested_to_show() if core.registry else {}
     absent = attendance.absent(registered)
@@ -75,7 +76,9 @@ async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing:
     """Return who refuses a job on which node: its user by the standing `--on`, and the others as the nodes that could fit say."""
     verdicts = core.pool.verdicts(survey.matching, (), Request.of(spec))
     possible = [one.node for one in verdicts if spec.node in (None, one.node) and not (one.refusal and one.refusal.is_permanent)]
-    answers = await objecting.ask_nodes(core.pool, spec, possible)
+    answers = await objecting.ask_nodes(core.pool, spec, possible[:SOME])
+    if len(answers.refused) == SOME < len(possible):  # else the job's node is among the best
+        answers = await objecting.ask_nodes(core.pool, spec, possible)
     if standing and core.registry and query.narrowed(spec.where, standing) == spec.where:
         whose = "your standing --on" if spec.user == core.user else f"the standing --on of {spec.user}"
         own = Refused(f"{whose} excludes it", ("user",), "a wider `xos vo standing-on`, which holds for new jobs")

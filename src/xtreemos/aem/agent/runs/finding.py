@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
 from xtreemos import urls
@@ -13,6 +13,7 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.named import Named, ids_of, mark_arrays, resolve
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.status import JobStatus
@@ -54,6 +55,12 @@ def _possible_drivers(claims: Iterable[JobStatus], jobs: set[str]) -> list[str]:
     """Return the parents of those of `jobs` that may be parts of a detached parallel job, unless they are among `jobs`."""
     parents = {claim.started_by or claim.parent or "" for claim in claims if claim.job in jobs and not claim.detached}
     return sorted(filter(is_job, parents - jobs))
+
+
+def _nodes_of(jobs: Sequence[str], managed: Iterable[JobStatus], own: Mapping[str, str]) -> set[str] | None:
+    """Return the nodes of some jobs; None if only the nodes know where one of them is. Pure."""
+    known = {**own, **{status.job: status.node for status in managed}}
+    return {known[job] for job in jobs} if all(job in known for job in jobs) else None
 
 
 def mark_parents(statuses: Sequence[JobStatus], also_living: Iterable[str] = ()) -> list[JobStatus]:
@@ -98,13 +105,16 @@ class JobFinder:
         """Return jobs in the order of their start; see `JobsApi.list`. With `jobs`, the manager is asked only about those."""
         asked = {"everybody": all_users, "since_at": ended_since, "moves": movability}
         where = "" if all_users or ended_since is not None else f"users=={self._core.user}"
-        of_nodes = asyncio.ensure_future(self._claims(where, asked, attendance or Attendance()))
+        need = ANY_NEED if where else Need(from_table=True, visitor=ANYBODY if all_users else self._core.user, since_at=ended_since)
+        located: asyncio.Future[set[str] | None] = asyncio.get_running_loop().create_future()
+        of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located))
         try:
             managed = await (
-                self._detached.statuses(everybody=all_users, ended_since=ended_since)
+                self._detached.statuses(everybody=all_users, ended_since=ended_since, attendance=attendance)
                 if jobs is None
                 else self._detached.statuses_of(jobs)
             )
+            located.set_result(_nodes_of(jobs, managed, self._core.locator.own()) if jobs else None)
             claims = await of_nodes
         finally:
             await cancel_all([of_nodes])
@@ -116,8 +126,13 @@ class JobFinder:
         found = mark_parents(mark_arrays(combine(managed, believed) + waiting))
         return sorted(found, key=lambda status: (status.started_at or status.submitted_at or 0.0, status.job))
 
-    async def _claims(self, where: str, asked: dict[str, Any], attendance: Attendance) -> list[JobStatus]:
-        nodes = await self.answering_nodes(where, attendance)
+    async def _claims(
+        self, where: str, need: Need, asked: dict[str, Any], attendance: Attendance, located: Awaitable[set[str] | None]
+    ) -> list[JobStatus]:
+        """Ask the nodes that may have jobs of the user. If these are many, ask only those on which the wanted jobs are `located`."""
+        nodes = await self.answering_nodes(where, attendance, need)
+        if len(nodes) > SMALL_MAX and (wanted := await located) is not None:
+            nodes = [one for one in nodes if one.node in wanted]
         calls = (self._core.pool.call(one.node, "job.list", asked, timeout_s=LIST_S) for one in nodes)
         claims = []
         for one, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
@@ -129,10 +144,10 @@ class JobFinder:
             claims += locating.claims_of(one.node, answer["jobs"])
         return claims
 
-    async def answering_nodes(self, where: str, attendance: Attendance) -> list[Candidate]:
+    async def answering_nodes(self, where: str, attendance: Attendance, need: Need) -> list[Candidate]:
         """Return the nodes that match, and none if none answers: a listing still shows what the manager knows."""
         try:
-            return await self._core.pool.ask_all(where, ASK_S, attendance)
+            return await self._core.pool.ask_all(where, ASK_S, attendance, need)
         except Unreachable:
             return []
 
@@ -148,7 +163,7 @@ class JobFinder:
         found = {status.job: status for status in listed}
         for one in named:
             if not found.keys() & set(one.jobs):
-                raise _unknown(one.word)
+                raise self._detached.unless_absent(_unknown(one.word))
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
         return mark_arrays([found[job] for job in jobs if job in found], arrays)
 
@@ -180,7 +195,7 @@ class JobFinder:
             for status in await self.statuses(jobs=[job], ended_since=ended_since):
                 if status.job == job:
                     return status
-        raise _unknown(name or job)
+        raise self._detached.unless_absent(_unknown(name or job))
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""

@@ -23,6 +23,7 @@ import msgspec
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs.capturing import Capturing, Found
+from xtreemos.aem.discovery.need import EXAMPLES
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView
 from xtreemos.aem.jobspec import JobSpec, both
@@ -184,7 +185,7 @@ class Imaging:
             with contextlib.suppress(NoNode):
                 if await self._pool.candidates(query, None):
                     return
-            there = {str(one.facts.get("arch")) for one in await self._pool.ask(None, ALL_NODES, GATHER_S)}
+            there = {str(one.facts.get("arch")) for one in await self._pool.ask(None, ALL_NODES, GATHER_S, EXAMPLES)}
             if there and image.arch not in there:
                 raise WrongArchitecture(
                     f"image {image.name} is for {image.arch}, and the nodes are {', '.join(sorted(there))}",

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 import os
@@ -31,7 +32,7 @@ from xtreemos.aem.manager.model import PartsEnd
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, XosError
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import job_id
 
@@ -257,9 +258,12 @@ class KeptParallelRun:
         for name in self._names:
             first = await _unless_missing(self._read(name, 0))
             parts = tuple(roster_in(first["roster"]).living) if first else ()
-            if parts and all([await _unless_missing(self._read(name, index)) for index in parts[1:]]):
+            if parts and all(await side_by_side(functools.partial(self._has, name), parts[1:], keep.READS_MAX)):
                 return Saved(name, parts)
         return None
+
+    async def _has(self, name: str, index: int) -> bool:
+        return bool(await _unless_missing(self._read(name, index)))
 
     async def _read(self, name: str, index: int) -> Any:
         return await self._pool.call(self._own_node, "checkpoint.read", {"id": name, "part": index}, ASK_S)

@@ -24,13 +24,14 @@ from xtreemos.aem.course import Course, by_itself
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.discovery.registry import within_standing
 from xtreemos.aem.jobspec import JobSpec, Winsize, both, from_wire
-from xtreemos.aem.keep import GONE_MEANWHILE
+from xtreemos.aem.keep import GONE_MEANWHILE, READS_MAX
 from xtreemos.aem.manager.model import moved_to
 from xtreemos.aem.roster import roster_in
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.status import ExitRecord, JobStatus
 from xtreemos.aem.verdict import plain
 from xtreemos.errors import ConnectionLost, NotFound, RemoteError, TryLater, UsageError
+from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.jobd.model import Seen
 from xtreemos.names import check_checkpoint, check_job, check_node, checkpoint_id, job_id, task_id, task_index
@@ -146,7 +147,7 @@ class Moving:
     async def _check_exists(self, node: str) -> None:
         """Raise NotFound if the VO has no such node."""
         registry = self._core.registry
-        if registry is not None and (nodes := await registry.attested_to_show()) and node not in nodes:
+        if registry is not None and await registry.lacks(node):
             raise NotFound(f"VO {self._core.vo} has no node {node}", "see `xos nodes`")
 
     async def checkpoint(self, name: str, *, drop_connections: bool, warn: Warn) -> Checkpoint:
@@ -191,10 +192,12 @@ class Moving:
             if node:
                 raise UsageError(f"checkpoint {checkpoint} is of a parallel job, which takes no --node")
             roster = roster_in(read["roster"])
-            others = [
-                from_wire(await self._ask("checkpoint.read", {"id": checkpoint, "part": index})) for index in roster.living[1:]
-            ]
-            parts = [await within_standing(self._core.registry, _restarted(one, checkpoint, None, hello)) for one in others]
+
+            async def read_part(index: int) -> JobSpec:
+                part = from_wire(await self._ask("checkpoint.read", {"id": checkpoint, "part": index}))
+                return await within_standing(self._core.registry, _restarted(part, checkpoint, None, hello))
+
+            parts = await side_by_side(read_part, roster.living[1:], READS_MAX)
             return self._core.follow_parts(named([spec, *parts], spec.job), len(roster.nodes))
         if spec.detached:
             spec = msgspec.structs.replace(await self._in_flow(spec, saved), notes=notes_of_successor(saved))

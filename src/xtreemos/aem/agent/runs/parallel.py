@@ -23,8 +23,10 @@ from xtreemos.aem.agent.runs.locating import Disputed, claims_of
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, LOST_S, Place, Placement, RemoteRun
+from xtreemos.aem.agent.runs.wide import Announcer
+from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
-from xtreemos.aem.jobspec import JobSpec, Part, both
+from xtreemos.aem.jobspec import NARROW_PARTS_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.roster import Move, Roster, roster_in
@@ -32,7 +34,7 @@ from xtreemos.aem.scheduling.fit import explain, fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Scorer
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import EXIT_TRY_LATER, InternalError, RemoteError, Unreachable, XosError
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, side_by_side
 from xtreemos.foundation.jobranges import DEFAULTS, PARTS_FACT
 from xtreemos.names import job_id
 
@@ -46,8 +48,11 @@ TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
 TELL_AGAIN_S = 1.0
 TELL_FOR_S = 120.0  # a node that is away for longer has hung its part up
+PARTS_PER_SPARE = 16
+ANSWERS_PER_S = 500  # the search for the nodes of a wide job allows for so few
 NO_NODE_HELPS = frozenset({"no-checkpoint", "bad-image", "files-cannot-go-back"})
 Follow = Callable[[JobSpec, Placement], RemoteRun]
+PlacePart = Callable[[JobSpec, int, frozenset[str], Any, Candidate], Awaitable[Placement]]
 
 
 def _range_of(candidate: Candidate) -> str:
@@ -105,7 +110,7 @@ def choose(
     """Return the nodes for `count` parts in the order in which to start them, or why the job has to wait.
 
     `refused`: why nodes were tried in vain. `full`: nodes that had no room when they were tried, the latest last. A node whose room is
-    in doubt is chosen last and tried first, so that its refusal finds no part started. The others are tried by name.
+    in doubt is chosen last and tried first, so that its refusal finds no part started. The others follow by name.
 
     Raises:
         NoNode: too few nodes can ever take a part; the text has the reason for each of the others.
@@ -127,14 +132,22 @@ def choose(
     if len(free := of_one_range([one for one in usable if one.node not in busy])) < count:
         return TooFewFree(f"the job wants {count} nodes at once, and {len(free)} can take it now ({explain(busy.items())})")
     ranked = [one.node for one in pool.ordered(free, frozenset(), request, neighbours_first(request, free, count))]
-    chosen = ([node for node in ranked if node not in full] + [node for node in full if node in ranked])[:count]
-    doubtful = [node for node in reversed(chosen) if node in full or node in misfits]
+    was_full = {node: at for at, node in enumerate(full)}
+    chosen = sorted(ranked, key=lambda node: was_full.get(node, -1))[:count]
+    doubtful = [node for node in reversed(chosen) if node in was_full or node in misfits]
     return doubtful + sorted(set(chosen).difference(doubtful))
+
+
+def spares(request: Request, candidates: Mapping[str, Candidate], chosen: Sequence[str], refused: Iterable[str]) -> list[Candidate]:
+    """Return the free nodes that can replace one of the `chosen`. Pure."""
+    addresses, used = _range_of(candidates[chosen[0]]), {*chosen, *refused}
+    others = (one for node, one in candidates.items() if node not in used)
+    return [one for one in others if _range_of(one) == addresses and fits(request, one.state()) is None]
 
 
 def parts_of(spec: JobSpec, chosen: RunOptions) -> list[JobSpec]:
     """Return what each part is. The first one has the job's name, terminal and input."""
-    first = msgspec.structs.replace(spec, where=both(spec.where, "parallel"), keep_s=None)
+    first = msgspec.structs.replace(spec, where=both(spec.where, parallel_fact(chosen.nodes)), keep_s=None)
     other = msgspec.structs.replace(first, tty=None, stderr_apart=False, display=False)
     parts = [
         Part(spec.job, index, chosen.nodes, chosen.each, lose_part=chosen.lose_part, keep_s=spec.keep_s)
@@ -211,7 +224,7 @@ class ParallelRun:
         count: int,
         *,
         pool: NodePool,
-        place: Place,
+        place: PlacePart,
         follow: Follow,
         own: Callable[[JobSpec], JobSpec],
         no_stdin: bool,
@@ -234,6 +247,9 @@ class ParallelRun:
         self._specs = specs
         self._count = count
         self._each, self._lose_part = _part(spec).each, _part(spec).lose_part
+        self._beside = Tasks()
+        self._is_wide = _part(spec).is_wide
+        self._announcer = Announcer(pool, lambda: {} if self.is_ending else self.living(), self._beside)
         self._pool = pool
         self._place = place
         self._follow = follow
@@ -244,7 +260,6 @@ class ParallelRun:
         self._reason: dict[str, Any] | None = None
         """The exit record of the first part whose end ends the job."""
         self._outcome: dict[str, Any] | None = None
-        self._beside = Tasks()
         self._starting = self._beside.start(self._start(), f"start {spec.job}")
 
     @property
@@ -288,8 +303,8 @@ class ParallelRun:
             if self._driver is not None:
                 self._beside.start(self._driver.report(how="started"), f"report the start of {self.token}")
             roster = self._roster().to_wire()
-            await asyncio.gather(
-                *(self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S) for run in self._runs.values())
+            await side_by_side(
+                lambda run: self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S), self._runs.values()
             )
         except XosError as error:
             self._how = self._how or {"how": "lost" if self._living and error.retry else "refused", "reason": error.message}
@@ -335,7 +350,7 @@ class ParallelRun:
         while True:
             why = ""
             try:
-                found = await self._pool.ask(request.where, ALL_NODES, GATHER_S)
+                found = await self._find(request, len(refused) + len(full))
                 choice = choose(self._pool, request, found, len(self._specs), refused, full)
             except (NoNode, Unreachable) as missing:
                 if not is_refused and await self._waits_in_queue(missing.message):
@@ -345,16 +360,17 @@ class ParallelRun:
             else:
                 if isinstance(choice, TooFewFree):
                     why = choice.text
-                elif (refusal := await self._start_parts(choice)) is None:
+                elif not (refusals := await self._start_parts(request, found, choice, refused)):
                     return True
                 else:
-                    node, error = refusal
-                    if error.code not in FULL:
-                        refused[node], errors[node] = error.message, error
-                        is_refused = is_refused or error.code not in (*AWAY, "node-leaves", "not-matching")
+                    lasting = {node: error for node, error in refusals.items() if error.code not in FULL}
+                    errors |= lasting
+                    refused |= {node: error.message for node, error in lasting.items()}
+                    is_refused |= any(error.code not in (*AWAY, "node-leaves", "not-matching") for error in lasting.values())
+                    full = [node for node in full if node not in refusals] + [node for node in refusals if node not in lasting]
+                    if lasting:
                         continue
-                    full = [*(other for other in full if other != node), node]
-                    why = f"the job wants {len(choice)} nodes at once, and {error.message}"
+                    why = f"the job wants {len(choice)} nodes at once, and {refusals[full[-1]].message}"
                 bear_until_s = time.monotonic() + LOST_S
             if why and await self._waits_in_queue(why):
                 return False
@@ -365,21 +381,58 @@ class ParallelRun:
                 say_at_s = None
             await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
 
-    async def _start_parts(self, nodes: Sequence[str]) -> tuple[str, XosError] | None:
-        """Start one part on each node, or none. Return the node that refused and its error, or None if all have started."""
-        for wish, node in zip(self._specs, nodes, strict=True):
-            spec = self._own(msgspec.structs.replace(wish, node=node))
-            try:
-                placed = await self._place(spec, 1, frozenset(), self.say)
-            except XosError as error:
-                if error.code in NO_NODE_HELPS:
-                    raise
-                await self._withdraw()
-                return node, error
-            self._runs[_part(spec).index] = self._follow(spec, placed)
+    async def _find(self, request: Request, tried_count: int) -> list[Candidate]:
+        """Return enough nodes for the parts, and some to spare; all nodes if these differ in their addresses. Raises Unreachable."""
+        limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + tried_count
+        wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
+        found = await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit))
+        if len(of_one_range(found)) < limit <= len(found):
+            return await self._pool.ask(request.where, ALL_NODES, wait_s)
+        return found
+
+    async def _start_parts(
+        self, request: Request, found: Sequence[Candidate], nodes: Sequence[str], refused: Iterable[str]
+    ) -> dict[str, XosError]:
+        """Start one part on each node, or none. Return the nodes' refusals, or nothing if all parts have started.
+
+        Part 0 goes first: it rolls the files of a restored job back, and of two jobs that want the same nodes one gives way there.
+        A wide job replaces a node that refuses, because among thousands there is nearly always one.
+        """
+        offers, refusals = {one.node: one for one in found}, dict[str, XosError]()
+        others = iter(self._pool.ordered(spares(request, offers, nodes, refused), (), request) if self._is_wide else ())
+        has_failed = False
+
+        async def start(at: int) -> None:
+            nonlocal has_failed
+            offer = offers[nodes[at]]
+            while not has_failed and (error := await self._start_part(self._specs[at], offer)) is not None:
+                refusals[offer.node] = error
+                if error.definite and (spare := next(others, None)):
+                    offer = spare
+                else:
+                    has_failed = True
+
+        await start(0)
+        await side_by_side(start, range(1, len(nodes)))
+        if has_failed:
+            await self._withdraw()
+            return refusals
+        self._runs = dict(sorted(self._runs.items()))
         self._living = set(self._runs)
         for index, run in self._runs.items():
             self._beside.start(self._hear(index, run), f"part {index} of {self.token}")
+        return {}
+
+    async def _start_part(self, wish: JobSpec, offer: Candidate) -> XosError | None:
+        """Start one part, or return its node's refusal."""
+        spec = self._own(msgspec.structs.replace(wish, node=offer.node))
+        try:
+            placed = await self._place(spec, 1, frozenset(), self.say, offer)
+        except XosError as error:
+            if error.code in NO_NODE_HELPS:
+                raise
+            return error
+        self._runs[_part(spec).index] = self._follow(spec, placed)
         return None
 
     async def _withdraw(self) -> None:
@@ -423,10 +476,15 @@ class ParallelRun:
             )
         if self._outcome is None and has_failed:  # its node may be unable to say so
             await self._tell_gone(index)
+        elif self._is_wide and not (ends_job or self.is_ending):
+            self._beside.start(self._announcer.note_when_drained(index, run.token, run.node), f"drain {run.token}")
         if ends_job or not self._living:
             await self._end({"code": 0} if self._reason is None else self._reason, signal.SIGTERM)
 
     async def _tell_gone(self, index: int) -> None:
+        if self._is_wide:
+            self._announcer.note_gone(index)
+            return
         roster = self._roster().without(index).to_wire()
         for run in [self._runs[at] for at in sorted(self._living)]:
             with contextlib.suppress(XosError):  # then the next one passes it on
@@ -516,6 +574,13 @@ async def _node_for_part(pool: NodePool, request: Request, where: str | None, fi
         await asyncio.sleep(CHOOSE_AGAIN_S)
 
 
+async def _width(pool: NodePool, job: str, first: str) -> int:
+    """Return how many parts a job has had, by the node of its part 0; 0 if that node runs no wide jobs."""
+    if not (await pool.candidates(None, first))[0].facts.get(WIDE_FACT):
+        return 0
+    return len(roster_in(await pool.call(first, "part.moved", {"job": job}, JOIN_S)).nodes)
+
+
 async def add_part(
     spec: JobSpec, pool: NodePool, place: Place, own: Callable[[JobSpec], JobSpec], host: tuple[str, str]
 ) -> tuple[JobSpec, Placement]:
@@ -524,7 +589,8 @@ async def add_part(
     Raises:
         XosError: why there is no such part; the job goes on.
     """
-    (job, first), where = host, both(spec.where, "parallel")
+    job, first = host
+    where = both(spec.where, parallel_fact(await _width(pool, job, first)))
     node = await _node_for_part(pool, Request.of(spec), where, first)
     roster = roster_in(await pool.call(first, "part.add", {"job": job, "node": node}, JOIN_S))
     part = Part(job, len(roster.nodes) - 1, len(roster.nodes), is_late=True, is_pinned=spec.node is not None)
@@ -558,7 +624,7 @@ async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str
             return []
 
     nodes = {*known, *(one.node for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S))}
-    lists = await asyncio.gather(*map(rows_of, nodes))
+    lists = await side_by_side(rows_of, nodes)
     rows = [row for rows in lists for row in rows if not row.has_ended]
     if any(row.job == job and is_driver(row.command) for row in rows):
         job = next((row.part_of for row in rows if row.part_of is not None and row.started_by == job), job)
@@ -586,14 +652,16 @@ async def tell_moves(pool: NodePool, user: str, job: str) -> None:
 
 
 async def _tell_moves_once(pool: NodePool, rows: dict[int, JobStatus]) -> bool:
-    news = Roster(moves=tuple(Move(index, row.attempt, row.node) for index, row in rows.items() if row.attempt > 1))
+    news = Roster(moves=tuple(Move(index, row.attempt, row.node) for index, row in rows.items() if row.attempt > 1)).to_wire()
+    if is_wide := len(rows) > NARROW_PARTS_MAX:
+        news["gone"] = []  # asks for the short answer
 
     async def has_heard(row: JobStatus) -> bool:
         try:
-            known = roster_in(await pool.call(row.node, "part.moved", {"job": row.job, **news.to_wire()}, JOIN_S))
+            answer = await pool.call(row.node, "part.moved", {"job": row.job, **news}, JOIN_S)
+            return answer.get("living") == len(rows) if is_wide else rows.keys() >= set(roster_in(answer).living)
         except XosError as error:
             log.info("part %s hears of no move: %s", row.job, error)
             return error.code == "not-for-you"  # a job's agent, and a part that a log-in has added: the others pass it on
-        return rows.keys() >= set(known.living)
 
-    return all(await asyncio.gather(*map(has_heard, rows.values())))
+    return all(await side_by_side(has_heard, rows.values()))

@@ -13,9 +13,10 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import ALL_NODES, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
-from xtreemos.aem.jobspec import PARTS_MAX, JobSpec
+from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
@@ -64,8 +65,8 @@ class Reserving:
         """Choose nodes, and reserve on all of them or on none."""
         named = {check_node(node) for node in request.nodes}
         count = (len(named) or 1) if request.count is None else request.count
-        if not 1 <= count <= (len(named) or PARTS_MAX):
-            raise UsageError(f"--nodes {count} is not between 1 and {len(named) or PARTS_MAX}")
+        if not 1 <= count <= (len(named) or NARROW_PARTS_MAX):
+            raise UsageError(f"--nodes {count} is not between 1 and {len(named) or NARROW_PARTS_MAX}")
         now_at = time.time()
         begins_at = now_at if request.begins_at is None else request.begins_at
         wanted = Hold(
@@ -82,7 +83,7 @@ class Reserving:
         where = await narrowed(self._registry, request.where)
         found = [
             one
-            for one in await self._pool.ask(where, ALL_NODES, ASK_S)
+            for one in await self._pool.ask(where, ALL_NODES, ASK_S, LISTING)
             if holds.FACT in one.facts and (not named or one.node in named)
         ]
         ranked = self._pool.ordered(found, frozenset(), wanted.request())  # a node that answers twice counts once

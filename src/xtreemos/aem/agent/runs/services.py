@@ -46,14 +46,16 @@ class Service(TypedDict):
 class Services:
     """Of one log-in; `here`: this machine's node, if it is one."""
 
-    def __init__(self, pool: NodePool, detached: Detached, cda: Cda, ask_core: AskCore, here: str) -> None:
+    def __init__(self, pool: NodePool, detached: Detached, cda: Cda, ask_core: AskCore, here: str, *, read: Cda) -> None:
+        """`read` is `cda` for the methods that a head of the site answers, too."""
+        self._read = read
         self._pool = pool
         self._detached = detached
         self._cda = cda
         self._dialer = Dialer(pool, here, ask_core)
 
-    async def _records(self) -> dict[str, Service]:
-        return {row["name"]: row for row in (await self._cda("services", {}))["services"]}
+    async def _records(self, ask: Cda | None = None) -> dict[str, Service]:
+        return {row["name"]: row for row in (await (ask or self._cda)("services", {}))["services"]}
 
     async def claim(self, spec: JobSpec, chosen: options.RunOptions) -> JobSpec:
         """Get the name that a submission asks for; return the job as one of that service. Raises UsageError, or what the VO says."""
@@ -93,12 +95,13 @@ class Services:
         nodes = await self._pool.ask_all("services", GATHER_S, attendance or Attendance())
         return [
             record | {"nodes": sorted(one.node for one in nodes if name in one.facts["services"])}
-            for name, record in (await self._records()).items()
+            for name, record in (await self._records(self._read)).items()
         ]
 
     async def record(self, name: str) -> Service:
         """Return a service without its `nodes`. Raises NotFound, UsageError."""
-        if (found := (await self._records()).get(check_service(name))) is None:
+        found = (await self._records(self._read)).get(check_service(name)) or (await self._records()).get(name)  # a copy may lag
+        if found is None:
             raise NotFound(f"there is no service {name}", "see `xos services`")
         return found
 

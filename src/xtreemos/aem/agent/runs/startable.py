@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs import objecting
 from xtreemos.aem.agent.runs.remote import ANSWER_S
+from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import JobSpec
@@ -43,7 +44,7 @@ async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
         return
     where = await narrowed(registry, spec.where)
     asked = query.parse(where)
-    values = (await registry.attested()).get(spec.node) if attested.named(asked) else attested.Attested()
+    values = (await registry.attested([spec.node])).get(spec.node) if attested.named(asked) else attested.Attested()
     if values is not None and not attested.allows(asked, spec.node, values):
         known = query.Group(True, tuple(test for test in attributes.tests(asked) if test.name in (*attested.NAMES, "node")))
         has = attributes.what_there_is(known, [attested.over({}, spec.node, values)])
@@ -105,11 +106,13 @@ async def why_refused(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         nodes = [one.node for one in await pool.candidates(spec.where, spec.node)]
         if not (await objecting.ask_nodes(pool, spec, nodes[:1])).refused:
             return ""
-        nodes = [one.node for one in await _all_matching(spec, pool)]
+        nodes = [one.node for one in await _matching(spec, pool, LISTING)]
     except XosError as error:
         log.info("nobody says which nodes there are: %s", error)
         return ""
-    refused = (await objecting.ask_nodes(pool, spec, nodes)).refused
+    refused = (await objecting.ask_nodes(pool, spec, nodes[:SOME])).refused
+    if len(refused) == SOME < len(nodes):
+        refused |= (await objecting.ask_nodes(pool, spec, nodes[SOME:])).refused
     if not refused or len(refused) < len(nodes):
         return ""
     why = explain((node, one.reason) for node, one in refused.items())
@@ -147,7 +150,7 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         with contextlib.suppress(NoNode):  # the answer is usually cached, but may leave nodes out
             if len(known := await pool.candidates(spec.where, spec.node)) - len(misfits(known)) >= count:
                 return ""
-        found = await _all_matching(spec, pool)
+        found = await _matching(spec, pool, msgspec.structs.replace(Need.of(request, max(SOME, count)), from_table=True))
         mismatch = "" if found or parts else await _why_none_matches(spec, pool)
     except XosError as error:
         log.info("nobody says which nodes there are: %s", error)
@@ -170,8 +173,9 @@ async def _narrowed(spec: JobSpec, registry: RegistryView | None) -> JobSpec:
     return msgspec.structs.replace(spec, where=query.narrowed(spec.where, await registry.standing_on_to_show()))
 
 
-async def _all_matching(spec: JobSpec, pool: NodePool) -> list[Candidate]:
-    return [one for one in await pool.ask(spec.where, ALL_NODES, GATHER_S) if spec.node in (None, one.node)]
+async def _matching(spec: JobSpec, pool: NodePool, need: Need) -> list[Candidate]:
+    where = query.narrowed(spec.where, f"node=='{spec.node}'") if spec.node else spec.where
+    return [one for one in await pool.ask(where, ALL_NODES, GATHER_S, need) if spec.node in (None, one.node)]
 
 
 async def _why_none_matches(spec: JobSpec, pool: NodePool) -> str:

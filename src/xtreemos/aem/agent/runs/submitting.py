@@ -24,7 +24,7 @@ from xtreemos.aem.agent.runs.parallel import DRIVER, is_driver
 from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.course import CHECK_S, Condition, Course, Parts, When
 from xtreemos.aem.discovery.nodes import NodePool, NoNode
-from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Input, JobSpec, both, is_everywhere
+from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Input, JobSpec, both, is_everywhere, parallel_fact
 from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import holds
@@ -41,7 +41,6 @@ _ADDRESS = re.compile(r"[\w.+'=-]{1,64}@[A-Za-z0-9][A-Za-z0-9.-]{0,254}", re.ASC
 _SERVER = re.compile(r"[A-Za-z0-9.-]{1,255}(:[0-9]{1,5})?")
 _CONDITIONS: dict[str, Condition] = {"failed": "failed", "started": "started"}
 _OF_PARTS = {"--on": "where", "--cpus": "cpus", "--memory": "memory_bytes"}
-_FOR_DRIVER = "trees and parallel"
 _FOR_NOTICES = ("http_proxy", "https_proxy", "no_proxy", "HTTPS_PROXY", "NO_PROXY", "SSL_CERT_FILE")
 
 
@@ -187,13 +186,17 @@ def with_new_limits(spec: JobSpec, asked: Mapping[str, Any]) -> JobSpec:
     return msgspec.structs.replace(
         changed,
         argv=[*spec.argv[:at], *words, *(f"{option}={value}" for option, value in new.items()), *spec.argv[end:]],
-        where=both(asked["where"], _FOR_DRIVER) if "where" in asked else spec.where,
+        where=_for_driver(asked["where"], parts.count if parts else 1) if "where" in asked else spec.where,
         cpus=spec.cpus,
         memory_bytes=spec.memory_bytes,
         gpus=0,
         gpu_query="",
         course=course,
     )
+
+
+def _for_driver(where: str | None, count: int) -> str:
+    return both(where, f"trees and {parallel_fact(count)}")
 
 
 def _as_driver(chosen: RunOptions) -> RunOptions:
@@ -210,7 +213,7 @@ def _as_driver(chosen: RunOptions) -> RunOptions:
         chosen,
         argv=argv,
         command=chosen.command or " ".join(chosen.argv),
-        where=both(chosen.where, _FOR_DRIVER),
+        where=_for_driver(chosen.where, chosen.nodes),
         cpus=None,
         memory_bytes=None,
         gpus=0,

@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, NamedTuple, TypeVar
 
 from xtreemos.aem.discovery.nodes import NodePool
-from xtreemos.aem.roster import Unsettled
+from xtreemos.aem.jobspec import PARTS_MAX
+from xtreemos.aem.roster import Unsettled, gone_in
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import ClientCall
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import cancel_all, side_by_side
 
 UNSETTLED_TRIES = 5
 UNSETTLED_AGAIN_S = 0.3
@@ -49,14 +50,15 @@ async def save_parts(pool: NodePool, parts: Mapping[int, JobStatus], name: str, 
     if 0 not in parts:
         raise _absent(0)
     with contextlib.ExitStack() as stack:
-        calls = {
-            index: stack.enter_context(contextlib.closing(await pool.open(part.node, "part.save", {"job": part.job, "id": name})))
-            for index, part in parts.items()
-        }
+
+        async def begin(part: JobStatus) -> ClientCall:
+            return stack.enter_context(contextlib.closing(await pool.open(part.node, "part.save", {"job": part.job, "id": name})))
+
+        calls = dict(zip(parts, await side_by_side(begin, parts.values()), strict=True))
         await _step(calls, None)  # ready
         all_held = await _step(calls, {})
         for held in all_held.values():
-            if missing := set(held["parts"]) ^ parts.keys():
+            if missing := _living(held) ^ parts.keys():
                 raise _absent(min(missing))
         noted = (await _step({0: calls[0]}, {}))[0]
         await _step({index: call for index, call in calls.items() if index}, {"moment": noted["moment"]})
@@ -70,6 +72,11 @@ async def save_parts(pool: NodePool, parts: Mapping[int, JobStatus], name: str, 
         made.append(one)
     usual_s = float(made[0].pop("usual_s", 0))
     return Made(made[0] | {"bytes": sum(one["bytes"] for one in made)}, int(all_held[0].get("stdin", 0)), usual_s)
+
+
+def _living(held: Mapping[str, Any]) -> set[int]:
+    """Return the parts that one part believes to run. In a wide job it names those that are gone."""
+    return set(held["parts"]) if "parts" in held else set(range(min(held["count"], PARTS_MAX))) - gone_in(held)
 
 
 def _absent(index: int) -> RemoteError:

@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.ssh import sshclients, sshwire
+from xtreemos.aem.discovery.need import LISTING, Need
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
@@ -38,7 +39,7 @@ CLIENTS_MAX: Final = 64
 
 
 class _Pool(Protocol):
-    async def ask(self, where: str | None, wanted: int, wait_s: float) -> list[Candidate]: ...
+    async def ask(self, where: str | None, wanted: int, wait_s: float, need: Need) -> list[Candidate]: ...
 
 
 class _Cda(Protocol):
@@ -152,7 +153,7 @@ class SshAgent:
 
     async def configuration(self, pool: _Pool, cda: _Cda) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
-        found = await pool.ask("", ALL_NODES, ASK_S)
+        found = await pool.ask("", ALL_NODES, ASK_S, LISTING)
         try:
             addresses = await _addresses(cda)
         except XosError as error:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import dataclasses
 import functools
 import os
 import time
@@ -10,12 +12,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
+from xtreemos.aem.discovery.need import VISITS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import AWAY_S, Cause, Ended
+from xtreemos.aem.manager.model import AWAY_S, Capacity, Cause, Ended
 from xtreemos.aem.manager.signed import Submission
 from xtreemos.aem.scheduling.tenants import Absence
 from xtreemos.errors import RemoteError
+from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation import clocks
 from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.foundation.jobd.spool import SPOOL_NAMES
@@ -24,6 +30,7 @@ from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.facts import MachineFacts
 from xtreemos.node.jobs.arrays import Arrays, may_share
+from xtreemos.node.jobs.detached import former
 from xtreemos.node.jobs.detached.contact import ContactFile
 from xtreemos.node.jobs.detached.nodejobs import Hooks, NodeJobs
 from xtreemos.node.jobs.hooks import JobHook, KnownToJobd
@@ -31,6 +38,7 @@ from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import NodeFull, NotMatching
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.running import Running
+from xtreemos.node.jobs.visits import Visits
 from xtreemos.node.vo.runtime import VoRuntime
 
 FROZEN_S_MAX = 23 * 3600.0
@@ -38,7 +46,7 @@ FROZEN_S_MAX = 23 * 3600.0
 
 
 class Launcher(JobHook, Component):
-    """Owns the `NodeJobs` of each VO. `see_folder`: see `Files.see_folder`."""
+    """Owns the `NodeJobs` of each VO. `see_folder`: see `Files.see_folder`. `card`: see `Advertising.card`."""
 
     def __init__(
         self,
@@ -49,7 +57,10 @@ class Launcher(JobHook, Component):
         availability: Availability,
         reservations: Reservations,
         see_folder: Callable[[JobSpec], Awaitable[None]],
+        card: Callable[[str], dict[str, Any]],
     ) -> None:
+        self._card = card
+        self._visits: dict[str, Visits] = {}
         self._node = node
         self._jobs = jobs
         self._machine = machine
@@ -59,16 +70,19 @@ class Launcher(JobHook, Component):
         self._arrays = Arrays(jobs)
         self._absence = Absence(AWAY_S)
         self.by_vo: dict[str, NodeJobs] = {}
+        self._former: dict[tuple[str, str], NodeJobs] = {}
+        """By VO and manager: the jobs from before this node changed its site."""
         jobs.ledger.follow_demand(lambda: {vo: detached.wanted() for vo, detached in self.by_vo.items()}, self._has_line)
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
         jobs, vo = self._jobs, runtime.vo
+        visits = self._visits[vo] = Visits(jobs.store.last_ends(vo))
         hooks = Hooks(
             verify=runtime.verify_submission,
             admit=self._admit,
             launch=functools.partial(self._launch, runtime),
             signal=functools.partial(self._signal, vo),
-            capacity=functools.partial(jobs.ledger.capacity, vo),
+            capacity=functools.partial(self._capacity, vo),
             facts=lambda: (int(self._machine.read_s), dict(jobs.facts(vo))),
             draining=lambda: self._availability.takes_none(vo) or self._availability.is_closing(vo),
             clock_s=clocks.boot_clock_s,
@@ -78,13 +92,55 @@ class Launcher(JobHook, Component):
             may_offer=self._may_offer,
             book=lambda: self._reservations.book(vo),
             frozen_s=self._frozen_s,
+            card=lambda: self._card(vo) | {VISITS: visits.told(time.time())},
         )
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        contact = ContactFile(jobs.paths.private / f"contact-{vo}", boot)
-        port = FabricPort(runtime.fabric)
-        self.by_vo[vo] = NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact)
+        own = runtime.entry.site.id if runtime.entry.site else ""
+        self.by_vo[vo] = self._connect(vo, own, runtime.fabric, hooks)
+        draining = dataclasses.replace(
+            hooks, draining=lambda: True, capacity=functools.partial(jobs.ledger.capacity, vo), told_time=lambda _at, _s: None
+        )
+        for manager in jobs.store.managers(vo) - {own}:
+            fabric = await former.fabric_of(runtime, manager)
+            left = self._former[vo, manager] = self._connect(vo, manager, fabric, draining)
+            done = functools.partial(self._forget, vo, manager)
+            self._node.spawn(former.finish(runtime, manager, left, fabric, done), f"former jobs {vo}")
         self._node.spawn(self.by_vo[vo].run(), f"detached {vo}")
         await jobs.tell_jobd_again()
+
+    def _connect(self, vo: str, manager: str, fabric: Fabric, hooks: Hooks) -> NodeJobs:
+        jobs, boot = self._jobs, Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        port, contact = FabricPort(fabric), ContactFile(self._contact_path(vo, manager), boot)
+        return NodeJobs(port, jobs.node, vo, jobs.store, jobs.commit, hooks, clock_id=boot, contact=contact, manager=manager)
+
+    def _contact_path(self, vo: str, manager: str) -> Path:
+        return self._node.vo_folder(vo) / f"contact-{manager}" if manager else self._jobs.paths.private / f"contact-{vo}"
+
+    async def _forget(self, vo: str, manager: str) -> None:
+        del self._former[vo, manager]
+        await self._jobs.commit.do(self._jobs.store.forget_manager, vo, manager)
+        self._contact_path(vo, manager).unlink(missing_ok=True)
+
+    def _former_of(self, vo: str) -> list[NodeJobs]:
+        return [left for (of, _manager), left in self._former.items() if of == vo]
+
+    def _capacity(self, vo: str) -> Capacity:
+        whole, taken = self._jobs.ledger.capacity(vo), sum(len(left.held) for left in self._former_of(vo))
+        return msgspec.structs.replace(whole, slots=max(0, whole.slots - taken)) if taken else whole
+
+    def holder_of(self, running: Running) -> NodeJobs:
+        """Return the `NodeJobs` that reports a job to the manager that has placed it."""
+        key = running.job, running.attempt
+        return next((left for left in self._former_of(running.vo) if key in left.held), self.by_vo[running.vo])
+
+    def may_move(self, running: Running) -> bool:
+        """Tell whether a job's manager would follow it to another node. A former manager does not know this site's nodes."""
+        return self.holder_of(running) is self.by_vo[running.vo] and self.by_vo[running.vo].may_move
+
+    async def wait_idle(self, vo: str) -> None:
+        """Wait until the node holds no detached job of a VO, and the managers know how each has ended."""
+        await self.by_vo[vo].wait_idle()
+        while self._former_of(vo):
+            await asyncio.sleep(former.LOOK_S)
 
     async def run(self) -> None:
         await self._arrays.tidy()
@@ -93,6 +149,11 @@ class Launcher(JobHook, Component):
         """Look at the queues again, and report to the managers: the node's capacity may have changed."""
         for detached in self.by_vo.values():
             detached.wake()
+
+    async def announce(self, vo: str) -> None:
+        """Return when those who look for this node by its present facts will find it."""
+        if vo in self.by_vo:
+            await self.by_vo[vo].announce()
 
     def _may_offer(self) -> bool:
         is_known = [vo in self.by_vo and self.by_vo[vo].knows_demand for vo in self._node.config.vos]
@@ -113,15 +174,17 @@ class Launcher(JobHook, Component):
         return vo in self.by_vo and self.by_vo[vo].manager_knows_programs
 
     async def recover(self, known: KnownToJobd, life: str) -> None:
-        for detached in self.by_vo.values():
+        for detached in (*self.by_vo.values(), *self._former.values()):
             await detached.recover(known, life)
 
     async def ended(self, running: Running, cause: Cause) -> None:
+        if running.vo in self._visits:
+            self._visits[running.vo].note(running.user, time.time())
         if running.detached and running.is_attempt:
             assert running.exit is not None
             record = running.exit | self._remarks(running)
             if running.vo in self.by_vo:
-                await self.by_vo[running.vo].ended(running.job, running.attempt, record, cause)
+                await self.holder_of(running).ended(running.job, running.attempt, record, cause)
             else:  # jobd still had a job of a VO that this node has left, or cannot serve now
                 end = Ended(running.job, running.attempt, cause, str(record.get("reason") or ""), record)
                 await self._jobs.commit.do(self._jobs.store.ended, [end], time.time())
@@ -130,6 +193,11 @@ class Launcher(JobHook, Component):
     async def before_start(self, running: Running) -> None:
         if not running.detached:
             self._wake_waiting()
+        if (visits := self._visits.get(running.vo)) is not None:
+            visits.note(running.user, time.time())
+            if not visits.is_announced(running.user):  # else `xos ps` could miss a job that has started
+                await self.announce(running.vo)
+                visits.announced(running.user)
 
     def _wake_waiting(self) -> None:
         """Tell the managers whose jobs wait that the free room has changed. The others hear it with the next heartbeat."""

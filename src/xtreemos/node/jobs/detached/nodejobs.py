@@ -15,7 +15,7 @@ import contextlib
 import logging
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -24,6 +24,7 @@ import msgspec
 from xtreemos.aem.course import ENDS
 from xtreemos.aem.jobspec import RESTARTS_VARIABLE, Ancestor, BadSpec
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.facts import Teller
 from xtreemos.aem.manager.model import (
     Answer,
     Capacity,
@@ -54,12 +55,13 @@ from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import Unreachable
 from xtreemos.node.jobs.detached.contact import Contact
 from xtreemos.node.jobs.detached.groupcommit import GroupCommit
-from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, attempts_to_fence, plan_recovery
+from xtreemos.node.jobs.detached.nodestore import Attempt, NodeStore, Offer, attempts_to_fence, fence_name, plan_recovery
 
 logger = logging.getLogger(__name__)
 
 REPORT_S_MAX = 3.0
 GATHER_S = 0.02  # ends of short jobs are reported together; one that comes alone at once
+ANNOUNCE_S_MAX = 1.0
 FENCE_LOOK_S = 1.0
 IDLE_LOOK_S = 5.0  # while nothing is held; what comes meanwhile comes with a word of the manager, which is good for LEASE_S
 PRUNE_S = 600.0
@@ -83,7 +85,7 @@ class Hooks:
     `told_time(now_at, clock_s)`: what time it is by the clocks of most nodes, at a reading of `clock_s`.
     `has_arrived(job, attempt, word)`: whether the copy of a job that moves here waits under that word. It was admitted, and has its place.
     `may_offer()`: whether the next report may offer room; see `tenants.Absence`.
-    `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts).
+    `capacity()`: what runs at once for detached jobs now; `facts()`: (number that changes with them, facts); `card()`: see `discovery.need`.
     """
 
     verify: Verify
@@ -100,6 +102,7 @@ class Hooks:
     book: Callable[[], Book | None] = lambda: None
     may_offer: Callable[[], bool] = lambda: True
     frozen_s: Callable[[str, int], float] = lambda _job, _attempt: 0.0
+    card: Callable[[], dict[str, Any]] = dict
 
 
 @dataclass(slots=True, eq=False)
@@ -165,11 +168,17 @@ class NodeJobs:
         *,
         clock_id: str,
         contact: Contact,
+        manager: str = "",
     ) -> None:
-        """`hooks.clock_s` must be CLOCK_BOOTTIME (it counts while the machine sleeps) and `clock_id` the boot id."""
+        """`hooks.clock_s` must be CLOCK_BOOTTIME (it counts while the machine sleeps) and `clock_id` the boot id.
+
+        `manager`: the id of the site whose manager `port` reaches; "" for the core's.
+        """
         self._port = port
         self._node = node
         self._vo = vo
+        self._manager = manager
+        self._fence_name = fence_name(vo, manager)
         self._store = store
         self._commit = commit
         self._hooks = hooks
@@ -183,7 +192,8 @@ class NodeJobs:
         self._wake_report = asyncio.Event()
         self._wake_launch = asyncio.Event()
         self._tasks: asyncio.TaskGroup | None = None
-        self._want_facts = True
+        self._teller = Teller()
+        self._announcing: set[asyncio.Event] = set()
         self._manager_moves = False
         self._wanted: tuple[Wanted, ...] = ()
         self._replied_s = -math.inf
@@ -211,7 +221,7 @@ class NodeJobs:
         self._contact_s = self._contact.load()
         now_at = self._hooks.wall_at()
         await self._commit.do(self._store.prune, now_at)
-        plan = plan_recovery(self._store.live("sub", self._vo), known_to_jobd, life)
+        plan = plan_recovery(self._store.live("sub", self._vo, self._manager), known_to_jobd, life)
         lost = [Ended(a.job, a.attempt, Cause.LOST, self._went_down) for a in plan.lost]
         await self._commit.do(self._store.ended, lost, now_at)
         for attempt in plan.alive:
@@ -257,6 +267,19 @@ class NodeJobs:
         self._wake_report.set()
         self._wake_launch.set()
 
+    async def announce(self) -> None:
+        """In a large fabric, return when the manager's table has the node's present facts. Without a manager, askers need no table."""
+        if not self._teller.is_large or self._hooks.clock_s() - self._replied_s >= model.AWAY_S:
+            return
+        self._announcing.add(known := asyncio.Event())
+        self._wake_report.set()
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(ANNOUNCE_S_MAX):
+                    await known.wait()
+        finally:
+            self._announcing.discard(known)
+
     @property
     def may_move(self) -> bool:
         """Whether the manager is there, and would follow a job that moves."""
@@ -277,6 +300,17 @@ class NodeJobs:
         told = self._wanted if self._hooks.clock_s() - self._contact_s < model.AWAY_S else ()
         first = next((held.submission for key in self._pending if (held := self._held.get(key))), None)
         return told if first is None else (Wanted(Request.of(first.spec).resources, len(self._pending)), *told)
+
+    @property
+    def held(self) -> Collection[Key]:
+        """The attempts that have not ended."""
+        return self._held.keys()
+
+    async def is_settled(self, *, is_manager_gone: bool) -> bool:
+        """Tell whether no attempt is held, and the manager, unless it is gone, answers and has confirmed every end."""
+        if self._held or not self._recovered.is_set():
+            return False
+        return is_manager_gone or (self.knows_demand and not await self._commit.do(self._store.outbox, self._vo, 1, self._manager))
 
     async def wait_idle(self) -> None:
         """Wait until no attempt is held and the manager has confirmed how each ended; for a node that drains: else new ones come."""
@@ -323,11 +357,11 @@ class NodeJobs:
 
     async def _carry_out(self, orders: Orders) -> OrdersReply:
         if orders.store != self._store.store_id or orders.clock_id != self._clock_id:
-            return OrdersReply(self._store.fence(self._vo), valid=False)
+            return OrdersReply(self._store.fence(self._fence_name), valid=False)
         submissions: dict[Key, Submission] = {}
         offers = await self._offers(orders.starts, submissions)
-        if not await self._commit.do(self._store.raise_fence, self._vo, orders.fence):
-            return OrdersReply(self._store.fence(self._vo), valid=False)
+        if not await self._commit.do(self._store.raise_fence, self._fence_name, orders.fence):
+            return OrdersReply(self._store.fence(self._fence_name), valid=False)
         self._hear(orders.seen_s)
         answers: list[Answer] = []
         if self._hooks.clock_s() - orders.seen_s > model.LEASE_S:
@@ -377,7 +411,9 @@ class NodeJobs:
             refusal = (Said.FULL, error.line()[:300])
         except XosError as error:
             refusal = (Said.REFUSED, error.line()[:300])
-        return Offer(start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors)
+        return Offer(
+            start.job, start.attempt, self._vo, user, name, judged.record, "sub", leased, refusal, ancestors, self._manager
+        )
 
     def _check_arrived(self, start: Start) -> None:
         if not self._hooks.has_arrived(start.job, start.attempt, start.arrives):
@@ -422,7 +458,9 @@ class NodeJobs:
         if held is None and kill.signal != model.SIGKILL:
             return False
         if kill.signal == model.SIGKILL or (held and not held.launched and kill.signal in model.ENDING_SIGNALS):
-            running = await self._commit.do(self._store.call_off, self._vo, kill.job, kill.attempt, self._hooks.wall_at())
+            running = await self._commit.do(
+                self._store.call_off, self._vo, kill.job, kill.attempt, self._hooks.wall_at(), self._manager
+            )
             if not running:
                 self._held.pop(key, None)
                 self.wake()
@@ -528,16 +566,19 @@ class NodeJobs:
         """Send one report; return whether more waits in the outbox."""
         ended = await self._look_for_ends()
         offers = self._hooks.may_offer()
-        report = self._report(ended, offers=offers)
+        report, announcing = self._report(ended, offers=offers), list(self._announcing)
         raw = await self._port.ask_manager(subjects.beat(self._node), encode(report), REPORT_S_MAX)
         now_s, now_at = self._hooks.clock_s(), self._hooks.wall_at()
         reply = decode(raw, ReportReply)
-        known = reply.fence == self._store.fence(self._vo)
-        if not known and not await self._commit.do(self._store.raise_fence, self._vo, reply.fence):
+        known = reply.fence == self._store.fence(self._fence_name)
+        if not known and not await self._commit.do(self._store.raise_fence, self._fence_name, reply.fence):
             return False  # an older manager than one that we heard of
         self._hear(report.clock_s)
         self._compare_clocks(reply, now_s, now_at, now_s - report.clock_s)
-        self._want_facts, self._manager_moves, self._wanted = reply.want_facts, reply.moves, reply.wanted
+        self._manager_moves, self._wanted = reply.moves, reply.wanted
+        self._teller.hear(reply)
+        for waiting in () if reply.want_facts else announcing:
+            waiting.set()
         self._is_in_dialogue, self._replied_s = now_s - self._replied_s < model.AWAY_S, now_s
         self.manager_credits_freezes, self.manager_knows_programs = reply.credits_freezes, reply.knows_programs
         if reply.acks:
@@ -561,7 +602,7 @@ class NodeJobs:
         if not self._held and now_s - self._empty_s < OUTBOX_LOOK_S:
             return []
         self._empty_s = now_s
-        ended = await self._commit.do(self._store.outbox, self._vo, model.REPORT_ENDED_MAX)
+        ended = await self._commit.do(self._store.outbox, self._vo, model.REPORT_ENDED_MAX, self._manager)
         if ended or self._held:
             self._empty_s = -math.inf
         elif self._empty_s == now_s:  # else something ended while the store was asked
@@ -569,7 +610,7 @@ class NodeJobs:
         return ended
 
     def _report(self, ended: list[Ended], *, offers: bool) -> Report:
-        facts_id, facts = self._hooks.facts()
+        told = self._teller.tell(*self._hooks.facts(), self._hooks.card, self._hooks.clock_s())
         capacity = self._hooks.capacity()
         slots = capacity.slots if offers else 0
         ahead = min(slots, AHEAD_MAX)
@@ -580,8 +621,9 @@ class NodeJobs:
             clock_s=self._hooks.clock_s(),
             capacity=msgspec.structs.replace(capacity, slots=slots + ahead, ahead=ahead),
             draining=self._hooks.draining(),
-            facts_id=facts_id,
-            facts=facts if self._want_facts else None,
+            facts_id=told.facts_id,
+            facts=told.facts,
+            changes=told.changes,
             live=[
                 Live(job, number, held.started_at, self._hooks.frozen_s(job, number)) for (job, number), held in self._held.items()
             ],
@@ -613,7 +655,7 @@ class NodeJobs:
         age_s = self._hooks.clock_s() - self._contact_s
         if age_s <= model.LEASE_S:
             return
-        keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo), age_s)
+        keys = attempts_to_fence(await self._commit.do(self._store.live, "sub", self._vo, self._manager), age_s)
         if not keys:
             return
         await self.give_up(keys, f"node {self._node} was cut off from the VO for {model.LEASE_S:g} s")

@@ -62,6 +62,7 @@ CREATE TABLE attempt (
     exit        BLOB,                       -- jobd's exit record as MessagePack, for cause exited
     outbox      INTEGER NOT NULL DEFAULT 0, -- 1: the manager has not confirmed that this end is in its log
     ancestors   TEXT,                       -- ids of the jobs that it descends from, with blanks between; NULL: of a version that did not note them
+    manager     TEXT NOT NULL DEFAULT '',   -- id of the site whose manager placed it (its fence is 'fence.VO@ID'); '': the core's
     UNIQUE (job, attempt)                   -- what makes a start idempotent
 );
 CREATE INDEX attempt_live   ON attempt (state)  WHERE state IN ('accepted', 'starting');
@@ -102,6 +103,7 @@ class Offer:
     leased: bool = False
     refusal: tuple[Said, str] | None = None
     ancestors: tuple[Ancestor, ...] = ()
+    manager: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +152,11 @@ def _attempt(row: Sequence[Any]) -> Attempt:
     )  # fmt: skip
 
 
+def fence_name(vo: str, manager: str) -> str:
+    """Return what `fence` and `raise_fence` take for a manager: each site counts its own tokens."""
+    return f"{vo}@{manager}" if manager else vo
+
+
 class NodeStore:
     """The table of attempts in one SQLite file. Safe to call from several threads; each call is one transaction."""
 
@@ -190,6 +197,8 @@ class NodeStore:
             self._note_vos(vos)
         if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'ancestors'").fetchone():
             self._db.execute("ALTER TABLE attempt ADD COLUMN ancestors TEXT")  # no new format: older versions name their columns
+        if not self._db.execute("SELECT 1 FROM pragma_table_info('attempt') WHERE name = 'manager'").fetchone():
+            self._db.execute("ALTER TABLE attempt ADD COLUMN manager TEXT NOT NULL DEFAULT ''")
 
     def _note_vos(self, vos: Sequence[str]) -> None:
         """Bring version 1, which did not know VOs, to 2.
@@ -259,6 +268,18 @@ class NodeStore:
             self._fences[vo] = fence
         return True
 
+    def managers(self, vo: str) -> set[str]:
+        """Return the managers of a VO that this node has obeyed and not yet taken leave of."""
+        with self._lock:
+            return {name.partition("@")[2] for name in list(self._fences) if name.partition("@")[0] == vo}
+
+    def forget_manager(self, vo: str, manager: str) -> None:
+        """Drop the fence and the outbox of a manager that has nothing on this node any more."""
+        with self.batch():
+            self._db.execute("UPDATE attempt SET outbox = 0 WHERE outbox = 1 AND vo = ? AND manager = ?", (vo, manager))
+            self._db.execute("DELETE FROM meta WHERE key = ?", (f"fence.{fence_name(vo, manager)}",))
+        self._fences.pop(fence_name(vo, manager), None)
+
     def accept(self, offers: Sequence[Offer], now_at: float) -> list[Answer]:
         """Take attempts, or remember their refusal; answers in order of `offers`. Asked again, it answers the same."""
         with self.batch():
@@ -266,11 +287,13 @@ class NodeStore:
 
     def _accept(self, offer: Offer, now_at: float) -> Answer:
         known = self._db.execute(
-            "SELECT attempt, state, cause, reason, vo, user, origin FROM attempt WHERE job = ? ORDER BY attempt DESC LIMIT 1",
+            "SELECT attempt, state, cause, reason, vo, user, origin, manager FROM attempt WHERE job = ? ORDER BY attempt DESC LIMIT 1",
             (offer.job,),
         ).fetchone()
-        if known and _is_of_another(offer, *known[4:]):
+        if known and _is_of_another(offer, *known[4:7]):
             return Answer(offer.job, offer.attempt, Said.REFUSED, "the job's name is taken on this node")
+        if known and known[7] != offer.manager and known[0] >= offer.attempt:  # each manager counts from 1; its next try may fit
+            return Answer(offer.job, offer.attempt, Said.FULL, "another manager has used the number of this attempt here")
         if known and known[0] > offer.attempt:
             return Answer(offer.job, offer.attempt, Said.REFUSED, "a later attempt of it is known here")
         if known and known[0] == offer.attempt:
@@ -278,12 +301,12 @@ class NodeStore:
         state = AttemptState.REFUSED if offer.refusal else AttemptState.ACCEPTED
         said, reason = offer.refusal or (Said.ACCEPTED, "")
         self._db.execute(
-            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
+            "INSERT INTO attempt (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, ancestors, manager)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)",
             (
                 offer.job, offer.attempt, offer.origin, offer.vo, offer.user, offer.name, state, b"" if offer.refusal else offer.record,
                 offer.leased, now_at, now_at if offer.refusal else None, said if offer.refusal else None, reason,
-                " ".join(one.job for one in offer.ancestors),
+                " ".join(one.job for one in offer.ancestors), offer.manager,
             ),
         )  # fmt: skip
         return Answer(offer.job, offer.attempt, said, reason)
@@ -334,22 +357,24 @@ class NodeStore:
                 (vo, user, job, attempt),
             )
 
-    def call_off(self, vo: str, job: str, attempt: int, now_at: float) -> bool:
+    def call_off(self, vo: str, job: str, attempt: int, now_at: float, manager: str = "") -> bool:
         """Make sure that a detached attempt never starts here; return True if it may be running, so that it must be signalled.
 
         One that is not known at all is recorded as killed: a start that comes later finds it ended. One that is not this VO's or
         not detached is left alone.
         """
         with self.batch():
-            row = self._db.execute("SELECT state, vo, origin FROM attempt WHERE job = ? AND attempt = ?", (job, attempt)).fetchone()
-            if row is not None and row[1:] != (vo, "sub"):
+            row = self._db.execute(
+                "SELECT state, vo, origin, manager FROM attempt WHERE job = ? AND attempt = ?", (job, attempt)
+            ).fetchone()
+            if row is not None and row[1:] != (vo, "sub", manager):
                 return False
             if row is None:
                 self._db.execute(
                     "INSERT INTO attempt"
-                    " (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, outbox)"
-                    " VALUES (?, ?, 'sub', ?, '', '', 'ended', x'', 0, ?, ?, 'killed', 'killed before it started', 1)",
-                    (job, attempt, vo, now_at, now_at),
+                    " (job, attempt, origin, vo, user, name, state, record, leased, accepted_at, ended_at, cause, reason, outbox, manager)"
+                    " VALUES (?, ?, 'sub', ?, '', '', 'ended', x'', 0, ?, ?, 'killed', 'killed before it started', 1, ?)",
+                    (job, attempt, vo, now_at, now_at, manager),
                 )
             elif row[0] == AttemptState.ACCEPTED:
                 self.ended([Ended(job, attempt, Cause.KILLED, "killed before it started")], now_at)
@@ -375,12 +400,13 @@ class NodeStore:
                     self.ended([Ended(job, attempt, Cause.LOST, reason)], now_at)
         return running
 
-    def outbox(self, vo: str, limit: int) -> list[Ended]:
+    def outbox(self, vo: str, limit: int, manager: str = "") -> list[Ended]:
         """Return up to `limit` ends that the VO's manager has not confirmed, oldest first."""
         with self._lock:
             rows = self._db.execute(
-                "SELECT job, attempt, cause, reason, exit FROM attempt WHERE outbox = 1 AND vo = ? ORDER BY ended_at, rowid LIMIT ?",
-                (vo, limit),
+                "SELECT job, attempt, cause, reason, exit FROM attempt WHERE outbox = 1 AND vo = ? AND manager = ?"
+                " ORDER BY ended_at, rowid LIMIT ?",
+                (vo, manager, limit),
             ).fetchall()
         return [Ended(j, a, Cause(cause), why, None if e is None else msgspec.msgpack.decode(e)) for j, a, cause, why, e in rows]
 
@@ -395,10 +421,10 @@ class NodeStore:
                 [(vo, job, attempt) for job, attempt in keys],
             )
 
-    def live(self, origin: Origin | None = None, vo: str | None = None) -> list[Attempt]:
-        """Return attempts that did not end (None: of every origin, of every VO), in order of acceptance."""
-        where = "state IN ('accepted', 'starting') AND (?1 IS NULL OR origin = ?1) AND (?2 IS NULL OR vo = ?2) ORDER BY rowid"
-        return self._select(where, (origin, vo))
+    def live(self, origin: Origin | None = None, vo: str | None = None, manager: str | None = None) -> list[Attempt]:
+        """Return attempts that did not end (None: of every origin, VO or manager), in order of acceptance."""
+        where = "state IN ('accepted', 'starting') AND (?1 IS NULL OR origin = ?1) AND (?2 IS NULL OR vo = ?2)"
+        return self._select(f"{where} AND (?3 IS NULL OR manager = ?3) ORDER BY rowid", (origin, vo, manager))
 
     def get(self, vo: str, job: str, user: str | None = None) -> list[Attempt]:
         """Return all attempts of a VO's job that this node knows (with `user`: that are this user's), by number."""
@@ -420,6 +446,12 @@ class NodeStore:
             " AND cause != 'refused' ORDER BY ended_at DESC LIMIT ?4"
         )
         return self._select(where, (vo, user, since_at, limit))
+
+    def last_ends(self, vo: str) -> dict[str, float]:
+        """Return when the last attempt of each user of a VO has ended."""
+        query = "SELECT user, MAX(ended_at) FROM attempt WHERE vo = ? AND state = 'ended' AND ended_at IS NOT NULL GROUP BY user"
+        with self._lock:
+            return dict(self._db.execute(query, (vo,)))
 
     def _select(self, where: str, values: tuple[Any, ...]) -> list[Attempt]:
         with self._lock:
@@ -456,8 +488,8 @@ class NodeStore:
         with self._lock:
             with self.batch():
                 self._db.execute("DELETE FROM attempt WHERE vo = ?", (vo,))
-                self._db.execute("DELETE FROM meta WHERE key = ?", (f"fence.{vo}",))
-            self._fences.pop(vo, None)
+                for manager in self.managers(vo):
+                    self.forget_manager(vo, manager)
             self._db.execute("VACUUM")  # free pages still hold command lines
             self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
 

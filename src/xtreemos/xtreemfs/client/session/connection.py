@@ -166,6 +166,8 @@ class Link:
     `probe` asks on a connection that stands whether the server is there; it may fail, and changes nothing.
     `ungreeted` tells whether a refusal means that the greeting does not count any more, and nothing was done: the call is made again on a new connection.
     `forget_actors` makes callers show their tickets anew; a call of an actor that is unknown is made again then, once.
+    `check` raises FsError for an answer that this server may not give.
+    `on_use` is called before each call.
     """
 
     def __init__(
@@ -177,9 +179,13 @@ class Link:
         probe: Callable[[Peer], Awaitable[None]] | None = None,
         ungreeted: Callable[[RemoteError], bool] | None = None,
         forget_actors: Callable[[], None] | None = None,
+        check: Callable[[object], None] | None = None,
+        on_use: Callable[[], None] = lambda: None,
     ) -> None:
+        self._check = check
         self.label = label
         self._dial = dial
+        self._on_use = on_use
         self._greet = greet
         self._probe = probe
         self._ungreeted = ungreeted
@@ -232,7 +238,18 @@ class Link:
             return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
 
         done = await self._made(method, message, send, deadline_s=deadline_s, again=again)
-        return calls.answer_of(done.body, kind)
+        return self.checked(calls.answer_of(done.body, kind))
+
+    def checked(self, answer: M) -> M:
+        """Return an answer or an event of this server. FsError: it may not say that."""
+        if self._check is not None:
+            self._check(answer)
+        return answer
+
+    @property
+    def away_s(self) -> float:
+        """For how long attempts to connect have failed; 0 unless the last one did."""
+        return asyncio.get_running_loop().time() - self._away_since if self._away else 0.0
 
     async def raw(
         self,
@@ -260,6 +277,7 @@ class Link:
     async def _made(
         self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, waits: bool = False
     ) -> Done:
+        self._on_use()
         began = asyncio.get_running_loop().time()
         if self._silent_since is None:
             self._silent_since = began
@@ -355,6 +373,7 @@ class Link:
 
     async def wait_peer(self) -> Peer:
         """Return the connection, made if need be. FuseError(ETIMEDOUT)."""
+        self._on_use()
         return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
 
     async def wait_up(self) -> None:

@@ -65,7 +65,7 @@ class Recall:
             method, message = "mrc.acquire", protocol.Acquire(who, ino, level, proof=inode.proof if inode.opened.handles else b"")
         else:
             method, message = "mrc.getattr", protocol.GetAttr(who, ino)  # type: ignore[assignment]  # one of two
-        grant = calls.answer_of(await asked(peer, method, message), protocol.Grant)
+        grant = session.link.checked(calls.answer_of(await asked(peer, method, message), protocol.Grant))
         inode = core.grants.note(session, grant, asked_at)
         if grant.level and inode.attr.is_file:
             inode.believe(True)  # it is held as soon as the holder hears of it, in this same step

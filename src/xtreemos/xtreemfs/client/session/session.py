@@ -40,6 +40,7 @@ from xtreemos.xtreemfs.client.session.connection import (
     patient,
     waited,
 )
+from xtreemos.xtreemfs.client.session.dormancy import Dormancy
 from xtreemos.xtreemfs.client.session.outbox import Executed, Outbox
 from xtreemos.xtreemfs.client.session.pacing import Paced
 from xtreemos.xtreemfs.errors import ActorUnknown
@@ -133,7 +134,7 @@ def held_rows(claims: tuple[Claim, ...], inodes: Inodes) -> tuple[protocol.Held,
     return tuple([protocol.Held(row.ino, row.level, epoch(row), row.pin, row.through, row.shared) for row in claims])
 
 
-async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
+async def renewed(peer: Peer, client: str, clock: MrcClock, link: Link) -> bytes:
     """Renew the session `client`; return its new token. RemoteError, Unreachable."""
     sent = now_s()
     answer = calls.answer_of(
@@ -141,7 +142,7 @@ async def renewed(peer: Peer, client: str, clock: MrcClock) -> bytes:
     )
     if answer.now_ns:
         clock.learn(answer.now_ns, sent)
-    return answer.token
+    return link.checked(answer).token
 
 
 class Caches(Protocol):
@@ -212,16 +213,20 @@ class Session:
         *,
         former: tuple[str, ...] = (),
         anew: bool = False,
+        check: Callable[[object], None] | None = None,
+        is_on_head: Callable[[], bool] = lambda: False,
+        osd_count: Callable[[], int] = lambda: 0,
     ) -> None:
         """Make it. The MRC is told of `former` (sessions of ended processes in our place) and `anew` (this one was opened by such a one).
 
-        `start` does something on the side.
+        `start` does something on the side. `check`: as for `Link`.
         """
         self.mrc = mrc
         self.client = client
         self.principals = Principals(identities)
-        self.actors = Actors(identities, gridtime.now, self.principals)
-        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget)
+        self.actors = Actors(identities, gridtime.now, self.principals, is_on_head)
+        self.link = Link(f"the MRC on {mrc}", dial, greet=self._greet, ungreeted=is_session_over, forget_actors=self.actors.forget, check=check, on_use=self._use)
+        self.dormancy = Dormancy(osd_count)
         self.clock = MrcClock(time.time_ns, now_s)
         self.holder = Holder(now_s())
         self.outbox = Outbox(self.link, self.actors, self.holder, self.feed, inodes, ledger)
@@ -255,7 +260,18 @@ class Session:
 
     def can(self, ino: int, level: Level) -> bool:
         """Whether a cached answer may be given in this very step."""
+        self._use()
         return self.holder.can(ino, level, now_s())
+
+    def _use(self) -> None:
+        if self.dormancy.use():
+            if self.valid_ns():
+                self._start(self.renew())
+            else:
+                self.link.drop()  # the next connection opens the session again
+
+    def _may_lapse(self) -> bool:
+        return self.holder.only_caches() and not self._changes.span and not self._caches.locks(self)
 
     def is_fresh(self, inode: Inode) -> bool:
         """Whether its attributes are those of this moment."""
@@ -281,6 +297,7 @@ class Session:
     async def stand(self) -> None:
         """Wait until it is certain again what is ours: leases and locks. FuseError(ETIMEDOUT)."""
         end = asyncio.get_running_loop().time() + DEADLINE_S
+        self._use()
         while not self.valid_ns():
             await waited(self.heard.wait, end)
 
@@ -295,6 +312,7 @@ class Session:
         cuts: bool = False,
     ) -> Op:
         """Begin an operation that relies on a lease: may be served if `go` is set already, else await `ready`. Always `end` it."""
+        self._use()
         self._numbers += 1
         op = self.ops[self._numbers] = Op(self._numbers, ino, level, request, span)
         self.waiting.setdefault(ino, {})[op.number] = op
@@ -509,8 +527,7 @@ class Session:
                 self._caches.fail_dirty(effect.ino)
                 self.outbox.lose(effect.ino)
             case h.SendRenew():
-                self._releases = []
-                self._start(self.renew())
+                self._renew_if_used()
             case h.OpenSession():
                 self._releases = []
                 self._opening = effect
@@ -524,6 +541,11 @@ class Session:
                 pass
             case _:
                 raise AssertionError(f"unknown effect {effect}")
+
+    def _renew_if_used(self) -> None:
+        if not self.dormancy.skips_renewal(self._may_lapse):
+            self._releases = []
+            self._start(self.renew())
 
     def _drop(self, effect: h.Invalidate) -> None:
         if not self._caches.drop(effect.ino, effect.level, effect.names):
@@ -655,7 +677,7 @@ class Session:
         if peer is None:
             return
         try:
-            self.token = await renewed(peer, self.client, self.clock)
+            self.token = await renewed(peer, self.client, self.clock, self.link)
         except RemoteError as error:
             if is_session_over(error):
                 self.feed(h.SessionOver())
@@ -735,8 +757,8 @@ class Session:
         )
         call = peer.open("mrc.session", calls.params(message))
         try:
-            welcome = await receive_welcome(call)
-            token = await renewed(peer, self.client, self.clock)
+            welcome = self.link.checked(await receive_welcome(call))
+            token = await renewed(peer, self.client, self.clock, self.link)
         except RemoteError as error:
             call.close()
             if is_session_over(error):
@@ -787,7 +809,7 @@ class Session:
             return
         try:
             async for body in events(call):
-                recall = calls.answer_of(body, protocol.Recall)
+                recall = self.link.checked(calls.answer_of(body, protocol.Recall))
                 self._paced.hurry(recall.ino)
                 self.feed(h.Recalled(recall.seq, recall.ino, Level(recall.level), recall.names))
                 # Answers that arrived between this recall and the next are for tasks that must run first.

@@ -63,7 +63,7 @@ class Standbys:
 
     def _missing(self) -> list[str]:
         """Return groups that have no member here yet: those of the directory, and what we have served although that has lost the record."""
-        return sorted(self._directory.state.mrcs.keys() - {self._directory.node} - self._members.keys())
+        return sorted(self._directory.state.mrcs_at(self._found.site).keys() - {self._directory.node} - self._members.keys())
 
     def _port(self, group: str) -> int | None:
         """Return the port for clients of a group, always the same one; None if none is left, 0 if we listen to no other machine."""
@@ -88,6 +88,7 @@ class Standbys:
             address=f"{found.address or found.host}:{port}" if port else "",
             credential=found.credential,
             group=group,
+            site=found.site,
         )
 
     async def close(self) -> None:
@@ -127,6 +128,7 @@ def _arguments(argv: Sequence[str]) -> argparse.Namespace:
     parser.add_argument("--ports", default=(), type=ports_of, help="one is taken for each other core node, such as 7604-7609")
     parser.add_argument("--address", default="", metavar="HOST", help="where others reach --host, if not there")
     parser.add_argument("--credential", type=Path, help="folder of the node's credential of the VO")
+    parser.add_argument("--site", default="", help="follow the other heads of this site instead of the core nodes")
     found = parser.parse_args(argv)
     if bool(found.host) != bool(found.credential):
         parser.error("--host and --credential belong together")

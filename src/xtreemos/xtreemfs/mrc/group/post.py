@@ -128,7 +128,8 @@ async def take(directory: Directory, was: MrcRecord, place: Standby) -> MrcRecor
     return await directory.change(
         was,
         MrcRecord(
-            node=place.node, address=place.address, socket=place.socket, keys=was.keys, group=group, term=was.term + 1, version=was.version + 1
+            node=place.node, address=place.address, socket=place.socket, keys=was.keys, group=group, term=was.term + 1, version=was.version + 1,
+            site=was.site,
         ),
     )
 

@@ -17,6 +17,7 @@ from typing import Final
 import lmdb
 
 from xtreemos.errors import PermissionRefused, TryLater, XosError
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s as now_s
@@ -85,6 +86,7 @@ class Shipping:
         standbys: frozenset[str],
         has_begun: bool,
         home: str,
+        may_follow: Callable[[Caller], bool],
         is_anybody_late: Callable[[], bool],
         reach: Callable[[Standby], Awaitable[Peer]],
         replaced: Callable[[Replaced], None],
@@ -99,10 +101,12 @@ class Shipping:
             standbys: nodes that may take our place, by all that is known.
             has_begun: whether the log says that another server has begun to write it; else nobody can follow.
             home: node whose names these are: if it is another one it gets them back when it has been a standby for HOME_S.
+            may_follow: whether a node may keep a copy.
             is_anybody_late: whether a client may just have died.
             reach: connects to a copy as a client would.
             replaced: is called once when another server has taken our place.
         """
+        self._may_follow = may_follow
         self._store, self._journal, self._post, self._key, self._reach = store, journal, post, key, reach
         self._replaced, self._home, self._home_s = replaced, home, math.inf
         self._is_anybody_late = is_anybody_late
@@ -156,8 +160,8 @@ class Shipping:
     async def follow(self, call: ServerCall) -> None:
         """`mrc.follow`: see `protocol_standby`. Stays open until one of the two ends it."""
         m = calls.message_of(call.params, Follow)
-        if call.caller.kind == "node" and not (call.caller.has_role("core") and call.caller.name == m.place.node):
-            raise PermissionRefused("only core nodes keep copies of names")
+        if call.caller.kind == "node" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
+            raise PermissionRefused("only core nodes keep copies of names, or the heads of a site for its own volumes")
         is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
         if not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest):
             raise TryLater("the two metadata servers are of different versions", "upgrade both machines")

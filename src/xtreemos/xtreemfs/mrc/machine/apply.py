@@ -47,6 +47,7 @@ _HANDLERS: Final[dict[type[do.Command], Callable[[State, Any], Any]]] = {
     do.SetAhead: volumes.set_ahead,
     do.BackedUp: volumes.backed_up,
     do.SetAccount: volumes.set_account,
+    do.SetReaders: volumes.set_readers,
     do.SetVerify: volumes.set_verify,
     do.SetDisks: volumes.set_disks,
     do.Strike: copies.strike,

@@ -422,6 +422,14 @@ class SetDisks(Command, frozen=True, array_like=True, tag=40):
     disks: str
 
 
+class SetReaders(Command, frozen=True, array_like=True, tag=53):
+    """Set `VolumePolicy.site_replicas` and `VolumeRecord.readers`."""
+
+    volume: int
+    on: bool
+    readers: tuple[str, ...]
+
+
 SHARED_TAGS: Final = 38
 """Commands with tags up to this number belong to `schema.SHARED`."""
 
@@ -429,7 +437,8 @@ SHARED_TAGS: Final = 38
 def needs_newest(command: Command) -> bool:
     """Tell whether a server of the format `schema.SHARED` would not understand a command, or would drop a part of it."""
     if isinstance(command, MakeVolume):
-        return bool(command.record.policy.disks or command.record.policy.verify or command.record.account)
+        record, policy = command.record, command.record.policy
+        return bool(policy.disks or policy.verify or policy.site_replicas or record.account or record.site)
     if isinstance(command, MakeSnapshot):
         return command.for_backup
     return cast("int", command.__struct_config__.tag) > SHARED_TAGS
@@ -438,7 +447,7 @@ def needs_newest(command: Command) -> bool:
 AnyCommand = (
     Create | Link | Unlink | Rename | SetAttr | Update | SetXattr | RemoveXattr | Free | Writer | WritersDone | OpenSession | CloseSession
     | Epochs | Principals | MakeVolume | VolumeTold | RemoveVolume | Purge | Deleted | SetQuota | Promise | Once | SetShare | Reserve | SetAhead | SetVerify | BackedUp | SetAccount | Ahead | Begin | Synced
-    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks
+    | Strike | SetCopies | Wish | Copied | Emptied | MakeSnapshot | DropSnapshot | Thin | SetNights | ReplaceKept | SetDisks | SetReaders
 )  # fmt: skip
 
 encode = msgspec.msgpack.Encoder().encode

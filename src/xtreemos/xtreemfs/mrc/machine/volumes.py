@@ -165,6 +165,14 @@ def set_verify(state: State, c: do.SetVerify) -> Volume:
     return _change_policy(state, c.volume, verify=c.on)
 
 
+def set_readers(state: State, c: do.SetReaders) -> Volume:
+    """See `commands.SetReaders`."""
+    row = _change_policy(state, c.volume, site_replicas=c.on)
+    row = msgspec.structs.replace(row, record=msgspec.structs.replace(row.record, readers=c.readers))
+    state.put_volume(row)
+    return row
+
+
 def set_account(state: State, c: do.SetAccount) -> Volume:
     """See `commands.SetAccount`. An allowance below what is there stops growth and takes nothing away."""
     row = live(state, c.volume)

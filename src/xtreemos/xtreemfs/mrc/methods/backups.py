@@ -64,7 +64,7 @@ class Backups:
             policy=record.policy,
             limits=tuple(pb.UserLimit(user, limit.bytes, limit.files) for user, limit in limits if limit.bytes or limit.files),
             principals=principals,
-            home_disks="" if record.policy.disks else disks.query_of(record, self._core.directory.state),
+            home_disks="" if record.policy.disks else disks.chosen_query(record, self._core.directory.state),
         )
         return await self._core.leasing.ordered(manifest)
 
@@ -86,7 +86,7 @@ class Backups:
                 f"volume {record.name} exists without --disks, but its backup has --disks {manifest.policy.disks!r}",
                 f"set that query or `any` with `xos fs disks {record.name} QUERY` first",
             )
-        if manifest.home_disks and not record.policy.disks and not disks.query_of(record, self._core.directory.state):
+        if manifest.home_disks and not record.policy.disks and not disks.chosen_query(record, self._core.directory.state):
             raise FsError(
                 errno.EEXIST,
                 f"this VO lets homes be stored on any machine, but volume {record.name} was kept on {manifest.home_disks!r}",
@@ -100,6 +100,7 @@ class Backups:
         core = self._core
         row = core.state.find_volume(core.state.volume_id(manifest.name) or 0)
         if row is None:
+            self._admin.require_core_node()
             record = new_volume_record(
                 name=manifest.name,
                 number=self._admin.free_id(),

@@ -60,6 +60,7 @@ LOOKED_FREED_S: Final = 2.0
 """How long at most for those that somebody had just looked at: they may be about to open them (`lease.table_state.LOOKED_S`)."""
 
 
+_ANYWHERE: Final = disks.Zones()
 _NUMBER: Final = (1 << NUMBER_BITS) - 1
 _PROOF_END: Final = Struct(">I")  # of what a proof says (see `Core.reopen`): until when it is good, seconds since 1970
 _PROOF_USER: Final = Struct(
@@ -81,6 +82,7 @@ class Core:
         note: Callable[[int, int, Outcome], None],
         group: str = "",
         here: str = "",
+        site: str = "",
     ) -> None:
         """`group`: whose names these are, if not our own node's; `here`: which node local callers count as, if not as ours."""
         self.journal = journal
@@ -93,6 +95,8 @@ class Core:
         """Of this process."""
         self.group = group or directory.node
         """As volumes and capabilities name this server, wherever it runs."""
+        self.site = site
+        """The site of which this node is a head; "" on a core node."""
         self._here = here or directory.node
         self._note = note
         self.volumes: dict[int, VolumeRecord] = {}
@@ -118,8 +122,8 @@ class Core:
         self.executed = Executed()
         self._shunned: dict[str, float] = {}
         """OSDs that had copies struck out a moment ago, and until when new files are placed elsewhere if that can be."""
-        self._barred: tuple[object, dict[str, frozenset[str]]] = None, {}
-        """The directory's OSD records, and the machines among them that each query excludes."""
+        self._zones: tuple[object, dict[disks.Rule, disks.Zones]] = None, {}
+        """The directory's OSD records, and how each rule divides them."""
         self._walks: dict[object, set[int]] = {}
         """For each `files_at` that is under way, the files whose placement has changed since it began."""
         self.makers = Makers()
@@ -127,6 +131,8 @@ class Core:
         """Volume -> the last epoch that was given before it got a quota, or lost an allowed machine."""
         self.before_growth: list[Callable[[int, int], Awaitable[None]]] = []
         """Awaited with an inode and its wanted length before quotas are checked for that length."""
+        self.on_read: list[Callable[[int, str], None]] = []
+        """Called with a volume and a node that gets the right to read one of its files."""
         self.rounds = Rounds()
         """Files of which a copy is being made."""
         self._openers: dict[str, dict[int, dict[int, int]]] = {}
@@ -274,6 +280,8 @@ class Core:
             mode, now_s = "w" if rights & WRITE and level == Level.WRITE else "r", int(self.directory.now())
             if checked and mode == "w":
                 self._writable_at.setdefault(client, {})[inode.ino] = now_s
+            for note in self.on_read if mode == "r" else ():
+                note(volume_of(inode.ino), node)
             ino, snapshot = self._bytes_of(inode.ino, writes=mode == "w")
             capability = self.signer.capability(
                 Capability(
@@ -332,14 +340,18 @@ class Core:
 
     def barred(self, volume: int) -> frozenset[str]:
         """Return the OSDs that may not store the files of a volume."""
+        return self.zones(volume).barred
+
+    def zones(self, volume: int) -> disks.Zones:
+        """Return the OSDs as the policy of a volume divides them."""
         state, record = self.directory.state, self.record_of(volume)
-        if record is None or not (text := disks.query_of(record, state)):
-            return frozenset()
-        if self._barred[0] is not state.osds:
-            self._barred = state.osds, {}
-        if text not in self._barred[1]:
-            self._barred[1][text] = disks.barred(text, state.osds)
-        return self._barred[1][text]
+        if record is None or not any(rule := disks.rule_of(record, state)):
+            return _ANYWHERE
+        if self._zones[0] is not state.osds:
+            self._zones = state.osds, {}
+        if rule not in self._zones[1]:
+            self._zones[1][rule] = disks.zones_of(rule, state.osds)
+        return self._zones[1][rule]
 
     def is_barred(self, volume: int, layout: Layout) -> bool:
         """Tell whether a layout has an OSD that may not store the files of a volume."""

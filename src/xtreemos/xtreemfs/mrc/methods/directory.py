@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from typing import Final
 from weakref import WeakValueDictionary
 
-from xtreemos.errors import TryLater, XosError
+from xtreemos.errors import EXIT_UNREACHABLE, TryLater, XosError
 from xtreemos.xtreemfs.errors import FsError, Untold
 from xtreemos.xtreemfs.model import VolumeRecord
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -111,6 +111,9 @@ class Telling:
                 elif row.state == "gone" or (told is not None and told.id == row.record.id and told != row.record):
                     await self.change(row.record.id)
             except XosError as error:
+                if self._core.site and error.exit_code == EXIT_UNREACHABLE:  # a site may be cut off for days
+                    log.debug("the core nodes were not told of volume %s: %s", row.record.name, error)
+                    return
                 log.warning("DIR was not told of volume %s: %s", row.record.name, error)
 
     def _without_removed(self, row: Volume, told: VolumeRecord) -> Volume:

@@ -47,7 +47,11 @@ class Files(Changing):
         core.directory.on_change(self._note_beats)
         self._note_beats(core.directory.state)
         self._candidates: list[OsdRecord] = []
+        self._pools: dict[frozenset[str], placing.Pool] = {}
+        """By the servers that a volume excludes."""
         self._seen: State | None = None
+        self._rooms: tuple[object, dict[tuple[frozenset[str], int], tuple[int, int]]] = None, {}
+        """The answers of `placing.room`, and the records from which they were computed."""
 
     def handlers(self) -> dict[str, Method]:
         """Return method -> handler."""
@@ -59,6 +63,15 @@ class Files(Changing):
 
     def _note_beats(self, state: State) -> None:
         self._beats.note(state.osds.values(), time.monotonic())
+
+    def _room(self, barred: frozenset[str], copies: int) -> tuple[int, int]:
+        osds = self._core.directory.state.osds
+        if self._rooms[0] is not osds:
+            self._rooms = osds, {}
+        if (barred, copies) not in self._rooms[1]:
+            allowed = [record for osd, record in osds.items() if osd not in barred]
+            self._rooms[1][barred, copies] = placing.room(allowed, self._beats.silent(), copies)
+        return self._rooms[1][barred, copies]
 
     # -- reading ---------------------------------------------------------------------------------------------------------
 
@@ -167,8 +180,7 @@ class Files(Changing):
         cred = core.cred(call, m.who, m.ino)
         volume = volume_of(m.ino)
         state = core.state
-        allowed = [record for osd, record in core.directory.state.osds.items() if osd not in core.barred(volume)]
-        total, free = placing.room(allowed, self._beats.silent(), core.volumes[volume].policy.copies)
+        total, free = self._room(core.barred(volume), core.volumes[volume].policy.copies)
         rows, files = [(free, total)], [(_FILES_TOTAL - state.usage(volume, None).files, _FILES_TOTAL)]
         for whose in (None, cred.uid):
             limit, used = state.limits(volume, whose), state.usage(volume, whose).grown(m.untold, whose)
@@ -271,20 +283,23 @@ class Files(Changing):
         """Choose OSDs for a new file of a client; `wish`: for so many copies, not as many as the volume says. FsError(ENOSPC)."""
         state = self._core.directory.state
         if state is not self._seen:
-            self._seen = state
+            self._seen, self._pools = state, {}
             self._candidates = placing.candidates(state.osds.values(), self._beats.silent())
         policy = self._core.volumes[volume].policy
         copies = (wish or policy.copies) if self._core.takes_copies.get(client) else 1
         if copies != policy.copies:
             policy = msgspec.structs.replace(policy, copies=copies)
-        barred = self._core.barred(volume)
-        allowed = [record for record in self._candidates if record.node not in barred]
-        if barred and not allowed:
+        barred = self._core.zones(volume).closed
+        if (pool := self._pools.get(barred)) is None:
+            pool = self._pools[barred] = placing.Pool([record for record in self._candidates if record.node not in barred])
+        if barred and not pool.records:
             record = self._core.volumes[volume]
             reason = f"no machine with room matches {disks.query_of(record, state)!r}, the disks of volume {record.name}"
             raise FsError(errno.ENOSPC, reason, f"see `xos fs disks {record.name}`")
-        good = [record for record in allowed if not self._core.is_shunned(record.node)]
-        return placing.choose(policy, good or allowed, near=near, turn=next(self._turns))
+        turn = next(self._turns)
+        return placing.choose(
+            policy, pool.sample(policy, near=near, turn=turn, is_shunned=self._core.is_shunned), near=near, turn=turn
+        )
 
     def link(self, call: ServerCall) -> None:
         """One more name."""

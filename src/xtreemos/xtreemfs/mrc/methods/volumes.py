@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import PermissionRefused, TryLater, Unreachable, UsageError, XosError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import filescope
 from xtreemos.foundation.attested import checked_disks
@@ -20,7 +20,7 @@ from xtreemos.vo.errors import VoClosing
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
-from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, VolumePolicy, VolumeRecord
+from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, TopFolder, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.mrc import allowances
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -68,6 +68,7 @@ class Admin:
         """A volume, or the actor's home (made once; its record if it is there)."""
         m = calls.message_of(call.params, p.MakeVolume)
         actor = self._user(call, m.who)
+        self.require_core_node()
         name = f"{HOME_PREFIX}{actor.user}" if m.kind == "home" else m.name
         self._core.actors.require(call.peer, actor, name, "ro" if m.kind == "home" else "rw")
         known = self._core.directory.state.volumes.get(name)
@@ -95,9 +96,35 @@ class Admin:
                 raise FsError(errno.EEXIST, f"a volume {name} exists already")
             return await self.telling.make(row)  # DIR has not heard of it yet
         gid = self._group(call, actor, m.group) if m.group else actor.cred.gid
+        if site := self._site_for(m, actor.user):
+            return await self._assign(record, site, TopFolder(m.mode & 0o7777, m.group))
         row = self._core.execute(do.MakeVolume(record, m.mode & 0o7777, actor.cred.uid, gid, time.time_ns(), bool(m.group)))
         await self._core.leasing.ordered(None)
         return await self.telling.make(row)
+
+    def require_core_node(self) -> None:
+        """Raise PermissionRefused on a head: it creates only the volumes that core nodes assign to it."""
+        if self._core.site:
+            raise PermissionRefused("volumes are created through a core node", "see `xos fs mkvol --site`")
+
+    def _site_for(self, m: p.MakeVolume, user: str) -> str:
+        """Return the site of a new volume, "" for the core nodes. The node that asks has no say about a home."""
+        state = self._core.directory.state
+        if m.kind == "home":
+            chosen = state.home_sites.get(user, "")
+            return chosen if state.mrcs_at(chosen) else ""  # the site may have been removed, and nobody can work without a home
+        if m.site and m.site not in state.heads:
+            raise NotFound(f"VO {self._core.vo} has no site {m.site[:64]} with heads", "see `xos site list`")
+        if m.site and not state.mrcs_at(m.site):
+            raise TryLater(f"no head of site {m.site} runs a metadata server yet", "see `xos status` on a head")
+        return m.site
+
+    async def _assign(self, record: VolumeRecord, site: str, top: TopFolder) -> VolumeRecord:
+        """Publish a volume for one of a site's metadata servers to create (`mrc.assigned`). Nothing of it is stored here."""
+        servers = sorted(self._core.directory.state.mrcs_at(site))
+        record = msgspec.structs.replace(record, site=site, mrc=servers[record.id % len(servers)], pending=top)
+        await self._core.directory.put(record)
+        return record
 
     def _check_temporary(self, user: str, name: str, vo_id: str) -> None:
         if not filescope.is_checkpoints_of(user, name):
@@ -178,7 +205,7 @@ class Admin:
         taken = {number for row in records for number in (row.id, *(place.id for place in row.snapshots))}
         while True:
             number = 1 + secrets.randbelow(VOLUME_ID_MAX)
-            if number not in taken:
+            if number not in taken and number not in self._core.directory.state.retired:
                 return number
 
     async def rmvol(self, call: ServerCall) -> None:
@@ -194,6 +221,8 @@ class Admin:
             not_removed(m.name)
         ):  # by telling DIR what it knows: nothing goes here that others would be shown for long
             await self.telling.change(row.record.id)
+        if not m.force:  # a client may have created files that it has not reported yet
+            await self._core.withdraw_all(row.record.id, folders_only=True)
         await self.remove(row, force=m.force)
 
     async def remove(self, row: Volume, *, force: bool) -> None:
@@ -206,10 +235,10 @@ class Admin:
             await self.telling.change(row.record.id)
 
     def _lost(self, name: str) -> VolumeRecord | None:
-        """Return the record of a volume that no metadata server has (any more): its own has left the VO, or it is us, with another disk."""
+        """Return the record of a volume that no metadata server has (any more): its own has left the VO, or it is us, with another disk, or its site never created it."""
         state = self._core.directory.state
         record = state.volumes.get(name)
-        if record is None or record.removed or (record.mrc in state.mrcs and record.mrc != self._core.group):
+        if record is None or record.removed or (state.is_served(record) and record.mrc != self._core.group and not record.pending):
             return None
         return record if self._core.state.find_volume(record.id) is None else None
 

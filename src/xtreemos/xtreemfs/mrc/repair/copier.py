@@ -325,6 +325,11 @@ class Copier:
         excluded = {*fleet.silent, *fleet.lost, *fleet.barred, *held, *tried, *core.state.garbage(ino)}
         excluded.update(osd for replica in self._returning.candidates(ino) for osd in replica.osds)  # they are compared, not copied
         good = [one for one in placing.candidates(fleet.records.values(), excluded) if not core.is_shunned(one.node)]
+        if lack.sites:
+            by_site = ([one for one in good if one.node in site] for site in lack.sites)
+            good = next((some for some in by_site if len(some) >= len(layout.replicas[0].osds)), [])
+        else:
+            good = [one for one in good if one.node not in fleet.remote]
         if len(layout.replicas[0].osds) == 1:
             old = core.state.cold(ino).struck
             good = [one for one in good if one.node in old] or good

@@ -118,7 +118,7 @@ class Repairing:
     def fleet(self, volume: int = 0, silent_s: float = OSD_SILENT_S) -> Fleet:
         """Return the object servers as they are now, with those that a volume does not allow."""
         core = self._core
-        return Fleet(core.directory.state.osds, self._beats.silent(silent_s), self._beats.silent(LOST_S), core.barred(volume))
+        return Fleet(core.directory.state.osds, self._beats.silent(silent_s), self._beats.silent(LOST_S)).within(core.zones(volume))
 
     def _is_at(self, ino: int, osd: str) -> bool:
         file = self._copier.find(ino)
@@ -186,7 +186,7 @@ class Repairing:
             frozenset(fleet.lost),
             frozenset((osd, record.since, record.state == "failing", fleet.counts(osd)) for osd, record in fleet.records.items()),
             frozenset(osd for osd, record in fleet.records.items() if fleet.is_heard(osd) and record.has_room),
-            tuple((volume.id, volume.policy.copies, barred[volume.id]) for volume in core.volumes.values()),
+            tuple((volume.id, volume.policy.copies, core.zones(volume.id)) for volume in core.volumes.values()),
         )
         if known == self._known:
             return
@@ -236,7 +236,7 @@ class Repairing:
         core, found = self._core, Survey()
         shunned = {osd for osd in fleet.records if core.is_shunned(osd)}
         async for placement, record in self.placements():
-            found.note(placement, placement.wish or record.policy.copies, fleet._replace(barred=core.barred(record.id)), shunned)
+            found.note(placement, placement.wish or record.policy.copies, fleet.within(core.zones(record.id)), shunned)
         return found
 
     async def _plan(self) -> None:
@@ -355,9 +355,11 @@ class Repairing:
     async def _plan_balance(self, fleet: Fleet) -> list[Move]:
         """Return moves from fuller servers to emptier ones. Only placements with a server that is too full are read."""
         core, count = self._core, 0
-        balance = Balance(fleet, len(core.directory.state.mrcs))
+        balance = Balance(fleet, len(core.directory.state.mrcs_at(core.site)))
         settled_ns, step_s = time.time_ns() - int(SETTLED_S * 1e9), time.monotonic()
         async for placement, record in self.placements():
+            if record.readers:  # a move could take a site's replica away, and repair would bring it back
+                continue
             spread, barred = record.policy.spread, core.barred(record.id)
             for ino in (
                 placements.all_files(core.journal.store.kv, placement) if balance.wants(placement.layout, spread, barred) else ()

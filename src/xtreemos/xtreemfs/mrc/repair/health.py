@@ -73,7 +73,7 @@ class Reporting:
     def _is_core_root(self, call: ServerCall, who: Who) -> bool:
         """Tell whether a core node asks for itself. It stores the names anyway."""
         core, actor = self._core, self._core.actors.get(call.peer, who)
-        is_core = call.caller.uid == 0 if call.caller.kind == "local" else core.node_of(call) in core.directory.state.mrcs
+        is_core = call.caller.uid == 0 if call.caller.kind == "local" else core.node_of(call) in core.directory.state.mrcs_at("")
         return is_core and not actor.user and not actor.guest_of
 
     async def _paths(self, volumes: Container[int]) -> list[tuple[str, str]]:

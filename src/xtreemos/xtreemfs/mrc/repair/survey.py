@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.mrc.repair.wanted import Fleet, is_alone, lack_of
 
 def _lacks_room(layout: Layout, fleet: Fleet, shunned: Container[str]) -> bool:
     """Tell whether too few allowed machines have room for one more replica."""
-    targets = placing.candidates(fleet.records.values(), {*fleet.silent, *fleet.lost, *fleet.barred, *layout.osds})
+    targets = placing.candidates(fleet.records.values(), {*fleet.silent, *fleet.lost, *fleet.barred, *fleet.remote, *layout.osds})
     return sum(record.node not in shunned for record in targets) < len(layout.replicas[0].osds)
 
 
@@ -25,7 +25,7 @@ def trouble_of(layout: Layout, wish: int, fleet: Fleet) -> str:
         return "no replica is reachable"
     if any(osd in fleet.barred for replica in layout.replicas for osd in replica.osds):
         return "a replica is outside the disks of its volume"
-    if (lack := lack_of(layout, wish, fleet)) is not None and lack.more and _lacks_room(layout, fleet, ()):
+    if (lack := lack_of(layout, wish, fleet)) is not None and lack.more and not lack.sites and _lacks_room(layout, fleet, ()):
         width = len(layout.replicas[0].osds)
         return (
             "another replica needs "
@@ -75,7 +75,7 @@ class Survey:
             return
         self.lacking += count
         self.one_left += count * (lack.left <= 1)
-        if lack.more and _lacks_room(layout, fleet, shunned):
+        if lack.more and not lack.sites and _lacks_room(layout, fleet, shunned):
             self.stuck += count
         else:
             self.work.append((lack.left, placement))

@@ -55,7 +55,9 @@ class Transfers:
 
     def __init__(self, core: Core, osds: Osds) -> None:
         self._core, self._osds = core, osds
-        self.throttle = Throttle(lambda: core.directory.state.storage.repair_bytes_s / max(1, len(core.directory.state.mrcs)))
+        self.throttle = Throttle(
+            lambda: core.directory.state.storage.repair_bytes_s / max(1, len(core.directory.state.mrcs_at(core.site)))
+        )
 
     def _count(self, file: File, osd: str, steps: int, sent: int) -> None:
         """Charge a step. FsError(EPROTO): the server has taken far more steps than the file and its snapshots need."""

@@ -11,8 +11,10 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
+from xtreemos.xtreemfs.disks import Zones
 from xtreemos.xtreemfs.model import COPIES_MAX, Layout, OsdRecord, VolumePolicy
 from xtreemos.xtreemfs.mrc.machine.model import Inode
+from xtreemos.xtreemfs.mrc.placing import usable
 
 FILES_MAX: Final = 100_000
 """In memory; the passes over the index find the others."""
@@ -29,6 +31,13 @@ class Fleet(NamedTuple):
     """Silent for so long that their machines may never come back."""
     barred: Collection[str] = ()
     """Those that the volume in question does not allow."""
+    remote: Collection[str] = ()
+    readers: tuple[frozenset[str], ...] = ()
+    """Both as in `Zones`."""
+
+    def within(self, zones: Zones) -> Fleet:
+        """Return the same servers as a volume sees them."""
+        return self._replace(barred=zones.barred, remote=zones.remote, readers=zones.readers)
 
     def counts(self, osd: str) -> bool:
         """Whether a copy there is one: it is allowed, and it is there or may be again soon."""
@@ -41,7 +50,11 @@ class Fleet(NamedTuple):
 
     def copies_max(self, width: int) -> int:
         """Return how many copies a file of so many columns can have when all allowed machines are on that stay in the VO."""
-        return max(1, sum(not record.leaving and osd not in self.barred for osd, record in self.records.items()) // width)
+        return max(
+            1,
+            sum(not record.leaving and osd not in self.barred and osd not in self.remote for osd, record in self.records.items())
+            // width,
+        )
 
 
 class Lack(NamedTuple):
@@ -53,6 +66,8 @@ class Lack(NamedTuple):
     """So many are to be made."""
     instead: tuple[str, ...]
     """OSDs whose copies are to go."""
+    sites: tuple[frozenset[str], ...] = ()
+    """If the new copy is for a reading site: the OSDs of each one that lacks it."""
 
 
 def wished(inode: Inode, policy: VolumePolicy) -> int:
@@ -66,12 +81,24 @@ def lack_of(layout: Layout, wish: int, fleet: Fleet) -> Lack | None:
     good = [replica for replica in layout.replicas if all(map(fleet.counts, replica.osds))]
     read = [replica for replica in layout.replicas if all(map(fleet.is_heard, replica.osds))]
     instead = tuple(osd for replica in layout.replicas if replica not in good for osd in replica.osds)
-    more = max(0, wish - len(good))
+    more = max(0, wish - sum(replica.osds[0] not in fleet.remote for replica in good))
+    if read and not (more or instead) and (sites := _sites_without(layout, fleet)):
+        return Lack(COPIES_MAX, 1, (), sites)
     if not read or not (more or instead):
         return None
     if not more and not all(replica in read for replica in good):
         return None  # what is to go may be all that can be read
     return Lack(len(read) if wish > 1 else COPIES_MAX, more, instead)
+
+
+def _sites_without(layout: Layout, fleet: Fleet) -> tuple[frozenset[str], ...]:
+    """Return the reading sites that have no whole replica of a file, and enough servers to take one now."""
+    return tuple(
+        site
+        for site in fleet.readers
+        if not any(site.issuperset(replica.osds) for replica in layout.replicas)
+        and sum(fleet.is_heard(osd) and usable(fleet.records[osd]) for osd in site - layout.osds) >= len(layout.replicas[0].osds)
+    )
 
 
 def is_alone(layout: Layout, wish: int, fleet: Fleet) -> bool:

@@ -1,0 +1,140 @@
+"""A simulated VO of many sites, on the product's overlay code. `bench/selection.py` and the tests of `xtreemos.rss` use it.
+
+The machines are invented. A call is a function call, a wave counts as one round trip, and entries are not signed.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any
+
+from xtreemos.foundation.query import Query, parse
+from xtreemos.rss.keys import kinds_of
+from xtreemos.rss.model import SPACES, Entry, Space
+from xtreemos.rss.peer import OverlayPeer
+from xtreemos.rss.search import Demand, Search
+from xtreemos.rss.words import words_of
+
+SEEDS = 3
+ALL = 1 << 62
+
+
+@dataclass(slots=True)
+class Site:
+    """A site's head, and its machines as (facts, number of equal nodes)."""
+
+    peer: OverlayPeer
+    machines: list[tuple[dict[str, Any], int]]
+    has_room: bool = True
+
+    def matching(self, asked: Query) -> int:
+        """Count the nodes that match."""
+        return sum(count for facts, count in self.machines if asked.matches(facts))
+
+
+@dataclass(slots=True)
+class Outcome:
+    """The cost and the result of one search."""
+
+    waves: int = 0
+    calls: int = 0
+    nodes: dict[str, int] = field(default_factory=dict)
+    """The number of matching nodes, by site."""
+
+
+def machine(rng: random.Random) -> dict[str, Any]:
+    """Invent a model of machine: most are small, and few have GPUs or another processor."""
+    cpus = rng.choices((2, 4, 8, 16, 32, 64, 128), (8, 22, 28, 20, 12, 7, 3))[0]
+    return {
+        "cpus": cpus,
+        "memory": cpus * rng.choices((1, 2, 4, 8, 16), (10, 35, 35, 15, 5))[0] << 30,
+        "gpus": rng.choices((0, 1, 2, 4, 8), (82, 9, 4, 3, 2))[0],
+        "disk": rng.choices((128, 256, 512, 1024, 4096, 16384), (15, 25, 28, 20, 9, 3))[0] << 30,
+        "arch": rng.choices(("x86_64", "aarch64", "riscv64"), (88, 11, 1))[0],
+        "tags": [],
+    }
+
+
+class Simulation:
+    """Sites of 265 nodes on average, which all start at once and know the same SEEDS sites."""
+
+    def __init__(self, site_count: int, seed: int) -> None:
+        self.rng = random.Random(seed)
+        self.sites: dict[str, Site] = {}
+        """The live sites."""
+        self._now_ms = 0
+        for number in range(site_count):
+            models = self.rng.choices((1, 2, 3, 4, 6), (28, 32, 22, 12, 6))[0]
+            nodes = min(1000, 6 + int(self.rng.expovariate(1 / 268)))
+            self.add(f"s{seed}-{number}", [(machine(self.rng), nodes // models) for _ in range(models)])
+
+    def add(self, name: str, machines: list[tuple[dict[str, Any], int]]) -> None:
+        """Start a site's head with empty tables."""
+        self.sites[name] = Site(OverlayPeer(Entry(name, kinds_of(facts for facts, _count in machines), self._now_ms)), machines)
+
+    def kill(self, share: float) -> None:
+        """Switch off a random share of the sites. Nobody is told."""
+        for name in self.rng.sample(list(self.sites), int(len(self.sites) * share)):
+            del self.sites[name]
+
+    def gossip(self, rounds: int) -> None:
+        """In each round, let every head make one exchange in each space."""
+        names = list(self.sites)
+        for _ in range(rounds):
+            for name in self.rng.sample(names, len(names)):
+                peer = self.sites[name].peer
+                self._now_ms += 1
+                peer.renew(Entry(name, peer.own.kinds, self._now_ms))
+                for space in SPACES:
+                    partner = peer.tables[space].partner(self.rng.getrandbits(32))
+                    for other in [partner] if partner else names[:SEEDS]:
+                        self._exchange(peer, space, other)
+
+    def _exchange(self, peer: OverlayPeer, space: Space, partner: str) -> None:
+        if partner not in self.sites:
+            peer.note_silent(partner, self._now_ms)
+            return
+        ours, theirs = peer.tables[space], self.sites[partner].peer.tables[space]
+        answer = theirs.entries()
+        theirs.merge(ours.entries(), bool)
+        ours.merge(answer, bool)
+
+    def tag(self, name: str, tag: str) -> None:
+        """Give one model of a site a tag, and announce its words."""
+        site = self.sites[name]
+        facts = site.machines[0][0]
+        facts["tags"].append(tag)
+        for word in words_of(facts):
+            lookup = site.peer.lookup(word, 0)
+            self._drive(lookup, Demand(ALL), lambda _site: 0)
+            for other in lookup.nearest():
+                self.sites[other].peer.store.put(lookup.word, (name, site.peer.own.kinds), 0)
+
+    def any_site(self) -> str:
+        """Return a random live site."""
+        return self.rng.choice(list(self.sites))
+
+    def find(self, asker: str, where: str, count: int = ALL) -> Outcome:
+        """Search the other sites for `count` nodes."""
+        asked = parse(where)
+        return self._drive(self.sites[asker].peer.search(asked, 0), Demand(count), lambda site: site.matching(asked))
+
+    def truth(self, where: str) -> dict[str, int]:
+        """Return the matching nodes of all live sites, as a central table would."""
+        asked = parse(where)
+        return {name: count for name, site in self.sites.items() if (count := site.matching(asked))}
+
+    def _drive(self, search: Search, demand: Demand, matching: Callable[[Site], int]) -> Outcome:
+        waves, calls, nodes = 0, 0, {}
+        while not (demand.is_met or demand.is_given_up) and (wave := search.wave()):
+            waves, calls = waves + 1, calls + len(wave)
+            for name in filter(self.sites.__contains__, wave):
+                site = self.sites[name]
+                search.hear(name, *site.peer.step(search.space, search.word, 0))
+                if count := matching(site):
+                    nodes[name] = count
+                    demand.note_offer(count, count * site.has_room)
+            demand.note_wave()
+        return Outcome(waves, calls, nodes)

@@ -1,0 +1,242 @@
+"""Decides whom a query goes to, and asks them. Every `NodePool` gets its answers from `gather_on`, and those of other sites from `sites.py`.
+
+| fabric | whom |
+|---|---|
+| up to SMALL_MAX nodes, or with a part of an earlier release | all nodes, by one message |
+| larger, and the query names a node | that node |
+| larger | the nodes that the manager names from its table (`manager/directory.py`) |
+| larger, without a manager | a random sample; all nodes if that finds none, or if the list must be complete |
+
+An asker learns the fabric's size with its first query, and from then on with every answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+import weakref
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.need import ANY_NEED, PROGRAM_SET, SMALL_MAX, SOME, Need, Page, Question
+from xtreemos.aem.discovery.nodes import ALL_NODES, Gather, NodesSilent, gather, plausible
+from xtreemos.errors import PermissionRefused, RemoteError, Unreachable
+from xtreemos.fabric import subjects
+from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.errors import BadSubject, NoResponders
+from xtreemos.foundation import attributes, query
+
+log = logging.getLogger(__name__)
+
+CONNECT_S: Final = 5.0
+FIRST_S: Final = 0.5
+"""The wait for the manager while the fabric may be small, where a query does not need it."""
+MANAGER_S: Final = 2.0
+SILENT_MANAGER_S: Final = 2.0
+"""A manager that has not answered in time is left alone for so long."""
+AT_ONCE: Final = 128
+PROBES: Final = 2
+SAMPLE_MAX: Final = 64
+PROGRAM_SETS_MAX: Final = 64
+
+Answers = list[dict[str, Any]]
+
+
+@dataclass(slots=True)
+class _Known:
+    """What earlier queries have shown of a fabric."""
+
+    members: int | None = None
+    is_direct: bool = False
+    """It is large, and its nodes take queries one by one."""
+    has_sites: bool = False
+    manager_after_s: float = -math.inf
+
+
+_KNOWN: Final = weakref.WeakKeyDictionary[Fabric, _Known]()
+
+
+def gather_on(fabric: Fabric) -> Gather:
+    """Return the way to ask the nodes of a fabric."""
+
+    async def ask(
+        where: str, wanted: int, wait_s: float, /, *, attendance: Attendance | None = None, need: Need = ANY_NEED
+    ) -> Answers:
+        return await _Asking(fabric, where, wait_s, need.more, attendance or Attendance()).run(wanted, need)
+
+    return ask
+
+
+def has_sites(fabric: Fabric) -> bool:
+    """Tell whether the VO has nodes beyond this fabric, by the last answers."""
+    return fabric in _KNOWN and _KNOWN[fabric].has_sites
+
+
+def is_large(fabric: Fabric) -> bool:
+    """Tell whether a fabric has more than SMALL_MAX nodes, as far as earlier queries have shown."""
+    return fabric in _KNOWN and (_KNOWN[fabric].members or 0) > SMALL_MAX
+
+
+def _named_node(asked: query.Query) -> str | None:
+    """Return the only node that can match a query, if it names one."""
+    tests = (one for one in query.conditions(asked) if isinstance(one, query.Test))
+    return min((one.value for one in tests if one.name == "node" and one.op in ("==", "=")), default=None)
+
+
+class _Asking:
+    """One query."""
+
+    def __init__(self, fabric: Fabric, where: str, wait_s: float, more: tuple[str, ...], attendance: Attendance) -> None:
+        self._fabric, self._known = fabric, _KNOWN.setdefault(fabric, _Known())
+        self._where, self._asked = where, query.parse(where)
+        self._wait_s, self._attendance = wait_s, attendance
+        self._message = msgspec.msgpack.encode({"where": where, "all": True, "more": more})
+        self._turns = asyncio.Semaphore(AT_ONCE)
+        self._found: dict[str, dict[str, Any]] = {}
+        self._heard: set[str] = set()
+        self._silent: set[str] = set()
+
+    async def run(self, wanted: int, need: Need) -> Answers:
+        """Return the candidates. Raises Unreachable."""
+        if wanted < ALL_NODES and (need.limit is None or wanted < need.limit):
+            need = replace(need, limit=wanted)
+        try:
+            if (self._known.members is None or self._known.members > SMALL_MAX) and await self._ask_few(need):
+                self._attendance.note_asked(self._heard, self._silent - self._heard)
+                return list(self._found.values())
+        except PermissionRefused as error:
+            log.info("all nodes are asked, because the VO's account is that of an earlier release: %s", error)
+            self._known.is_direct = False
+        found = await gather(self._fabric, self._where, wanted, self._wait_s, attendance=self._attendance, need=need)
+        self._known.members, self._known.has_sites = self._attendance.node_count, self._attendance.has_sites
+        return found
+
+    async def _ask_few(self, need: Need) -> bool:
+        """Ask only the nodes that are needed; False if all have to be asked."""
+        await self._fabric.wait_connected(CONNECT_S)
+        node = _named_node(self._asked)
+        if node is None:
+            return await self._ask_chosen(need)
+        if self._known.is_direct:
+            await self._ask_each([node])
+        if not self._heard:  # it may be off, or of an earlier release
+            if await self._page(Question(need=Need(limit=0))) is None and self._known.members is None:
+                await self._sample(PROBES)
+            if self._known.is_direct:
+                await self._ask_each([node])
+        return self._known.is_direct
+
+    async def _ask_chosen(self, need: Need) -> bool:
+        names_programs = any(test.name == "programs" for test in attributes.tests(self._asked))
+        question = Question(self._where, replace(need, from_table=False) if names_programs else need)
+        page = await self._page(question)
+        if page is not None and page.ask_all:
+            return False
+        if page is None or page.is_early:
+            return await self._do_without_manager(need)
+        await self._take(page)
+        while page.after:
+            if (page := await self._page(replace(question, after=page.after))) is None or page.ask_all or page.is_early:
+                return False
+            await self._take(page)
+        if need.limit is not None and len(self._found) < need.limit <= len(page.names) and not need.distinct:
+            await self._fill_up(await self._with_programs() if names_programs else self._where, need, need.limit)
+        if need.limit and self._silent and not self._heard:
+            raise NodesSilent("none of the nodes that match answers", "see `xos nodes`")
+        return True
+
+    async def _fill_up(self, where: str | None, need: Need, limit: int) -> None:
+        """Ask further nodes in place of those that have just failed, or do not match after all."""
+        if where is not None and (page := await self._page(Question(where, replace(need, limit=2 * limit, from_table=False)))):
+            untried = [name for name in page.names if name not in self._heard and name not in self._silent]
+            await self._ask_each(untried[: max(0, limit - len(self._found))])
+
+    async def _with_programs(self) -> str | None:
+        """Only nodes know their programs. Ask one of each program set, and return the query for the sets that match; None if none does."""
+        page = await self._page(Question(self._where, Need(limit=PROGRAM_SETS_MAX, distinct=True)))
+        if page is None:
+            return None
+        await self._ask_each(page.names)
+        sets = [f"{PROGRAM_SET}=='{word}'" for name, word in zip(page.names, page.sets, strict=True) if name in self._found]
+        return query.narrowed(self._where, " or ".join(sets)) if sets else None
+
+    async def _do_without_manager(self, need: Need) -> bool:
+        if need.limit is None or need.limit > SAMPLE_MAX:
+            return False
+        if self._known.members is None:
+            await self._sample(PROBES)
+        if self._known.is_direct:
+            await self._sample(2 * need.limit)  # some nodes are hit twice
+        is_enough = len(self._found) >= (need.limit if need.limit > SOME else min(1, need.limit))
+        return self._known.is_direct and (is_enough or need.is_optional)
+
+    async def _page(self, question: Question) -> Page | None:
+        """Ask the manager; None if there is none that answers."""
+        known = self._known
+        if time.monotonic() < known.manager_after_s:
+            return None
+        try:
+            wait_s = FIRST_S if known.members is None else MANAGER_S
+            raw = await self._fabric.request(subjects.DIRECTORY, msgspec.msgpack.encode(question), wait_s)
+        except Unreachable as error:
+            log.debug("no manager names nodes: %s", error)
+            if known.members is not None and not isinstance(error, NoResponders):
+                known.manager_after_s = time.monotonic() + SILENT_MANAGER_S
+            return None
+        try:
+            page = msgspec.msgpack.decode(raw, type=Page)
+        except msgspec.DecodeError as error:
+            log.info("the manager has refused the question for nodes: %s", error)
+            return None
+        known.members, known.is_direct, known.has_sites = page.members, not page.ask_all, page.has_sites
+        return page
+
+    async def _take(self, page: Page) -> None:
+        self._silent.update(page.silent)
+        for row in page.rows:
+            self._note(plausible(msgspec.msgpack.encode({"members": page.members, "candidate": row}), self._asked))
+        await self._ask_each(page.names)
+
+    async def _ask_each(self, nodes: Iterable[str]) -> None:
+        async def ask(node: str) -> None:
+            try:
+                answer = await self._request(subjects.node(node, subjects.QUERY))
+            except BadSubject:
+                return  # no node has such a name
+            if answer is not None and answer.get("candidate", answer).get("node") == node:
+                self._note(answer)
+            else:
+                self._silent.add(node)
+
+        await asyncio.gather(*(ask(node) for node in nodes if node not in self._heard and node not in self._silent))
+
+    async def _sample(self, count: int) -> None:
+        """Ask nodes that the servers choose at random."""
+        answers = [one for one in await asyncio.gather(*(self._request(subjects.SAMPLE) for _ in range(count))) if one]
+        for answer in answers:
+            self._note(answer)
+        if answers and self._known.members is None:
+            self._known.members = members = min(one["members"] for one in answers)
+            self._known.is_direct = members > SMALL_MAX
+
+    async def _request(self, subject: str) -> dict[str, Any] | None:
+        async with self._turns:
+            try:
+                return plausible(await self._fabric.request(subject, self._message, self._wait_s), self._asked)
+            except (Unreachable, RemoteError) as error:
+                log.debug("%s", error)
+                return None
+
+    def _note(self, answer: dict[str, Any] | None) -> None:
+        if answer is not None and (node := answer.get("candidate", answer).get("node")):
+            self._heard.add(node)
+            self._known.has_sites |= bool(answer.get("sites"))
+            if "candidate" in answer:
+                self._found[node] = answer["candidate"]

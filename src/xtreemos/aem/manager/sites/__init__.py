@@ -1,0 +1,1 @@
+"""Detached jobs across sites. `README.md` describes the protocol."""

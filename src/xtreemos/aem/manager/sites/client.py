@@ -1,0 +1,237 @@
+"""A user's detached jobs at all sites. Each question goes to the own site first, and then to the job's origin.
+
+Any head can claim to be an origin. So a site is believed about the node of a live job only if it shows a ticket that the user has
+signed for it, and about a submission only with the user's signature.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from typing import Any, Final, Protocol
+
+import msgspec
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.client import ClientPort, Hear, JobsClient
+from xtreemos.aem.manager.model import NOTED_ROWS_MAX, BadMessage, BadSubmission, NoManager, checked_exit
+from xtreemos.aem.manager.sites.calls import ORIGINS
+from xtreemos.aem.status import JobStatus
+from xtreemos.errors import RemoteError, UsageError, XosError
+from xtreemos.errors import Unreachable as AnyUnreachable
+from xtreemos.fabric.errors import Unreachable
+from xtreemos.foundation.cancelling import side_by_side
+from xtreemos.names import array_of, check_job
+
+log = logging.getLogger(__name__)
+
+ASK_METHOD: Final = "site.ask"
+SUBMIT_METHOD: Final = "site.submit"
+SITE_S: Final = 3.0
+"""A look-up waits so long for another site, and then leaves it out for as long again."""
+UNREACHABLE: Final = "unreachable"
+"""In an answer to ORIGINS, this stands for the address of a head from which the own site is cut off."""
+LIST_S: Final = 30.0
+PLACES_MAX: Final = 50_000
+View = dict[str, Any]
+Call = Callable[[str, Mapping[str, Any], float], Awaitable[Any]]
+"""Calls a method of a site's head, with a timeout."""
+
+
+class SitePort:
+    """A `ClientPort` to the manager of another site, through one of its heads."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    async def _ask(self, method: str, params: Mapping[str, Any], timeout_s: float, kind: type) -> Any:
+        try:
+            answer = await self._call(method, params, timeout_s + 1)
+        except (AnyUnreachable, RemoteError) as error:
+            if not error.retry:
+                raise
+            raise Unreachable(error.message, definite=error.definite) from error
+        if not isinstance(answer, kind):
+            raise BadMessage("the answer of another site's head cannot be read")
+        return answer
+
+    async def ask_manager(self, subject: str, data: bytes, timeout_s: float) -> bytes:
+        return bytes(await self._ask(ASK_METHOD, {"subject": subject, "data": data, "timeout_s": timeout_s}, timeout_s, bytes))
+
+    async def append(self, subject: str, data: bytes, *, msg_id: str | None = None) -> int:
+        del subject, msg_id  # the head derives both from the submission
+        return int(await self._ask(SUBMIT_METHOD, {"record": data}, 2 * SITE_S, int))
+
+
+class Reach(Protocol):
+    """How a session reaches other sites, and checks what they show."""
+
+    def port(self, site: str, heads: Mapping[str, str]) -> ClientPort:
+        """Return the way to a site whose heads now have these addresses."""
+
+    def origin_of(self, ticket: bytes) -> str:
+        """Return the origin in a job's ticket that our user has signed. Raises XosError."""
+
+    def verified(self, record: bytes) -> JobSpec:
+        """Return a submission that our user has signed. Raises XosError."""
+
+
+def _checked(view: View) -> View:
+    """Return another site's view of a job if all commands can use it; raise otherwise."""
+    view = view | {"job": check_job(view["job"]), "exit": checked_exit(view["exit"])}
+    JobStatus.from_wire(JobStatus.from_manager(view).to_wire())
+    return view
+
+
+class AllSitesClient(JobsClient):
+    """In a VO without sites, this sends exactly the messages of `JobsClient`."""
+
+    def __init__(
+        self, port: ClientPort, user: str, reach: Reach, *, clock_s: Callable[[], float], role: Callable[[str], bytes]
+    ) -> None:
+        super().__init__(port, user, clock_s=clock_s, role=role)
+        self._reach = reach
+        self._clients: dict[str, JobsClient] = {}
+        self._places: OrderedDict[str, str] = OrderedDict()
+        """The origin of each array or job that was found at another site."""
+        self._failed: dict[str, tuple[float, list[str]]] = {}
+        """By site: when it last failed to answer, and its heads."""
+        self._heads: dict[str, list[str]] = {}
+
+    def absent(self) -> dict[str, list[str]]:
+        """Return the sites that have just failed to answer, with their heads."""
+        return {site: heads for site, (at_s, heads) in self._failed.items() if self._clock_s() - at_s < 3 * SITE_S}
+
+    async def _origins(self, *, everybody: bool = False) -> list[str]:
+        sites = (await self.ask(ORIGINS, {"all": everybody}))["sites"] if self.has_sites else {}
+        for site, heads in sites.items():
+            if UNREACHABLE in heads.values():
+                self._failed[site] = self._clock_s(), list(heads)
+                continue
+            port, self._heads[site] = self._reach.port(site, heads), list(heads)
+            self._clients.setdefault(site, JobsClient(port, self._user, clock_s=self._clock_s, role=self._role))
+        return list(sites)
+
+    async def _gather(self, sites: list[str], ask: Callable[[str], Awaitable[list[View]]]) -> dict[str, list[View]]:
+        """Return the views of the sites that answer."""
+
+        async def of(site: str) -> list[View] | None:
+            if site in self._failed and self._clock_s() - self._failed[site][0] < SITE_S:
+                return None
+            try:
+                views = [_checked(view) for view in await ask(site)]
+            except (XosError, TimeoutError, LookupError, TypeError, ValueError, AttributeError, msgspec.MsgspecError) as error:
+                log.info("site %s gives no usable answer about jobs: %r", site, error)
+                self._failed[site] = self._clock_s(), self._heads[site]
+                return None
+            self._failed.pop(site, None)
+            return views
+
+        return {site: views for site, views in zip(sites, await side_by_side(of, sites), strict=True) if views is not None}
+
+    def _merged(self, own: list[View], found: Mapping[str, list[View]]) -> list[View]:
+        """Add other sites' jobs to ours, and note their origins. An id that two other sites claim is left out."""
+        ours, claims = {array_of(view["job"]) for view in own}, dict[str, set[str]]()
+        for site, views in found.items():
+            for view in views:
+                claims.setdefault(array_of(view["job"]), set()).add(site)
+        for array in ours & self._places.keys():
+            del self._places[array]
+        for array, sites in claims.items():
+            if array not in ours and len(sites) == 1:
+                self._places.setdefault(array, *sites)
+        merged = own + [view for site, views in found.items() for view in views if self.origin_of(view["job"]) == site]
+        while len(self._places) > PLACES_MAX:
+            self._places.popitem(last=False)
+        return merged
+
+    def origin_of(self, job: str) -> str:
+        """Return the other site at which a job was found; "" if at none."""
+        return self._places.get(array_of(job), "")
+
+    async def list_jobs(
+        self, *, everybody: bool = False, ended: bool = False, array: str = "", since_at: float | None = None
+    ) -> list[View]:
+        own = await super().list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at)
+        if not self.has_sites or (array and own):
+            return own
+
+        async def ask(site: str) -> list[View]:
+            client = self._clients[site]
+            await asyncio.wait_for(client.ask("status", {"jobs": []}), SITE_S)  # a dead site fails sooner than a long list ends
+            return await asyncio.wait_for(
+                client.list_jobs(everybody=everybody, ended=ended, array=array, since_at=since_at), LIST_S
+            )
+
+        return self._merged(own, await self._gather(await self._origins(everybody=everybody), ask))
+
+    async def known(self, jobs: Iterable[str]) -> list[View]:
+        """See `JobsClient.known`. Raises NoManager if a job's origin is known and does not answer."""
+        names = list(jobs)
+        own = await super().known(names)
+        if not self.has_sites:
+            return own
+        missing = sorted(set(names) - {view["job"] for view in own})
+        places = {self.origin_of(job) for job in missing}
+        sites = places.union(await self._origins() if "" in places else ()) - {""}
+        found = await self._gather(sorted(sites), lambda site: self._known_at(site, missing))
+        if silent := places - found.keys() - {""}:
+            raise NoManager(f"the job manager of site {min(silent)} does not answer", "submitted jobs are safe; try again soon")
+        views = {view["job"]: view for view in self._merged(own, found)}
+        return [views[job] for job in names if job in views]
+
+    async def _known_at(self, site: str, jobs: list[str]) -> list[View]:
+        views, jobs = list[View](), [job for job in jobs if self.origin_of(job) in ("", site)]
+        for at in range(0, len(jobs), NOTED_ROWS_MAX):
+            params = {"jobs": jobs[at : at + NOTED_ROWS_MAX], "known": True, "ticket": True}
+            result = await asyncio.wait_for(self._clients[site].ask("status", params), SITE_S)
+            is_proven = result["ticket"] and self._reach.origin_of(result["ticket"]) == site
+            views += [view if is_proven or view["state"] == "ended" else view | {"node": ""} for view in result["jobs"]]
+        return views
+
+    async def submission(self, job: str) -> JobSpec | None:
+        if (spec := await super().submission(job)) is not None or not self.has_sites:
+            return spec
+        if not await self.known([job]) or not (site := self.origin_of(job)):
+            return None
+        record = (await self._clients[site].ask("submission", {"job": job, "signed": True})).get("record")
+        if not isinstance(record, bytes):
+            return None
+        spec = self._reach.verified(record)
+        if spec.origin != site or job not in spec.tasks():
+            raise BadSubmission(f"site {site} shows another submission for job {job}")
+        return spec
+
+    async def kill(self, job: str, signal: int, *, tree: bool = False) -> View:
+        if site := self.origin_of(job):
+            return await self._clients[site].kill(job, signal, tree=tree)
+        return await super().kill(job, signal, tree=tree)
+
+    async def wait_jobs(self, jobs: Iterable[str], *, every: bool = False, hear: Hear | None = None) -> AsyncIterator[View]:
+        """See `JobsClient.wait_jobs`. The jobs of other sites must have been looked up; one site is awaited after the other."""
+        by_site: dict[str, list[str]] = {}
+        for job in jobs:
+            by_site.setdefault(self.origin_of(job), []).append(job)
+        for site, some in by_site.items():
+            wait = self._clients[site].wait_jobs if site else super().wait_jobs
+            async for view in wait(some, every=every, hear=hear):
+                yield view
+
+    def site_for(self, spec: JobSpec) -> str:
+        """Return the other site that has the rows which a new job waits for or replaces; "" for the own site. Raises UsageError."""
+        if spec.course is None or not self._places:
+            return ""
+        named = [*spec.course.after, *spec.course.paired, *([spec.job] if spec.course.replaces else [])]
+        if len(sites := {self.origin_of(job) for job in named}) > 1:
+            raise UsageError("--after names jobs that were submitted at different sites", "wait for some of them with `xos wait`")
+        return next(iter(sites), "")
+
+    async def submit_at(self, site: str, record: bytes) -> str:
+        """Submit at a site that `site_for` has named."""
+        if not site:
+            return await self.submit(record)
+        job = await self._clients[site].submit(record)
+        self._places[array_of(job)] = site
+        return job

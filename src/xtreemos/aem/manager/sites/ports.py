@@ -1,0 +1,92 @@
+"""What the code for sites needs from the manager's machine, from the registry and from the network."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from xtreemos.aem.manager.access import FileAccess
+from xtreemos.aem.manager.after import Gates
+from xtreemos.aem.manager.events import Effect
+from xtreemos.aem.manager.model import MovedTo
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.manager.sites.wire import Found, Message
+from xtreemos.aem.scheduling.queue import FairQueue
+from xtreemos.errors import Unreachable
+
+
+class Peers:
+    """The other sites of a VO, by key. This base class describes a VO without sites. The machine calls no coroutine."""
+
+    def has_others(self) -> bool:
+        """Tell whether the VO has another site."""
+        return False
+
+    def exists(self, _site: str, /) -> bool:
+        """Tell whether this is the current key of another site."""
+        return False
+
+    def site_of(self, _node: str, /) -> str:
+        """Return the key of a node's site by the registry; "" for a node of this site."""
+        return ""
+
+    def may_have(self, site: str, node: str, /) -> bool:
+        """Tell whether a site's manager may speak for a node."""
+        return self.site_of(node) == site
+
+    async def find(self, _where: str, _count: int, /) -> list[Found]:
+        """Return other sites with matching nodes, the best first, until `count` nodes with room are found."""
+        return []
+
+    async def call(self, site: str, _message: Message, /) -> Any:
+        """Send a message to a site's manager once, and return its unchecked result. Raises XosError."""
+        raise Unreachable(f"there is no site {site}")
+
+    async def origins(self, _user: str, /) -> dict[str, dict[str, str]]:
+        """Return the other sites at which a user has submitted jobs: the addresses of their heads, by site and node name."""
+        return {}
+
+
+NO_PEERS = Peers()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Table:
+    """The machine's jobs, and the transitions that origin and host may cause. See the methods of `Machine`."""
+
+    jobs: Mapping[str, Job]
+    queue: FairQueue[Job]
+    gates: Gates
+    access: FileAccess
+    peers: Peers
+    allows: Callable[[str, str], bool]
+    lost_after_s: Callable[[], float]
+    now_s: Callable[[], float]
+    now_at: Callable[[], float]
+    nodes: Callable[[], Mapping[str, NodeView]]
+    """The live nodes of this site."""
+    fits: Callable[[Job, Mapping[str, NodeView]], bool]
+    """Whether one of these nodes would take a job now."""
+    shown: Callable[[Job], tuple[str, str]]
+    """A job's state and reason, as users see them."""
+    send: Callable[[Effect], None]
+    fence: Callable[[], None]
+    """Make this turn append to the log, so that a deposed manager sends nothing."""
+    write: Callable[..., None]
+    end: Callable[..., None]
+    requeue: Callable[[Job], None]
+    lose: Callable[[Job, str], None]
+    follow: Callable[[Job, MovedTo], None]
+    call_off: Callable[[Job, int], None]
+    signal: Callable[[Job, int, bool, Any], dict[str, Any] | None]
+    """Send a signal as the job's user would. None: the reply handle is answered later."""
+    enter: Callable[[Job], None]
+    """Add a live job, in place of an ended one with its id."""
+    forget: Callable[[Job], None]
+    is_full: Callable[[], bool]
+
+    def site_of(self, node: str) -> str:
+        """Return the key of the other site that manages a node, or "". A node that takes our jobs is ours, whatever its label."""
+        site = self.peers.site_of(node)
+        return site if site and ((ours := self.nodes().get(node)) is None or ours.draining) else ""

@@ -1,0 +1,142 @@
+"""`xos site`: sites with heads of their own."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Annotated, Any
+
+import typer
+
+from xtreemos.cli import context
+from xtreemos.cli import fs_text as text
+from xtreemos.cli.fs_options import Json, Vo
+from xtreemos.cli.vo_members import ask
+from xtreemos.errors import NotFound, TryLater, UsageError
+
+app = typer.Typer(help="Sites with their own fabric and job manager, which work on without the core nodes.", no_args_is_help=True)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The site, as `xos vo resource list` shows it.")]
+Force = Annotated[
+    bool, typer.Option("--force", help="Give up the detached jobs that the site's manager still has, and the site's volumes.")
+]
+READY_S = 100.0
+LOOK_S = 0.3
+
+
+@app.command()
+def allow(name: Name, vo: Vo = None) -> None:
+    """As root: agree that this machine becomes a head of a site. It will run a nats-server on ports 7602 and 7603."""
+
+    def work() -> None:
+        from xtreemos.vo.sites import check_name
+
+        _decide(check_name(name), vo)
+        print(f"this machine may be a head of site {name}; an administrator decides with: xos site create {name}")
+
+    context.guarded(work)
+
+
+@app.command()
+def deny(vo: Vo = None) -> None:
+    """As root: withdraw that consent. A head stops its server, and keeps its data until it is replaced."""
+    context.guarded(lambda: _decide("", vo))
+    print("this machine serves as no head")
+
+
+def _decide(site: str, vo: str | None) -> None:
+    context.need_root()
+    from xtreemos.node.config import load_node
+    from xtreemos.node.sites.files import HeadFiles, obstacle
+
+    paths = context.node_paths()
+    config, vo = load_node(paths), vo or context.vo_option()
+    if vo is None and len(config.vos) != 1:
+        raise UsageError(f"this machine serves {len(config.vos)} VOs", "name one with --vo")
+    vo = vo or config.vos[0]
+    if vo not in config.vos:
+        raise NotFound(f"this node is no resource of VO {vo}", "see `xos status`")
+    files = HeadFiles.of(paths, vo)
+    if site and (why := obstacle(paths, config, vo)):
+        raise UsageError(f"this machine cannot be a head: {why}", "choose another machine")
+    if site and files.server_config.exists() and files.allowed_site() not in ("", site):
+        raise UsageError(f"this machine is a head of site {files.allowed_site()}", "to end that: xos site deny")
+    files.allow(site)
+
+
+@app.command()
+def create(
+    name: Name,
+    head: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NODE", help="A head; give one or three. By default, the site's machines whose owners have agreed."),
+    ] = None,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Give a site heads (administrators). Its nodes change to the site's fabric; their jobs run on."""
+    context.run(_change("create_site", {"site": name, "heads": head or []}, as_json, vo))
+
+
+@app.command()
+def replace(
+    name: Name,
+    old: Annotated[str, typer.Argument(metavar="OLD", help="The head that is lost or has to go.")],
+    new: Annotated[str, typer.Argument(metavar="NEW", help="A machine of the site whose owner has agreed.")],
+    force: Force = False,
+    as_json: Json = False,
+    vo: Vo = None,
+) -> None:
+    """Replace a head (administrators). Three heads keep the site's queue; the successor of a single head starts with an empty one."""
+    context.run(_change("replace_head", {"site": name, "old": old, "new": new, "force": force}, as_json, vo))
+
+
+async def _change(method: str, params: dict[str, Any], as_json: bool, vo: str | None) -> None:
+    """Change a site's heads, and wait until they serve."""
+    name = (await ask(method, params, vo))["site"]
+    end_s = time.monotonic() + READY_S
+    while True:
+        site = await ask("site", {"site": name}, vo)
+        late = [f"{one['node']}: {one['trouble']}" for one in site["heads"] if not one["serves"]]
+        if not late and any(one["jobs"] is not None for one in site["heads"]):
+            return _show(site, as_json)
+        if time.monotonic() > end_s:
+            why = "; ".join(late) or "no manager runs"
+            raise TryLater(
+                f"site {name} is registered, but does not serve yet: {why}", f"its heads go on trying: xos site show {name}"
+            )
+        await asyncio.sleep(LOOK_S)
+
+
+@app.command()
+def remove(name: Name, force: Force = False, vo: Vo = None) -> None:
+    """Take a site's heads away (administrators). Its machines stay in the VO, and return to the core's fabric."""
+    context.run(ask("remove_site", {"site": name, "force": force}, vo))
+    print(f"site {name} has no heads any more; its nodes return to the core's fabric")
+
+
+@app.command("list")
+def list_(as_json: Json = False, vo: Vo = None) -> None:
+    """List the sites with their heads. The site `core` has all nodes that belong to no other."""
+    rows = context.run(ask("site_list", {}, vo))["sites"]
+    text.show(
+        rows, as_json, text.table(("site", "heads", "nodes"), [(r["site"], ",".join(r["heads"]), str(r["nodes"])) for r in rows])
+    )
+
+
+@app.command()
+def show(name: Name, as_json: Json = False, vo: Vo = None) -> None:
+    """Show a site's nodes and the state of each head."""
+    _show(context.run(ask("site", {"site": name}, vo)), as_json)
+
+
+def _show(site: dict[str, Any], as_json: bool) -> None:
+    lines = [f"site {site['site']}: nodes {', '.join(site['nodes'])}"]
+    for head in site["heads"]:
+        manager = "" if head["jobs"] is None else f"runs the manager (live jobs: {head['jobs']})"
+        lines.append(
+            f"head {head['node']}: {', '.join(filter(None, ('serving' if head['serves'] else '', manager, head['trouble'])))}"
+        )
+    if len(site["heads"]) < site["size"]:
+        lines.append(f"a head has left the VO; name its successor: xos site replace {site['site']} OLD NEW")
+    text.show(site, as_json, "\n".join(lines))

@@ -1,0 +1,1 @@
+"""Resource selection on a node: the drivers of `xtreemos.rss` on heads, and the attributes that members set."""

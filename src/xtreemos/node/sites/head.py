@@ -1,0 +1,265 @@
+"""The work of a head: its server, the site's streams, the copy of the registry, the account's revocations, and the manager.
+
+A new head prepares the fabric while its xosd still uses the former one. When `is_ready` is set, xosd restarts on the site's fabric.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import logging
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+import msgspec
+
+from xtreemos.aem.manager.fabricport import ensure_job_streams
+from xtreemos.errors import TryLater, XosError
+from xtreemos.fabric import subjects
+from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.kv import Bucket, ensure_bucket, open_bucket
+from xtreemos.fabric.lease import Lease
+from xtreemos.fabric.link import Message
+from xtreemos.fabric.natsserver import ServerConfig
+from xtreemos.fabric.sysaccount import SystemAccount
+from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.paths import ROUTE_PORT
+from xtreemos.node.context import Node
+from xtreemos.node.core import certificate, replacing
+from xtreemos.node.core.disk import FabricDisk
+from xtreemos.node.sites import copying, server
+from xtreemos.node.sites.connecting import connect_as_head
+from xtreemos.node.sites.files import HeadFiles, HeadRecord
+from xtreemos.node.vo.runtime import VoRuntime, connect_system
+from xtreemos.vo.grid import SiteEntry
+from xtreemos.vo.model import Revocation
+from xtreemos.vo.revocation import is_revocation
+from xtreemos.vo.site_calls import connect_head
+from xtreemos.vo.site_keys import SiteKeys
+
+log = logging.getLogger(__name__)
+
+AGAIN_S: Final = 0.5
+WAIT_S: Final = 30.0
+COPY_LEASE: Final = "lease.copy"
+COPY_LEASE_S: Final = 9
+PUSH_S: Final = 60.0
+"""The account is pushed at least this often, for servers that were away."""
+T = TypeVar("T")
+
+
+class Head:
+    """This machine as a head of one fabric. `on_ready` is called once that fabric can take nodes."""
+
+    def __init__(self, node: Node, runtime: VoRuntime, site: SiteEntry, on_ready: Callable[[], None]) -> None:
+        self._node = node
+        self._runtime = runtime
+        self._files = HeadFiles(runtime.folder)
+        self._on_ready = on_ready
+        self._moved = asyncio.Event()
+        self._system: SystemAccount | None = None
+        self._troubles: dict[str, str] = {}
+        self.site = site
+        self.record: HeadRecord | None = None
+        self.disk: FabricDisk | None = None
+        self.is_ready = False
+        self.serves = False
+        """Whether the servers know the VO's revocations, so that tokens may be issued."""
+
+    @property
+    def trouble(self) -> str:
+        """Why the head does not work fully; "" if it does."""
+        own = "; ".join(f"{step}: {why}" for step, why in self._troubles.items()) or (self.disk and self.disk.told.operators)
+        return own or ("" if self.serves else "it is starting")
+
+    def go_by(self, site: SiteEntry) -> None:
+        """Take the present heads of the site."""
+        if site.heads != self.site.heads:
+            self._moved.set()
+        self.site = site
+
+    async def run(self) -> None:
+        """Work until cancelled. The server runs on then."""
+        node, runtime = self._node, self._runtime
+        record = self.record = await self._patiently("the site's keys", self._obtain_record)
+        await self._patiently("its server", self._configure)
+        async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
+            stack.enter_context(runtime.core_fabric.held())
+            tasks.create_task(self._keep_server())
+            system = self._system = await connect_system(node.config, record.keys.grid)
+            stack.push_async_callback(system.close)
+            self.disk = FabricDisk(node.paths, node.config.name, self._describe, system)
+            tasks.create_task(self.disk.watch())
+            fabric = runtime.fabric
+            if not runtime.is_head:
+                fabric = await stack.enter_async_context(await connect_as_head(runtime.node, self.site, record.keys))
+            vo, pub = await self._patiently("the site's fabric", functools.partial(self._open_buckets, fabric, system, record.keys))
+            tasks.create_task(self._copy_for_ever(vo, pub))
+            await self._patiently("the copy of the registry", lambda: copying.wait_complete(pub))
+            self.is_ready = True
+            self._on_ready()
+            if runtime.is_head:
+                await fabric.subscribe(subjects.AILMENT_FILTER, self._answer_ailment, queue=subjects.CDA_QUEUE)
+                await runtime.synced.wait()
+                tasks.create_task(runtime.serve_manager(vo).run())
+                await self._push_for_ever(system, record.keys)
+
+    async def _patiently(self, step: str, work: Callable[[], Awaitable[T]]) -> T:
+        """Repeat a step until it succeeds. Its failure is shown by `xos site show` and `xos status`."""
+        while True:
+            try:
+                result = await work()
+            except (XosError, OSError) as error:
+                if self._troubles.get(step) != str(error):
+                    log.info("site %s: %s: %s; again", self.site.name, step, error)
+                self._troubles[step] = str(error)
+                await asyncio.sleep(AGAIN_S)
+            else:
+                self._troubles.pop(step, None)
+                return result
+
+    # -- keys and server -------------------------------------------------------------------------------------------------
+
+    async def _obtain_record(self) -> HeadRecord:
+        site, name, record = self.site, self._runtime.node, self._files.load()
+        if record is not None and record.id == site.id:
+            return record
+        if len(site.heads) < site.size:
+            raise TryLater("another head is missing", "")
+        await asyncio.to_thread(server.stop, self._node.paths, self._files)
+        await asyncio.to_thread(self._files.delete)
+        record = HeadRecord(site.id, f"{name}.{secrets.token_hex(4)}", await self._obtain_keys())
+        self._files.save(record)
+        return record
+
+    async def _obtain_keys(self) -> SiteKeys:
+        """Fetch the keys from another head. The founder generates them only if no other head has any: it may have lost its disk."""
+        site, runtime = self.site, self._runtime
+        for name, address in site.heads.items():
+            if name != runtime.node:
+                with contextlib.closing(await connect_head(site.name, {name: address}, runtime.issued)) as peer:
+                    answer = await peer.call("site.keys", {"id": site.id}, timeout_s=WAIT_S)
+                try:
+                    if keys := msgspec.convert(answer, SiteKeys | None):
+                        return keys
+                except msgspec.ValidationError as error:
+                    raise TryLater(f"head {name} has sent malformed keys", "") from error
+        if site.founder != runtime.node:
+            raise TryLater("no other head has them", "")
+        if (
+            runtime.entry.site is not None and runtime.entry.site.is_head
+        ):  # the nodes' fences would refuse an empty fabric of this id
+            raise TryLater(
+                f"they are lost; begin anew with: xos site replace {site.name} {runtime.node} {runtime.node} --force", ""
+            )
+        return SiteKeys.generate(site.id, int(time.time()))
+
+    async def make_room(self, joining: str) -> None:
+        """Strike off the lost server whose place a head with an empty disk takes. Raises XosError."""
+        if not self._runtime.is_head or joining == self._runtime.node:
+            return
+        if self._system is None:
+            raise TryLater(f"head {self._runtime.node} is starting", "")
+        others = {name: self._runtime.vo for name in self.site.heads if name != joining}
+        if (lost := replacing.lost_peer(await self._system.peers(), others, joining)) is not None:
+            await replacing.shorten_logs(self._runtime.fabric)
+            await self._system.strike_off(lost)
+
+    def _describe(self) -> ServerConfig:
+        assert self.record is not None
+        return server.describe(self._node.paths, self._node.config, self._files, self.record)
+
+    async def _configure(self) -> None:
+        assert self.record is not None
+        peers = tuple(sorted(f"{address}:{ROUTE_PORT}" for address in self.site.heads.values()))
+        if len(peers) == self.site.size and peers != self.record.peers:  # with fewer, a server would leave its cluster
+            record = msgspec.structs.replace(self.record, peers=peers)
+            self._files.save(record)
+            self.record = record
+        await asyncio.to_thread(server.keep_running, self._node.paths, self._node.config, self._files, self.record)
+
+    async def _keep_server(self) -> None:
+        while True:
+            await wait_and_clear(self._moved, certificate.LOOK_S)
+            await self._patiently("its server", self._configure)
+
+    async def _answer_ailment(self, _message: Message) -> bytes:
+        return (self.disk.told.users if self.disk is not None else "").encode()
+
+    # -- what the fabric stores ------------------------------------------------------------------------------------------
+
+    async def _open_buckets(self, fabric: Fabric, system: SystemAccount, keys: SiteKeys) -> tuple[Bucket, Bucket]:
+        """Return `vo` and `pub`. Only a new head creates streams: empty ones must not hide that a serving site has lost its own."""
+        size = self.site.size
+        await fabric.wait_connected(WAIT_S)
+        await system.check_safe(1 if self._runtime.is_head else size)
+        if not self._runtime.is_head:
+            for name in (subjects.VO_BUCKET, subjects.PUBLIC_BUCKET):
+                await ensure_bucket(fabric, name, copies=size)
+            await ensure_job_streams(fabric, copies=size)
+            whole, count = await replacing.copied(fabric, system, keys.account) if size > 1 else (0, 0)
+            if whole < count:
+                raise TryLater(f"{whole} of {count} streams are replicated", "")
+        return await open_bucket(fabric, subjects.VO_BUCKET), await open_bucket(fabric, subjects.PUBLIC_BUCKET)
+
+    async def _copy_for_ever(self, vo: Bucket, pub: Bucket) -> None:
+        while True:
+            await _wait_state(self._runtime.core_fabric, connected=True)
+            await self._patiently("copying the registry", lambda: self._copy_in_turn(vo, pub))
+
+    async def _copy_in_turn(self, vo: Bucket, pub: Bucket) -> None:
+        """Copy until the lease or the core's fabric is lost. Another head may still reach that."""
+        core, lease = self._runtime.core_fabric, Lease(vo, COPY_LEASE, self._runtime.node, COPY_LEASE_S, sole=True)
+        if not core.state.connected:
+            return
+        source = await open_bucket(core, subjects.PUBLIC_BUCKET, follow=True)
+        self._troubles.pop("copying the registry", None)
+        await lease.acquire_wait()
+        ends = (copying.copy_for_ever(source, pub), lease.lost.wait(), _wait_state(core, connected=False))
+        tasks = [asyncio.ensure_future(one) for one in ends]
+        try:
+            for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+                task.result()
+        finally:
+            await cancel_all(tasks)
+            with contextlib.suppress(TimeoutError):  # then it expires
+                await asyncio.wait_for(lease.release(), AGAIN_S)
+
+    async def _push_for_ever(self, system: SystemAccount, keys: SiteKeys) -> None:
+        """Keep the site's account in step with the VO's revocations and issuing keys."""
+        runtime, changed = self._runtime, asyncio.Event()
+
+        def hear(key: str, _value: bytes | None) -> None:
+            if is_revocation(key) or key == "trust.vo":
+                changed.set()
+
+        async def push() -> None:
+            revocations = [Revocation.from_bytes(value) for key, value in runtime.public.items() if is_revocation(key)]
+            roles = runtime.issued.trust.document.nats_roles
+            await system.push_account(await asyncio.to_thread(keys.account_token, roles, revocations, int(time.time())))
+
+        runtime.watchers.add(hear)
+        try:
+            while True:
+                await self._patiently("revocations", push)
+                self.serves = True
+                await wait_and_clear(changed, PUSH_S)
+        finally:
+            runtime.watchers.discard(hear)
+
+
+async def wait_and_clear(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait for an event or a timeout."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()
+
+
+async def _wait_state(fabric: Fabric, *, connected: bool) -> None:
+    async for state in fabric.states():
+        if state.connected == connected:
+            return

@@ -1,0 +1,138 @@
+"""The component for sites: it follows the node's site in each VO, and serves the methods of heads."""
+
+from __future__ import annotations
+
+from typing import Any, TypeVar
+
+import msgspec
+from cryptography import x509
+
+from xtreemos.errors import TryLater, UsageError
+from xtreemos.fabric import subjects
+from xtreemos.fabric.kv import Bucket
+from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.node.component import Component
+from xtreemos.node.context import Node
+from xtreemos.node.jobs.service import NotForYou, guarded
+from xtreemos.node.sites import registry
+from xtreemos.node.sites.following import Follower
+from xtreemos.node.sites.head import Head
+from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.site_access import SiteToken, TokenRequest
+from xtreemos.vo.sites import TROUBLE_CHARS_MAX, HeadState
+
+T = TypeVar("T")
+
+
+def _params(call: ServerCall, kind: type[T]) -> T:
+    try:
+        return msgspec.convert(call.params, kind)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"bad parameters: {error}") from error
+
+
+class Sites(Component):
+    """Has a `Follower` for each VO of which this machine is no core node."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._followers: dict[str, Follower] = {}
+
+    async def serve_vo(self, runtime: VoRuntime) -> None:
+        if runtime.secrets is None:
+            follower = self._followers[runtime.vo] = Follower(self._node, runtime)
+            runtime.watchers.add(follower.hear)
+            self._node.spawn(follower.run(), f"site in {runtime.vo}")
+
+    def methods(self) -> dict[str, Handler]:
+        return {
+            "site.token": guarded(frozenset({"user", "node"}), self._token),
+            "site.registry": guarded(frozenset({"user"}), self._registry),
+            "site.state": guarded(frozenset({"node"}), self._state),
+            "site.keys": guarded(frozenset({"node"}), self._keys),
+        }
+
+    def status(self, runtime: VoRuntime) -> dict[str, Any]:
+        """Return what `xos status` shows of the node's site in a VO."""
+        follower, trouble = self._followers.get(runtime.vo), ""
+        if follower is not None and follower.wanted is not None:
+            name, head = follower.wanted.name, follower.head
+            refusal = follower.refusal(name) if runtime.node in follower.wanted.heads else ""
+            why = refusal or follower.trouble or (head.trouble if head else "")
+            trouble = why and f"site {name}: {why}"
+        is_head = follower is not None and runtime.is_head
+        cut_s = round(runtime.core_fabric.cut_s(), 1) if is_head else 0.0
+        return {"site": runtime.site, "head": is_head, "site_trouble": trouble, "core_cut_s": cut_s}
+
+    def _head(self, call: ServerCall) -> Head | None:
+        follower = self._followers.get(call.caller.vo)
+        return follower.head if follower else None
+
+    def _serving(self, call: ServerCall) -> Head:
+        head = self._head(call)
+        if head is None or not head.serves:
+            raise TryLater(f"node {self._node.config.name} does not serve as the head of a site now", "see `xos site show`")
+        return head
+
+    def _refusal(self, call: ServerCall, why: str) -> NotForYou:
+        self._node.vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)
+        return NotForYou(f"{call.caller} may not call {call.method}: {why}")
+
+    async def _token(self, call: ServerCall) -> Any:
+        """`site.token {id, certificate, inbox_secret, has_left?}` of a member, a job, or a node that is or was in this site: `{token, seed, ca}` for the site's fabric. The token ends with the caller's certificate."""
+        head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], _params(call, TokenRequest)
+        if asked.id != head.site.id:
+            raise TryLater(f"node {runtime.node} is a head of another fabric now", "")
+        if call.caller.kind == "node":
+            await self._admit_node(call, runtime, has_left=asked.has_left)
+        if runtime.admission.x509([asked.certificate], call.caller.address).serial != call.caller.serial:
+            raise self._refusal(call, "the certificate is not that of the connection")
+        assert head.record is not None
+        life, keys = x509.load_der_x509_certificate(asked.certificate), head.record.keys
+        made = keys.for_client(
+            call.caller,
+            runtime.issued.trust.document.nats_roles,
+            inbox_secret=asked.inbox_secret,
+            now=int(life.not_valid_before_utc.timestamp()),
+            expires_at=int(life.not_valid_after_utc.timestamp()),
+        )
+        return msgspec.to_builtins(SiteToken(made.token, made.key.seed, keys.grid.fabric_ca_pem))
+
+    async def _admit_node(self, call: ServerCall, runtime: VoRuntime, *, has_left: bool) -> None:
+        bucket, key = Bucket(runtime.fabric, subjects.VO_BUCKET), f"admitted.{call.caller.name}"
+        was_admitted = await bucket.get(key) is not None
+        if runtime.site_of(call.caller.name) != runtime.site and not (has_left and was_admitted):
+            raise self._refusal(call, f"it is no node of site {runtime.site}")
+        if not was_admitted:
+            await bucket.put(key, b"1")
+
+    async def _registry(self, call: ServerCall) -> Any:
+        """`site.registry {method}` of a user: what the CDA answers to `standing_on`, `node_list`, `images`, `rules`, `settings` or `site_list`, by the site's copy of the registry. Jobs may ask the first three."""
+        self._serving(call)
+        method = str(call.params.get("method"))
+        if method not in (registry.FOR_JOBS if call.caller.job else registry.ANSWERS):
+            raise NotForYou(f"a head does not answer {method[:40]!r} to {call.caller}")
+        if method == "node_list" and isinstance(names := call.params.get("nodes"), list):
+            return registry.named_nodes(self._node.vos[call.caller.vo], names)
+        return registry.ANSWERS[method](self._node.vos[call.caller.vo], call.caller.name)
+
+    async def _state(self, call: ServerCall) -> Any:
+        """`site.state {site, id}` of a core node: `{agrees, serves, jobs, trouble}` of this machine as a head of that site."""
+        if not call.caller.has_role("core"):
+            raise self._refusal(call, "it is no core node")
+        follower, head, manager = self._followers.get(call.caller.vo), self._head(call), self._node.vos[call.caller.vo].manager
+        refusal = follower.refusal(str(call.params.get("site"))) if follower else "it is a core node"
+        if refusal or head is None or head.site.id != call.params.get("id"):
+            return msgspec.to_builtins(HeadState(agrees=not refusal, trouble=refusal or "it is starting"))
+        jobs = manager.statistics().get("live") if manager else None
+        return msgspec.to_builtins(HeadState(agrees=True, serves=head.serves, jobs=jobs, trouble=head.trouble[:TROUBLE_CHARS_MAX]))
+
+    async def _keys(self, call: ServerCall) -> Any:
+        """`site.keys {id}` of another head of the same site: the keys of the site's fabric, nil if this head has none yet. The lost server whose place the caller takes is struck off."""
+        head = self._head(call)
+        if head is None or call.caller.name not in head.site.heads or head.site.id != call.params.get("id"):
+            raise self._refusal(call, "the two are not heads of one site")
+        if head.record is None:
+            return None
+        await head.make_room(call.caller.name)
+        return msgspec.to_builtins(head.record.keys)

@@ -1,0 +1,224 @@
+"""The CDA's methods for sites. An administrator names the heads, and each of these machines is asked whether its owner agrees."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from xtreemos import names
+from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.fabric.caller import Caller
+from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.fabric.rpc import NoSuchMethod
+from xtreemos.vo import sites, standing
+from xtreemos.vo.desk import Desk, Method, kinds
+from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed
+from xtreemos.vo.model import PublicNode
+from xtreemos.vo.registry import Held
+from xtreemos.vo.sessions import NoParams
+from xtreemos.vo.sites import SIZES, HeadState, Site
+
+ASKED_AT_ONCE: Final = 128
+IS_OLD: Final = "it runs an earlier version"
+
+
+class SiteParams(msgspec.Struct, forbid_unknown_fields=True):
+    """A site by name."""
+
+    site: str
+
+
+class CreateParams(SiteParams, forbid_unknown_fields=True):
+    """Without `heads`: the site's machines whose owners have agreed."""
+
+    heads: Annotated[tuple[str, ...], msgspec.Meta(max_length=16)] = ()
+
+
+class RemoveParams(SiteParams, forbid_unknown_fields=True):
+    """`force`: also if detached jobs or volumes are lost."""
+
+    force: bool = False
+
+
+class ReplaceParams(SiteParams, forbid_unknown_fields=True):
+    """The head that goes, and the machine that takes its place."""
+
+    old: str
+    new: str
+    force: bool = False
+
+
+class SiteMethods:
+    """The handlers; state is in the registry."""
+
+    def __init__(self, desk: Desk) -> None:
+        self._desk = desk
+        self._shelf = desk.registry.sites
+
+    async def create_site(self, _caller: Caller, params: CreateParams) -> dict[str, Any]:
+        """Give a site one or three heads; answers `{site, heads}`. They start its fabric, and its nodes then change to that."""
+        desk, name = self._desk, sites.check_name(params.site)
+        exists = AlreadyThere(f"site {name} has heads already", f"see `xos site show {name}`")
+        if await self._shelf.get(name):
+            raise exists
+        heads = params.heads or await self._volunteers(name)
+        if len(heads) not in SIZES or len(set(heads)) != len(heads):
+            raise UsageError(f"a site has one head or three different ones, not {', '.join(heads)[:200]}", "name them with --head")
+        for head in heads:
+            await self._check_candidate(name, head)
+        await self._check_cores(name)
+        site = Site(name=name, heads=heads, id=desk.rng(8).hex(), size=len(heads), founder=heads[0], created_at=desk.now())
+        await standing.publish_all(desk)
+        try:
+            await self._shelf.create(name, site)
+        except KeyExists as error:
+            raise exists from error
+        await standing.publish_all(desk)  # one that was set in between saw no site yet
+        return {"site": name, "heads": list(heads)}
+
+    async def replace_head(self, _caller: Caller, params: ReplaceParams) -> dict[str, Any]:
+        """Give a head's place to another machine; answers `{site, heads}`. The successor of a single head starts with an empty queue."""
+        held = await self._held(params.site)
+        site = sites.with_head_replaced(held.record, params.old, params.new, self._desk.rng(8).hex())
+        await self._check_candidate(site.name, params.new)
+        if site.size > 1:
+            await self._check_quorum(site, params.new)
+        elif not params.force:
+            await self._check_idle(held.record)
+        try:
+            await self._shelf.replace(site.name, held, site)
+        except RevisionMismatch as error:
+            raise TryLater(f"site {site.name} was changed meanwhile", "try again") from error
+        return {"site": site.name, "heads": list(site.heads)}
+
+    async def remove_site(self, _caller: Caller, params: RemoveParams) -> dict[str, Any]:
+        """Return a site's nodes to the core's fabric; answers `{site}`. The heads delete the site's keys and queue."""
+        held = await self._held(params.site)
+        if not params.force:
+            await self._check_idle(held.record)
+        await self._shelf.delete(params.site)
+        return {"site": params.site}
+
+    async def site_list(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Answer `{sites: [{site, heads, nodes}]}`, the core's site first; `nodes` is a count."""
+        nodes = {one.name: one for one in await self._desk.registry.public_nodes.all()}
+        return {"sites": sites.rows(nodes, {one.name: one for one in await self._shelf.all()})}
+
+    async def site(self, _caller: Caller, params: SiteParams) -> dict[str, Any]:
+        """Answer `{site, size, created_at, nodes, heads: [{node, serves, jobs, trouble}]}`. Each head is asked; `jobs` is nil unless it runs the manager."""
+        site = (await self._held(params.site)).record
+        states = zip(site.heads, await self._states(site, site.heads), strict=True)
+        return {
+            "site": site.name,
+            "size": site.size,
+            "created_at": site.created_at,
+            "nodes": [one.name for one in await self._machines(site.name)],
+            "heads": [{"node": node, "serves": one.serves, "jobs": one.jobs, "trouble": one.trouble} for node, one in states],
+        }
+
+    async def own_site(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
+        """Answer `{site}`: the calling node's site with the addresses of its heads; nil for the core's site."""
+        nodes = await self._nodes([caller.name])
+        name = nodes[caller.name].attested.site if nodes else ""
+        held = await self._shelf.get(name) if sites.is_name(name) else None
+        entry = held and sites.entry_of(caller.name, nodes | await self._nodes(held.record.heads), {name: held.record})
+        return {"site": msgspec.to_builtins(entry)}
+
+    async def _held(self, name: str) -> Held[Site]:
+        held = await self._shelf.get(sites.check_name(name))
+        if held is None:
+            raise NotFound(f"VO {self._desk.vo} has no site {name} with heads", "see `xos site list`")
+        return held
+
+    async def _nodes(self, wanted: Sequence[str]) -> dict[str, PublicNode]:
+        return {name: held.record for name in wanted if (held := await self._desk.registry.public_nodes.get(name))}
+
+    async def _machines(self, site: str) -> list[PublicNode]:
+        return [one for one in await self._desk.registry.public_nodes.all() if one.attested.site == site and not one.core]
+
+    async def _state(self, node: PublicNode, site: str, site_id: str = "") -> HeadState:
+        try:
+            return msgspec.convert(await self._desk.ask_node(node, "site.state", {"site": site, "id": site_id}), HeadState)
+        except XosError as error:
+            is_old = error.code == NoSuchMethod.code
+            return HeadState(trouble=IS_OLD if is_old else f"it does not answer at {node.addresses[0]}")
+        except msgspec.ValidationError:
+            return HeadState(trouble="its answer is malformed")
+
+    async def _states(self, site: Site, heads: Sequence[str]) -> list[HeadState]:
+        nodes = await self._nodes(heads)
+        states = dict(
+            zip(nodes, await asyncio.gather(*(self._state(one, site.name, site.id) for one in nodes.values())), strict=True)
+        )
+        return [states.get(name) or HeadState(trouble="it has left the VO") for name in heads]
+
+    async def _volunteers(self, site: str) -> tuple[str, ...]:
+        machines, turn = await self._machines(site), asyncio.Semaphore(ASKED_AT_ONCE)
+        if not machines:
+            raise NotFound(f"no machine apart from core nodes is at site {site}", f"first: xos vo resource set NODE --site {site}")
+
+        async def agrees(node: PublicNode) -> str:
+            async with turn:
+                return node.name if (await self._state(node, site)).agrees else ""
+
+        found = tuple(filter(None, await asyncio.gather(*map(agrees, machines))))
+        if not found:
+            raise NotAllowed(f"no machine offers to be a head of site {site}", f"as root on one or three: xos site allow {site}")
+        return found
+
+    async def _check_candidate(self, site: str, name: str) -> None:
+        node = (await self._nodes([names.check_node(name)])).get(name)
+        if node is None:
+            raise NoSuchMember(f"VO {self._desk.vo} has no node {name}", "see `xos vo resource list`")
+        if node.core:
+            raise UsageError(f"{name} is a core node, and cannot be a head of another site", "choose another machine")
+        if node.attested.site != site:
+            raise UsageError(f"node {name} is not at site {site}", f"first: xos vo resource set {name} --site {site}")
+        if not (state := await self._state(node, site)).agrees:
+            raise NotAllowed(f"node {name} cannot be a head of site {site}: {state.trouble}", "")
+
+    async def _check_cores(self, site: str) -> None:
+        for node in await self._desk.registry.public_nodes.all():
+            if node.core and node.name != self._desk.node and (await self._state(node, site)).trouble == IS_OLD:
+                raise TryLater(f"core node {node.name} runs an earlier version, which knows no sites", "upgrade it first")
+
+    async def _check_quorum(self, site: Site, new: str) -> None:
+        others = [name for name in site.heads if name != new]
+        if sum(state.serves for state in await self._states(site, others)) < site.size - 1:
+            hint = f"start them; if two heads are lost: xos site remove {site.name} --force, and create it again"
+            raise TryLater(f"the other two heads of site {site.name} must be serving", hint)
+
+    async def _check_idle(self, site: Site) -> None:
+        if volumes := await self._desk.registry.volumes_at(site.name):
+            raise NotAllowed(
+                f"the heads of site {site.name} store the metadata of volumes: {', '.join(volumes)[:400]}",
+                "copy their files elsewhere and remove them with `xos fs rmvol`, or give them up: --force",
+            )
+        counts = [state.jobs for state in await self._states(site, site.heads) if state.jobs is not None]
+        if not counts:
+            raise NotAllowed(f"the manager of site {site.name} does not answer, and may have jobs", "to give them up: --force")
+        if max(counts):
+            raise NotAllowed(
+                f"the manager of site {site.name} has detached jobs that have not ended: {max(counts)}",
+                "wait for them, or give them up: --force",
+            )
+
+
+def _detail(_params: SiteParams, answer: dict[str, Any]) -> dict[str, str]:
+    return {"subject": answer["site"], "set": f"heads {','.join(answer.get('heads', ())) or 'none'}"}
+
+
+def table(desk: Desk) -> dict[str, Method]:
+    """Rows of the CDA's table."""
+    methods, user = SiteMethods(desk), kinds("user", "local")
+    return {
+        "create_site": Method(user, CreateParams, methods.create_site, admin=True, detail=_detail),
+        "replace_head": Method(user, ReplaceParams, methods.replace_head, admin=True, detail=_detail),
+        "remove_site": Method(user, RemoveParams, methods.remove_site, admin=True, detail=_detail),
+        "site_list": Method(user, NoParams, methods.site_list, audited=False),
+        "site": Method(user, SiteParams, methods.site, audited=False),
+        "own_site": Method(kinds("node"), NoParams, methods.own_site, audited=False),
+    }

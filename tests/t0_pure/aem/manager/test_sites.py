@@ -1,0 +1,242 @@
+"""What the manager of site a believes of other sites, as an origin and as a host. A node's site is the first letter of its name."""
+
+import msgspec
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kits.manager import Bench, accept, answer_of, job_name, orders_of
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager import model
+from xtreemos.aem.manager.events import Fence, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
+from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
+from xtreemos.aem.manager.sites import claims, wire
+from xtreemos.aem.manager.sites.ports import Peers
+from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
+from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
+
+JOB = job_name(1)
+
+
+class Others(Peers):
+    def __init__(self):
+        self.sites = {"b", "c"}
+
+    def has_others(self):
+        return True
+
+    def exists(self, site):
+        return site in self.sites
+
+    def site_of(self, node):
+        return node[0].replace("a", "")
+
+
+@pytest.fixture
+def bench():
+    return started()
+
+
+def started():
+    made = Bench(Others())
+    made.wait(model.AWAY_S)
+    made.beat("a1")
+    made.now_s += 1
+    return made
+
+
+def only(kind, sent):
+    (effect,) = [one for one in sent if isinstance(one, kind)]
+    return effect
+
+
+def search(bench, *found):
+    line = only(FindSites, bench.submit(1, where="gpu", files=b"ticket", volumes={"data": "ro"})).line
+    return bench.on(SitesFound(line, found))
+
+
+def hand_to_b(bench):
+    assert only(SendSync, search(bench, Found("b", ("b1",), 1, 1))).message == Sync()
+    assert bench.row(1).state is State.QUEUED, "nothing goes to a site that has not just answered"
+    sent = bench.on(SiteAnswered("b", SyncReply((1, 1), is_reset=True)))
+    assert (bench.row(1).state, only(SendSync, sent).message.records) == (State.HANDED, [b"record"])
+
+
+def says(bench, site, **fields):
+    bench.on(SiteAsked(site, wire.Nudge(), (), "head"))
+    return bench.on(SiteAnswered(site, SyncReply((1, 2), updates=[Update(**{"job": JOB, "number": 1, **fields})])))
+
+
+def grants(bench, *asked):
+    reply = answer_of(bench.ask("placed", user=model.SYSTEM, **msgspec.to_builtins(Question(list(asked)))))
+    return [one is not None for one in msgspec.convert(reply.result, Answer).grants]
+
+
+@pytest.mark.parametrize("nodes", [("b1",), ("c1",), ()])
+def test_a_submission_goes_to_no_site_whose_nodes_its_on_excludes(bench, nodes):
+    bench.excluded.add(("b1", "gpu"))
+    assert not search(bench, Found("b", nodes, 1, 1)) + bench.wait(1)
+
+
+def test_a_head_is_believed_only_about_jobs_that_were_handed_to_it_and_its_own_nodes(bench):
+    hand_to_b(bench)
+    bench.submit(2)
+    end = {"state": "ended", "outcome": Outcome.EXITED, "exit": {"code": 0}}
+    says(bench, "c", **end)
+    says(bench, "b", number=2, **end)
+    says(bench, "b", job=job_name(2), **end)
+    says(bench, "b", state="running", node="c1")
+    assert (bench.row(1).state, bench.row(1).node, bench.row(2).state) == (State.HANDED, "", State.PLACED)
+    assert answer_of(bench.on(SiteAsked("c", wire.Moving(JOB, 1, "c1"), (), "head"))).error["code"] == "no-such-job"
+    says(bench, "b", node="b1", **end)
+    assert (bench.row(1).outcome, bench.row(1).node) == (Outcome.EXITED, "b1")
+
+
+def test_a_host_cannot_move_a_job_to_a_node_that_its_on_excludes(bench):
+    hand_to_b(bench)
+    bench.excluded.add(("c1", "gpu"))
+    assert not [one for one in bench.on(SiteAsked("b", wire.Moving(JOB, 1, "c1"), (), "head")) if isinstance(one, TellSite)]
+    says(bench, "b", state="ended", exit={"moved": {"node": "c1", "store": "s", "arrives": "word"}})
+    assert bench.row(1).outcome is Outcome.LOST
+
+
+def test_the_origin_vouches_for_a_host_until_the_job_is_killed(bench):
+    hand_to_b(bench)
+    at_b, at_c = Claim("alice", "@b"), Claim("alice", "@c")
+    bench.machine = bench.make(2, seq=1)
+    assert grants(bench, at_b, at_c) == [True, False]
+    assert only(TellSite, bench.on(SiteAsked("b", wire.Moving(JOB, 1, "c1"), (), "head"))).site == "c"
+    assert grants(bench, at_b, at_c) == [True, True]
+    bench.ask("kill", job=JOB)
+    bench.wait(GRACE_S + 1)
+    assert grants(bench, at_b, at_c) == [False, False]
+
+
+def test_a_job_is_lost_with_a_site_that_is_removed(bench):
+    hand_to_b(bench)
+    bench.peers.sites.remove("b")
+    bench.wait(1)
+    assert (bench.row(1).outcome, bench.row(1).reason) == (Outcome.LOST, "site b was removed")
+
+
+def test_a_job_that_no_site_can_run_ends_with_the_last_refusal(bench):
+    hand_to_b(bench)
+    says(bench, "b", state="unfit", outcome=Outcome.EXITED, reason="no node can run the program", exit={"code": 127})
+    bench.wait(1)
+    assert (bench.row(1).state, bench.row(1).exit) == (State.ENDED, {"code": 127})
+
+
+# ---- as a host
+
+
+def sync(bench, site="b", *, origin="b", token=None, released=(), **order):
+    spec = JobSpec(job=JOB, vo="demo", user="alice", argv=["true"], detached=True, origin=origin, files=b"ticket")
+    token = token or answer_of(bench.on(SiteAsked(site, Sync(), (), "head"))).result.token
+    orders = [Order(**{"job": JOB, "number": 1, **order})] if order else []
+    records = [Submitted(7, "alice", JOB, b"record", spec)]
+    return bench.on(SiteAsked(site, Sync(token, [b"record"], orders, list(released)), records, "head"))
+
+
+@pytest.mark.parametrize(("asked", "why"), [({"origin": "c"}, "not submitted at site b"), ({"job": job_name(2)}, "does not speak")])
+def test_a_head_hands_over_only_what_users_have_submitted_at_its_site(bench, asked, why):
+    sent = sync(bench, record=0, **asked)
+    [update] = answer_of(sent).result.updates
+    assert (update.state, why in update.reason, Fence() in sent, bench.rows) == ("returned", True, True, {})
+
+
+def test_a_sync_that_was_overtaken_starts_nothing(bench):
+    token = answer_of(sync(bench)).result.token
+    sync(bench)
+    assert answer_of(sync(bench, token=token, record=0)).result.is_reset
+    assert not bench.rows
+
+
+@pytest.mark.parametrize("is_guest", [False, True])
+def test_a_head_has_no_say_about_the_jobs_of_other_sites(bench, is_guest):
+    assert orders_of(sync(bench, record=0) if is_guest else bench.submit(1))
+    row = bench.row(1)
+    sync(bench, "c", origin="c", record=0, signal=9, released=[(JOB, 1)])
+    assert answer_of(bench.on(SiteAsked("c", wire.Signal(JOB, 1, 9), (), "head"))).error
+    assert bench.row(1) == row
+
+
+def test_a_guest_counts_only_for_tickets_of_its_origin(bench):
+    sync(bench, record=0)
+    assert grants(bench, *(Claim("alice", "a1", origin=origin) for origin in ("b", "c", ""))) == [True, False, False]
+
+
+def test_a_guest_whose_program_is_missing_goes_back(bench):
+    sync(bench, record=0)
+    accept(bench, "a1", 1)
+    bench.beat("a1", ended=[Ended(JOB, 1, Cause.REFUSED, "has no such program", {"refused": "program-missing"})])
+    bench.wait(1)
+    [update] = answer_of(bench.on(SiteAsked("b", Sync(), (), "head"))).result.updates
+    assert (update.state, update.exit["code"]) == ("unfit", 127)
+
+
+NODES = st.sampled_from(["a1", "a9", "b1", "c1"])
+MOVES = st.builds(model.MovedTo, NODES, st.just("s1"), st.sampled_from(["", "word"]))
+ABOUT = {
+    "number": st.integers(1, 2),
+    "history": st.builds(wire.History, *[st.sampled_from([0, 1, wire.COUNT_MAX])] * 4, st.just(())),
+}
+UPDATES = st.fixed_dictionaries(
+    ABOUT | {"state": st.sampled_from(["queued", "running", "away", "ended", "returned", "unfit", "lost"])},
+    optional={
+        "node": NODES,
+        "cancelled": st.booleans(),
+        "exit": st.just({"code": "x"}) | MOVES.map(lambda to: {"moved": msgspec.to_builtins(to)}),
+    },
+)
+ORDERS = st.fixed_dictionaries(
+    ABOUT | {"record": st.sampled_from([0, 0, 5, None])},
+    optional={
+        "arrival": MOVES,
+        "signal": st.sampled_from([9, 15]),
+        "is_recalled": st.booleans(),
+        "lease_s": st.just(0.0),
+        "released": st.just([(JOB, 1)]),
+    },
+)
+
+
+@given(st.booleans(), st.lists(st.tuples(st.sampled_from("bc"), UPDATES | ORDERS, st.sampled_from([0, 1, 4000])), max_size=8))
+def test_no_sequence_of_messages_breaks_the_manager_or_its_orders_to_nodes(is_origin, steps):
+    bench = started()
+    if is_origin:
+        hand_to_b(bench)
+    for site, fields, pause_s in steps:
+        sent = (says if "state" in fields else sync)(bench, site, **fields) + bench.wait(pause_s) + bench.beat("a1")
+        for message in orders_of(sent) + [one.message for one in sent if isinstance(one, SendSync)]:
+            model.decode(model.encode(message), type(message))
+        assert answer_of(bench.ask("list", ended=True)).error is None
+        assert bench.machine.statistics()["live"] == sum(row.state is not State.ENDED for row in bench.rows.values())
+
+
+# ---- tickets
+
+DATA = Grant({"data": "ro"})
+
+
+@pytest.mark.parametrize(
+    ("host", "origin", "expected"),
+    [
+        (Answer([Grant(by_ticket=True)]), Answer([DATA]), Answer([DATA])),
+        (Answer([Grant()], is_new=True), Answer([None]), Answer([None])),
+        (Answer([None], is_new=True), Answer([None]), Answer([None])),
+        (Answer([None], is_new=True), Answer([DATA]), Answer([None], new=[0])),
+        (None, Answer([None]), Answer([None])),
+        (Answer([None]), None, Answer([None])),
+        (Answer([Grant()]), None, Answer([None], silent=[0])),
+        (Answer([]), Answer([DATA]), Answer([None], silent=[0])),
+    ],
+)
+def test_a_ticket_counts_at_another_site_only_as_far_as_its_origin_agrees(host, origin, expected):
+    paths = [claims.paths_of(Claim("alice", "b1", origin="a"), lambda node: node[0])]
+    assert claims.questions(paths) == {"b": [Claim("alice", "b1", origin="a")], "a": [Claim("alice", "@b")]}
+    assert claims.combined(paths, {site: one for site, one in {"b": host, "a": origin}.items() if one}) == expected
+
+
+def test_a_job_of_the_core_keeps_its_files_when_its_node_enters_a_site():
+    paths = [claims.paths_of(Claim("alice", "b1"), lambda node: node[0])]
+    assert claims.combined(paths, {"core": Answer([None, DATA])}) == Answer([DATA])

@@ -1,0 +1,112 @@
+"""A user at site a whose jobs were submitted at other sites."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kits.manager import Bench, answer_of, job_name
+from kits.virtualtime import run_virtual
+from xtreemos.aem.agent.runs.origins import Origins
+from xtreemos.aem.course import Course
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.manager.model import BadSubmission, NoManager, Query, QueryReply, decode, encode
+from xtreemos.aem.manager.sites.client import UNREACHABLE, AllSitesClient
+from xtreemos.errors import PermissionRefused, UsageError
+from xtreemos.fabric.errors import Unreachable
+from xtreemos.foundation.attested import Attested
+
+
+def spec_of(number, **fields):
+    return JobSpec(job=job_name(number), vo="demo", user="alice", argv=["true"], detached=True, **fields)
+
+
+class Site:
+    """A manager with one node and some jobs. `changes` are laid over its answers."""
+
+    def __init__(self, name, *numbers):
+        self.bench, self.changes, self.is_away = Bench(), {"ticket": name.encode()}, False
+        self.bench.beat(f"{name}1")
+        for number in numbers:
+            self.bench.submit(number)
+
+    async def ask_manager(self, _subject, data, _timeout_s):
+        query = decode(data, Query)
+        if self.is_away:
+            raise Unreachable("no answer")
+        fixed = {"origins": {"sites": {"b": {"b1": ""}, "c": {"c1": ""}}}, "submission": {"spec": None, "record": b""}}
+        result = fixed.get(query.method) or answer_of(self.bench.ask(query.method, **query.params)).result
+        return encode(QueryReply(result | self.changes, has_sites=True))
+
+
+def with_sites(work):
+    sites = {"a": Site("a", 1), "b": Site("b", 1, 2, 4), "c": Site("c", 3, 4)}
+    reach = SimpleNamespace(
+        port=lambda site, _heads: sites[site], origin_of=bytes.decode, verified=lambda _: spec_of(2, origin="b")
+    )
+
+    async def main():
+        clock_s = asyncio.get_running_loop().time
+        await work(AllSitesClient(sites["a"], "alice", reach, clock_s=clock_s, role=lambda _method: b""), sites)
+
+    run_virtual(main())
+
+
+async def nodes_of(client, *numbers):
+    return [view["node"] for view in await client.known(map(job_name, numbers))]
+
+
+def test_a_head_cannot_claim_a_job_of_another_site_or_name_a_node_without_the_users_ticket():
+    async def work(client, sites):
+        assert [view["node"] for view in await client.list_jobs()] == await nodes_of(client, 1, 2, 3, 4) == ["a1", "b1", "c1"]
+        sites["c"].changes = {"ticket": b"b"}
+        assert await nodes_of(client, 3) == [""]
+        assert (await client.submission(job_name(2))).origin == "b"
+        with pytest.raises(BadSubmission):
+            await client.submission(job_name(3))
+
+    with_sites(work)
+
+
+@pytest.mark.parametrize("jobs", [None, 7, [7], [{}], [{"job": job_name(2), "exit": None, "started_at": "x"}]])
+def test_a_silent_or_garbled_site_is_named_and_its_jobs_do_not_count_as_unknown(jobs):
+    async def work(client, sites):
+        await nodes_of(client, 2)
+        sites["b"].is_away, sites["b"].changes["jobs"] = jobs is None, jobs
+        assert {view["node"] for view in await client.list_jobs()} == {"a1", "c1"}
+        assert client.absent() == {"b": ["b1"]}
+        with pytest.raises(NoManager, match="site b"):
+            await nodes_of(client, 2)
+
+    with_sites(work)
+
+
+def test_a_job_is_submitted_where_the_jobs_are_that_it_waits_for():
+    async def work(client, _sites):
+        await nodes_of(client, 1, 2)
+        assert [client.site_for(spec_of(9, course=Course(after={job_name(one): "ok"}))) for one in (1, 2)] == ["", "b"]
+        with pytest.raises(UsageError, match="different sites"):
+            client.site_for(spec_of(9, course=Course(after={job_name(1): "ok", job_name(2): "ok"})))
+
+    with_sites(work)
+
+
+def test_an_agent_submits_at_no_site_that_the_jobs_on_excludes():
+    async def attested():
+        return {"a1": Attested(site="a"), "b1": Attested(site="b"), "b2": Attested(site="b")}
+
+    origins = Origins(None, SimpleNamespace(attested=attested))
+    origins.port("b", {"b1": ""})
+    asyncio.run(origins.check_allowed("b", "node==b2 and cpus>=2"))
+    with pytest.raises(PermissionRefused):
+        asyncio.run(origins.check_allowed("b", "site==a"))
+
+
+def test_a_listing_does_not_wait_for_a_site_from_which_the_own_one_is_cut_off():
+    async def work(client, sites):
+        sites["a"].changes["sites"], sites["b"].is_away = {"b": {"b1": UNREACHABLE}}, True
+        began_s = asyncio.get_running_loop().time()
+        assert [view["node"] for view in await client.list_jobs()] == ["a1"]
+        assert (asyncio.get_running_loop().time(), client.absent()) == (began_s, {"b": ["b1"]})
+
+    with_sites(work)

@@ -1,0 +1,115 @@
+"""Sites with heads, in one lab: n1 is the core node (with n3); n2 is the head of site s2 (with n4). Each test leaves the lab whole."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kits import direct, methods, site_callers
+from kits.grid import Shell, until
+from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
+from xtreemos.lab import store
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture(scope="module")
+def grown():
+    """The lab, which gains its site while alice waits on n4 for a detached job there; and the result of that wait."""
+    script = "echo begun >> ran-before-site; until [ -e site-is-there ]; do sleep 0.2; done; echo ended >> ran-before-site; exit 7"
+    with site_lab("sites", nodes=4, sites=2, heads=0) as grid:
+        job = grid.out(
+            f"xos sub --node n4 -- sh -c '{script}'; until [ -s ran-before-site ]; do sleep 0.1; done", node="n4"
+        ).strip()
+        waiting = Shell(grid, node="n4")
+        waiting.sendline(f"xos wait {job}")
+        if vo_status(grid, "n2")["site"] == "core":  # a lab of XOS_T5_LAB may have the site already
+            grid.out("xos site allow s2", node="n2", user=None)
+            grid.out("xos site create s2", timeout_s=150)
+        wait_on_fabric(grid, "n4", "s2")
+        grid.out("touch site-is-there")
+        said, code = waiting.answer(SETTLE_S), waiting.code()
+        waiting.end()
+        yield grid, (code, said)
+
+
+@pytest.fixture(scope="module")
+def sites(grown):
+    return grown[0]
+
+
+def test_a_site_has_its_own_fabric_and_manager_and_none_of_the_vos_keys(sites):
+    listed = json.loads(sites.out("xos site list --json", node="n4"))
+    assert listed == [{"site": "core", "heads": ["n1"], "nodes": 2}, {"site": "s2", "heads": ["n2"], "nodes": 2}]
+    assert vo_status(sites, "n4")["server"] == "10.78.2.12:7602"
+    assert vo_status(sites, "n2")["manager"]
+    secrets = {path.name for path in sites.file("n2", "/var/lib/xtreemos/node").rglob("*.secret")}
+    assert "head.secret" in secrets
+    assert not secrets & {"issuing.secret", "root.secret", "grid.secret"}
+    assert sites.out("xos run --on node==n2 -- hostname", node="n4").strip() == "n2"
+    sites.out("cd /; xos wait $(xos sub --files none -- true)", node="n4")
+
+
+def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_there(sites):
+    first = sites.out("cd; xos sub --on site==s2 -- sh -c 'hostname > crossed; exec sleep 600'").strip()
+    until(lambda: sites.sh(f"test -s ~/crossed && xos ps {first} | grep running", node="n4").returncode == 0, "the job runs", 90)
+    second = sites.out(f"cd; xos sub --after {first}:any -- sh -c 'cat crossed; rm crossed'", node="n4").strip()
+    assert sites.sh(f"xos kill {first}; xos wait {first}", node="n4").returncode in (137, 143)
+    assert sites.out(f"xos wait {second} && xos logs {second}").strip() in ("n2", "n4")
+
+
+def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
+    def printed(command):
+        return sites.sh(command, node="n4").stdout.decode()
+
+    until(lambda: printed("xos nodes").count("site=") == 4, "the nodes of both sites", SETTLE_S)
+    sites.out("xos run --node n3 -- xos attr set speed=7")
+    try:
+        job = until(lambda: printed("xos run --on 'attr.alice.speed>5' -- sh -c 'echo $XOS_JOB'").strip(), "the job", SETTLE_S)
+        until(lambda: [job, "n3"] in [row.split()[:2] for row in printed("xos ps -a").splitlines()], "its row", SETTLE_S)
+    finally:
+        sites.out("xos attr rm speed --node n3", node="n4")
+    assert json.loads(sites.out("xos attr list --json")) == []
+
+
+def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
+    grid, (code, said) = grown
+    assert code == 7, said
+    assert grid.out("cat ran-before-site; rm ran-before-site site-is-there") == "begun\nended\n"
+
+
+def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session(sites):
+    nodes = {"core": "n1", "head": "n2", "node": "n3", "sitenode": "n4"}
+    secrets = {caller: sites.file(node, f"{direct.KEYS}/node.secret").read_bytes() for caller, node in nodes.items()}
+    password = json.loads((store.lab_dir(sites.name) / "users.json").read_text())["bob"]
+    found = direct.run_in(sites, "n1", "kits.site_callers", site_callers.Setting(password, secrets), 120)
+    for node, rows in methods.SITE_TABLES.items():
+        assert [(row.method, cells) for row, cells in zip(rows, found[node], strict=True)] == [
+            (row.method, row.cells) for row in rows
+        ]
+
+
+def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):
+    create = "xos fs mkvol at-s2 --site s2; xos fs quota at-s2"  # the head's metadata server may still be starting
+    until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
+    shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
+    try:
+        shell.do("cd /")
+        with core_cut_off(sites, "n2"):
+            for node, service in (("n2", "nats-server"), ("n2", "xosd"), ("n4", "xosd")):
+                sites.out(f"kill -9 {sites.pid(node, service)}", node=node, user=None)
+            for node in ("n2", "n4"):
+                wait_on_fabric(sites, node, "s2")
+            until(lambda: shell.do("xos nodes", SETTLE_S).count("site=s2") == 2, "the login is back", SETTLE_S)
+            assert "n2" in shell.do("xos run --files none --on 'site==s2 and node!=n4' -- hostname", SETTLE_S).split()
+            said = shell.do("job=$(xos sub --files none --retry 1 -- true) && xos wait $job && xos ps $job", SETTLE_S)
+            assert shell.code() == 0, said
+            job = "xos run --files at-s2:rw --node n2 -- dd if=/proc/sys/kernel/ostype of=/xos/demo/at-s2/f conv=fsync"
+            assert "Linux" in shell.do(f"{job} && cat /xos/demo/at-s2/f", SETTLE_S)
+    finally:
+        shell.end()
+    until(
+        lambda: not sites.sh("for n in n2 n3 n4; do xos run --node $n -- ls || exit; done").returncode, "homes are back", SETTLE_S
+    )
+    until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)
