@@ -82,15 +82,22 @@ def pytest_collection():
         gc.enable()
 
 
+def _uses_shared_lab(item: pytest.Function) -> bool:
+    return _tier(item) == "t5" and "grid" in item.fixturenames and not hasattr(item.module, "grid")
+
+
 def pytest_collection_modifyitems(items):
     longest: dict[Path, float] = defaultdict(float)  # by file
     for item in items:
         if _tier(item) == "t5" and (bound := item.get_closest_marker("timeout")):
             longest[item.path] = max(longest[item.path], bound.args[0])
-    # Within a tier the order is pytest's; of the last one the long files come first, or the end would be one worker's alone.
-    items.sort(key=lambda item: (_tier(item), -longest[item.path]))
-    for item in items:  # the tests of a file share fixtures: one after the other, in their order. Each worker has a shared grid of its own
-        item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else _tier(item)}-{item.path.stem}"))
+    # The files that share a lab form one group, so that each test finds the same history in that lab in every run.
+    sharing = {item.path for item in items if _uses_shared_lab(item)}
+    # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
+    items.sort(key=lambda item: (_tier(item), item.path not in sharing, -longest[item.path]))
+    for item in items:  # the tests of a file share fixtures: one after the other, in their order
+        group = "shared" if item.path in sharing else item.path.stem
+        item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else _tier(item)}-{group}"))
     if os.geteuid() != 0:
         for item in items:
             if _tier(item).startswith("t5") or item.get_closest_marker("root"):
