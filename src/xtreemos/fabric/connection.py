@@ -54,6 +54,8 @@ class Settings:
     connect_s_max: float = 2.0
     ailment: str = ""
     """Where to ask why the fabric stores nothing (`subjects.AILMENT`)."""
+    member: str = ""
+    """The user whose personal nodes this connection may ask."""
     renew_s: float | None = None
     """How long a link is used before one with fresh credentials replaces it. A server cuts a link whose token ends, and its answers are lost."""
     idle_s: float | None = None

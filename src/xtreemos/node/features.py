@@ -92,6 +92,7 @@ from xtreemos.node.vo.dissolving import Dissolving
 from xtreemos.node.vo.erasures import Erasures
 from xtreemos.node.vo.isolation import Isolating
 from xtreemos.node.vo.memberships import Memberships
+from xtreemos.node.vo.personal import PersonalService
 from xtreemos.node.vo.purged_groups import PurgedGroups
 from xtreemos.node.vo.revocations import Revocations
 from xtreemos.node.vo.temporary import TemporaryJobs
@@ -181,6 +182,7 @@ class Features:
             self.consoles,
             self.moving,
             self.relay,
+            PersonalService(node),
             self.ingress,
             Isolating(node, jobs=jobs, networks=self.networks, ssh=self.ssh, on_isolated=self.ingress.drop),
             self.own_ports,

@@ -28,7 +28,7 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.launch import command as jobd_command
 from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePaths
 from xtreemos.foundation.tools import modules
-from xtreemos.names import check_node, check_vo
+from xtreemos.names import check_full_node, check_node, check_vo
 from xtreemos.node.config import NodeConfig, complaints, listens_at, load_node, save_node
 from xtreemos.node.console import switch as console
 from xtreemos.node.core.certificate import renew_server_certificate
@@ -67,7 +67,7 @@ def is_node(paths: NodePaths) -> bool:
 
 def found(paths: NodePaths, name: str, address: str, grid_name: str) -> None:
     """Make this machine the first core node of a new grid."""
-    check_node(name)
+    check_full_node(name)
     check_vo(grid_name)
     grid = found_grid(grid_name, int(time.time()))
     save(paths.private, grid)
@@ -317,7 +317,7 @@ def guess_address() -> str:
 def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gives: Gives = _NOTHING) -> dict[str, Any]:
     """Make this machine a resource of the VO that a token names; starts the node if need be. Returns its status and `joined`."""
     token = parse_token(text)
-    check_node(name)
+    (check_node if token.member else check_full_node)(name)
     _refuse_link(token)
     if token.kind != "join":
         raise UsageError("this token invites a person", f"accept it with: xos vo accept {'TOKEN'}")

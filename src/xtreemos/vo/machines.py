@@ -132,7 +132,7 @@ class Machines:
     async def join_node(self, _caller: Caller, params: JoinParams) -> dict[str, Any]:
         """Make a machine a node; answers `{credentials, document, core, extra}`."""
         desk, now = self.desk, self.desk.now()
-        name, addresses = names.check_node(params.node), check_addresses(params.addresses)
+        name, addresses = names.check_full_node(params.node), check_addresses(params.addresses)
         token = await desk.registry.tokens.get(check_token_id(params.id))
         if token is None or not holds(token.record, kind="join", secret=params.secret, now=now):
             raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one")
@@ -140,7 +140,7 @@ class Machines:
             params.challenge, desk.keys.secrets.challenge_key, purpose="join", vo=desk.vo, subject=name, now=now
         )
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
-        owner = self._check_consent(params, core=token.record.core, now=now)
+        owner = check_consent(desk.vo, params, core=token.record.core, now=now)
         held = await desk.registry.nodes.get(name)
         if held and held.record.owner != owner:
             raise AlreadyThere(
@@ -248,18 +248,6 @@ class Machines:
         await self._tell(name)
         return {"node": name, **msgspec.structs.asdict(node.attested)}
 
-    def _check_consent(self, params: JoinParams | ReadmitParams, *, core: bool, now: int) -> str:
-        """The owner agreed to this VO, this name, these keys, now; returns the owner's key."""
-        consent, owner = open_consent(params.consent)
-        agreed = Consent(vo=self.desk.vo, node=params.node, core=consent.core, at=consent.at, x509_public=params.keys.x509)
-        if consent != agreed or abs(now - consent.at) > CONSENT_S_MAX:
-            raise BadCredential("consent is for something else", hint="run `xos join` on the machine itself")
-        if core and not consent.core:
-            raise NotAllowed(
-                "the machine's owner did not agree that it becomes a core node", "join with --core, or use another token"
-            )
-        return owner
-
     async def renew_node(self, caller: Caller, params: RenewParams) -> dict[str, Any]:
         """Give a node new credentials on new keys; answers `{credentials, document, core}`."""
         desk, now = self.desk, self.desk.now()
@@ -306,11 +294,11 @@ class Machines:
         It proves itself by its owner's key, which the VO knows from its joining and which never leaves the machine. A node that was removed has no record.
         """
         desk, now = self.desk, self.desk.now()
-        name, key = names.check_node(params.node), desk.keys.secrets.challenge_key
+        name, key = names.check_full_node(params.node), desk.keys.secrets.challenge_key
         challenge = pop.open_challenge(params.challenge, key, purpose="readmit", vo=desk.vo, subject=name, now=now)
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
         held = await desk.registry.nodes.get(name)
-        if held is None or self._check_consent(params, core=held.record.core, now=now) != held.record.owner:
+        if held is None or check_consent(desk.vo, params, core=held.record.core, now=now) != held.record.owner:
             raise Revoked("this machine is no node of the VO (any more)", hint="join again with a new token")
         if held.record.sid == challenge.sid:
             raise Replayed("challenge was used before", hint="try again")
@@ -331,7 +319,8 @@ class Machines:
             raise NotAllowed(f"{caller} may only leave by itself")
         held = await desk.registry.nodes.get(name)
         if held is None:
-            raise NoSuchMember(f"VO {desk.vo} has no node {name}", "see `xos nodes`")
+            hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
+            raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
         core = held.record.core
         if core and not params.force:
             await self._check_spared(name)
@@ -408,6 +397,17 @@ class Machines:
         if held is None or not held.record.core or not caller.has_role("core"):
             raise NotAllowed(f"{caller} is not a core node of VO {self.desk.vo}")
         return {"secrets": self.desk.keys.secrets.to_bytes()}
+
+
+def check_consent(vo: str, params: JoinParams | ReadmitParams, *, core: bool, now: int) -> str:
+    """Check that the owner agreed to this VO, this name, these keys, now; returns the owner's key."""
+    consent, owner = open_consent(params.consent)
+    agreed = Consent(vo=vo, node=params.node, core=consent.core, at=consent.at, x509_public=params.keys.x509)
+    if consent != agreed or abs(now - consent.at) > CONSENT_S_MAX:
+        raise BadCredential("consent is for something else", hint="run `xos join` on the machine itself")
+    if core and not consent.core:
+        raise NotAllowed("the machine's owner did not agree that it becomes a core node", "join with --core, or use another token")
+    return owner
 
 
 def node_row(node: PublicNode) -> dict[str, Any]:

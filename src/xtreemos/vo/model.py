@@ -420,6 +420,8 @@ class PublicNode(Record, frozen=True, kw_only=True):
     attested: Attested = Attested()
     owner_key: str = ""
     """`Node.owner`; empty if a core node of an earlier version wrote this record."""
+    ends_at: int = 0
+    """When a personal node ends, whose key is `personal.NAME`; 0: never."""
 
 
 class TokenRecord(Record, frozen=True, kw_only=True):

@@ -127,7 +127,9 @@ class Shelf(Generic[R]):
         """Remove; with `held` only if unchanged since (RevisionMismatch otherwise)."""
         await self._bucket.delete(f"{self._prefix}.{name}", held.revision if held else None)
 
-    async def change(self, name: str, decide: Callable[[R | None], R], ttl_s: float | Callable[[R], float] | None = None) -> R:
+    async def change(
+        self, name: str, decide: Callable[[R | None], R], ttl_s: float | Callable[[R], float | None] | None = None
+    ) -> R:
         """Read, decide, write, again until nobody came between.
 
         Args:
@@ -227,6 +229,7 @@ class Registry:
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
+        self.personal_nodes = Shelf(pub, "personal", PublicNode)
         self.sites = Shelf(pub, "site", Site)
         self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)

@@ -99,7 +99,7 @@ def issue_host(
     valid_before: int,
 ) -> str:
     """Issue a node's host certificate; principals are the node's name and `NODE.VO`."""
-    key_id = f"xos-node:{names.check_vo(vo)}:{names.check_node(node)}"
+    key_id = f"xos-node:{names.check_vo(vo)}:{names.check_full_node(node)}"
     return _issue(ca, public, SSHCertificateType.HOST, serial, key_id, [node, f"{node}.{vo}"], (valid_after, valid_before), {})
 
 

@@ -80,6 +80,7 @@ from xtreemos.aem.manager.model import (
 )
 from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
+from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
@@ -101,7 +102,7 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
-from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, task_index
+from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, member_of, task_index
 
 HOLD_S: Final = 5.0
 """A question that waits for submissions still to arrive is answered with an error after this."""
@@ -189,8 +190,8 @@ class Machine:
         self._revocations, self._revocations_seen = revocations, 0
         self._now_s, self._now_at = now_s, now_at
         self._jobs: dict[str, Job] = {}
-        self._nodes: dict[str, NodeView] = {}
-        self.table = NodeTable(self._nodes)
+        self._nodes, self._shared = dict[str, NodeView](), dict[str, NodeView]()  # with and without the personal nodes
+        self.table, self._personal = NodeTable(self._shared), PersonalNodes(self._is_live)
         self.directory = Directory(self.table, members, now_s)
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
@@ -409,7 +410,7 @@ class Machine:
             return f"the VO has {model.LIVE_JOBS_MAX} jobs that did not end"
         if spec is not None and (why := model.why_too_many(spec.count, self._room(spec.user))):
             return why
-        if spec is not None and self._waiting[spec.user] + self._accounts.held(spec.user).slots + spec.count > model.USER_JOBS_MAX:
+        if spec is not None and self._waiting[spec.user] + self._placed_count(spec.user) + spec.count > model.USER_JOBS_MAX:
             return f"a user may have {model.USER_JOBS_MAX} jobs that did not end"
         try:
             if spec is not None and spec.where is not None:
@@ -417,6 +418,9 @@ class Machine:
         except XosError as error:
             return error.line()
         return "" if spec else "the submission cannot be read"
+
+    def _placed_count(self, user: str) -> int:
+        return self._accounts.held(user).slots + self._personal.job_count(user)
 
     def _room(self, user: str) -> int:
         """Return how many more jobs of a user may wait."""
@@ -466,7 +470,12 @@ class Machine:
     def _node(self, name: str) -> NodeView:
         if name not in self._nodes:
             allows = functools.partial(self._allows, name)
-            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts, touch=self.table.touch)
+            view = functools.partial(NodeView, name, last_s=self._now_s, matches=self._matches, allows=allows)
+            if member := member_of(name):
+                self._nodes[name] = view(member=member)
+                self._personal.add(self._nodes[name])
+            else:
+                self._nodes[name] = self._shared[name] = view(accounts=self._accounts, touch=self.table.touch)
         return self._nodes[name]
 
     def _on_reported(self, report: Report, reply: Any) -> None:
@@ -500,7 +509,7 @@ class Machine:
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
         if self._now_s - self._compared[0] >= model.BEAT_S:
-            fresh = [node.ahead_s for node in self._nodes.values() if node.is_fresh(self._now_s)]
+            fresh = [node.ahead_s for node in self._shared.values() if node.is_fresh(self._now_s)]
             known = [ahead_s for ahead_s in fresh if ahead_s is not None]
             self._compared = self._now_s, median(known) if 2 * len(known) > len(fresh) else None
         return self._compared[1]
@@ -521,7 +530,7 @@ class Machine:
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
         self._dirty |= node.take_facts(report)
-        self.table.set_live(node, True)
+        self.table.set_live(node, not node.member)
 
     def _current(self, node: NodeView, job_id: str, attempt: int) -> Job | None:
         """Return the job if this attempt on this node is the one that counts."""
@@ -587,6 +596,9 @@ class Machine:
         """The job has left its node. If it was called off meanwhile it has not heard of that, and is killed where it arrives."""
         if job.request.where is not None and not self._allows(to.node, job.request.where):
             self._lose(job, f"node {job.row.node} moved it to node {to.node}, which its --on excludes")
+            return
+        if member_of(to.node) or member_of(job.row.node):
+            self._lose(job, f"node {job.row.node} moved it to node {to.node}, but no job moves to or from a personal node")
             return
         row, site = job.row, self._sites.table.site_of(to.node)
         if site and row.guest is not None:  # its origin follows it
@@ -679,7 +691,7 @@ class Machine:
         asked, node.asked = node.asked, ()
         self._due[node.name] = None
         if event.reply is None or not event.reply.valid:
-            if event.reply is not None and event.reply.fence > self.epoch:
+            if event.reply is not None and event.reply.fence > self.epoch and not node.member:
                 self._send.append(StepDown(f"node {node.name} obeys a newer manager"))
             return
         for answer in event.reply.answers:
@@ -762,6 +774,9 @@ class Machine:
             self._queue.add(self._jobs[name])
         for job in self._spreading.to_restart(self._jobs.values(), self._live_nodes(), self._now_s):
             self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGTERM
+        for name in self._personal.take_ended(self._is_removed):
+            del self._nodes[name]
+            self._due.pop(name, None)
         self._end_those_without_folder()
         self._sites.look_at_clock()
         for job in self._withdrawn():
@@ -802,9 +817,9 @@ class Machine:
             job = self._jobs.get(name)
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
-            elif job.request.unable and job in self._queue and (why := why_not_executed(job, nodes, verdicts)):
+            elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
-            elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, nodes)):
+            elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
                 self._sites.give_up(job, Outcome.REJECTED, why)
 
     def _patience_s(self, job: Job) -> float:
@@ -845,7 +860,10 @@ class Machine:
     def _live_nodes(self) -> dict[str, NodeView]:
         if self.table.is_large:
             return self.table.live  # as of the last look at the clock
-        return {name: node for name, node in self._nodes.items() if node.is_fresh(self._now_s) and not self._is_removed(name)}
+        return {name: node for name, node in self._shared.items() if self._is_live(node)}
+
+    def _is_live(self, node: NodeView) -> bool:
+        return node.is_fresh(self._now_s) and not self._is_removed(node.name)
 
     def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
         if not self.table.is_large:
@@ -859,16 +877,16 @@ class Machine:
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
             return parallel.BOOKING
         few = self._shortlist(job, job.request, nodes, held)
-        found = choose(job, few.nodes, self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
+        found = choose(job, self._personal.beside(job, few.nodes), self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
             few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
-            return choose(job, few.nodes, self._now_s, held=held, is_overdue=True, full=few.full)
+            return choose(job, self._personal.beside(job, few.nodes), self._now_s, held=held, is_overdue=True, full=few.full)
         return found
 
     def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
         """Choose a node, unless it must first be held for one of the jobs that were `blocked` earlier in this pass."""
         found = self._choose(job, nodes)
-        while blocked and not isinstance(found, Waiting) and self._holding.protect(blocked, job, found[0], nodes, self._now_s):
+        while blocked and not isinstance(found, Waiting) and not found[0].member and self._holding.protect(blocked, job, found[0], nodes, self._now_s):
             found = self._choose(job, nodes)
         is_blocked = isinstance(found, Waiting) and job.is_large and found.is_for_room
         if is_blocked and sum(one.user == job.user for one in blocked) < CANDIDATES_MAX:
@@ -1064,7 +1082,7 @@ class Machine:
 
     def _moving(self, params: dict[str, Any], reply: Any) -> dict[str, Any] | None:
         """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""
-        job, target = self._jobs.get(str(params.get("job"))), self._nodes.get(str(params.get("target")))
+        job, target = self._jobs.get(str(params.get("job"))), self._shared.get(str(params.get("target")))
         if job is None or job.row.state is not State.PLACED or job.row.node != params.get("node"):
             raise model.JobUnknown(f"job {str(params.get('job'))[:20]!r} is not placed on this node")
         fits = target is not None and (job.request.where is None or target.is_match(job.request.where))

@@ -224,6 +224,8 @@ class NodeView:
 
     name: str
     store: str = ""
+    member: str = ""
+    """The only user whom it serves, if it is a personal node."""
     former: dict[str, float] = field(default_factory=dict)
     """Stores that it had before it was set up anew, and until when a report of each counts as one that was long on its way."""
     clock_id: str = ""
@@ -450,6 +452,8 @@ class NodeView:
 
         `token` stands for both `request` and `extra` (see `state_with`).
         """
+        if self.member and request.user != self.member:
+            return Verdict(self.name, Refusal(Obstacle.NOT_MATCHING, "is a personal node"), [Obstacle.NOT_MATCHING])
         if request.where is not None and not self.allows(request.where):
             return Verdict(self.name, not_matching(request.where), [Obstacle.NOT_MATCHING])
         if request.service or token is None:

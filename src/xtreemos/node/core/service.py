@@ -55,6 +55,7 @@ CDA_METHODS = (
     "standing_on_of", "rule_versions", "rule_version", "set_budget",
     "storage", "set_storage", "home_site", "shares", "set_share",
     "create_site", "replace_head", "remove_site", "site_list", "site", "own_site",
+    "personal_invite", "personal_join", "personal_renew", "personal_remove", "personal_list", "set_personal_limit",
 )  # fmt: skip
 
 
@@ -89,7 +90,7 @@ class CoreService(Component):
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener; `cda.*` checks callers by itself."""
-        anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})
+        anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node", "personal"})
         return {
             **{f"cda.{name}": functools.partial(self._call_cda, name) for name in CDA_METHODS},
             "ping": guarded(anybody, _ping),

@@ -68,7 +68,7 @@ class Trees(Component):
     def methods(self) -> dict[str, Handler]:
         return {
             "job.vouch": guarded(frozenset({"user"}), self._rights.vouch),
-            "job.credentials": guarded(frozenset({"node"}), self._rights.issue),
+            "job.credentials": guarded(frozenset({"node", "personal"}), self._rights.issue),
         }
 
     def restrict(self, methods: Mapping[str, Handler]) -> dict[str, Handler]:

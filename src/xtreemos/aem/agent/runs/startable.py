@@ -23,6 +23,7 @@ from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
+from xtreemos.names import member_of, serves
 from xtreemos.vo.errors import VoClosing
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
@@ -40,6 +41,8 @@ async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
 
     A node that is not in the VO may still join, so its job may wait.
     """
+    if spec.node is not None and not serves(spec.node, spec.user):
+        raise NoNode(f"node {spec.node} would be a personal node of {member_of(spec.node)}", "see `xos nodes`")
     if spec.node is None or registry is None:
         return
     where = await narrowed(registry, spec.where)
