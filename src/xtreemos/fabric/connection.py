@@ -575,9 +575,10 @@ def _answer(message: Message) -> bytes:
     if wire is not None:
         try:
             decoded = json.loads(wire)
-        except ValueError:
-            decoded = {}
-        raise RemoteError(decoded if isinstance(decoded, dict) else {})
+            error = RemoteError(decoded if isinstance(decoded, dict) else {})
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            error = RemoteError({})
+        raise error
     return message.data
 
 

@@ -96,7 +96,7 @@ def joined(grants: list[Grant], params: JoinParams, owner: str, now: int) -> Gra
         node=params.node,
         owner=owner,
         addresses=check_addresses(params.addresses),
-        joined_at=now,
+        joined_at=max(now, grant.made_at),
         ends_at=_ends_at(params, grant, now),
         issues=before.issues if before else (),
     )
@@ -128,8 +128,8 @@ class PersonalNodes:
         try:
             await self._check_allowed()
             user = await desk.registry.users.get(member)
-            is_current = await desk.registry.first_valid("user", member, grant.made_at) == grant.made_at
-            if user is None or user.record.state != "active" or not is_current:
+            is_void = await desk.registry.is_user_revoked(member, grant.made_at)
+            if user is None or user.record.state != "active" or is_void:
                 raise _gone()
         except (NotAllowed, Revoked):
             await personal_grants.end(desk, member, "the VO", lambda one: one.token == grant.token)

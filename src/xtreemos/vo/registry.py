@@ -348,8 +348,10 @@ class Registry:
 
     async def is_revoked(self, sid: str, user: str, issued_at: int) -> bool:
         """Ask the registry itself (not a watch), for renewals."""
-        if await self.is_session_revoked(sid):
-            return True
+        return await self.is_session_revoked(sid) or await self.is_user_revoked(user, issued_at)
+
+    async def is_user_revoked(self, user: str, issued_at: int) -> bool:
+        """Tell whether everything is void that was issued to a user at that time."""
         epoch = await self._epoch("user", user)
         return epoch is not None and (epoch.standing or issued_at <= epoch.at)
 

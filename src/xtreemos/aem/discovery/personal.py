@@ -8,12 +8,17 @@ import time
 from typing import Any
 
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.nodes import plausible
+from xtreemos.aem.discovery.nodes import Candidate, plausible
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.foundation.query import Query
 from xtreemos.names import member_of
+
+
+def full_nodes(found: list[Candidate]) -> list[Candidate]:
+    """Leave out the personal nodes, which take no parts of parallel jobs and no reservations."""
+    return [one for one in found if not member_of(one.node)]
 
 
 async def ask_own(

@@ -413,7 +413,7 @@ class _Leader:
         try:
             raw = await self._port.request(orders_subject(effect.node), encode(effect.orders), ORDERS_S_MAX)
             reply: OrdersReply | None = decode(raw, OrdersReply)
-        except (Unreachable, RemoteError, model.BadMessage) as error:
+        except (Unreachable, RemoteError, TooLarge, model.BadMessage) as error:  # a node can list any number of jobs to kill
             logger.info("orders to %s: %s", effect.node, error)
             reply = None
         self._push(Answered(effect.node, reply))

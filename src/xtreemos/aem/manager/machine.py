@@ -113,6 +113,7 @@ WAITERS_MAX: Final = 10_000
 WAIT_JOBS_MAX: Final = 5000
 AGAIN_MAX: Final = 1000
 """Of so many latest submissions those that failed are kept, so that their user may run them once more."""
+ID_CHARS_MAX: Final = 256
 FORMER_S: Final = 60.0
 SPARED_LOOKS: Final = 500
 """So many ended jobs that others had named are looked at again at a time."""
@@ -481,12 +482,14 @@ class Machine:
     def _on_reported(self, report: Report, reply: Any) -> None:
         if self._is_removed(report.node):
             return  # unanswered, it kills by itself what is started again elsewhere
+        if max(len(report.store), len(report.clock_id)) > ID_CHARS_MAX:
+            return  # they go into rows and orders, which must fit into a message
         node = self._node(report.node)
         if node.clock_id == report.clock_id and report.clock_s < node.clock_s:
             return  # overtaken by a later one: its sender no longer waits, and its lists are old
         if node.former.get(report.store, self._now_s) > self._now_s:
             return  # else what runs there by now would count as lost, and start a second time
-        self._take_report(node, report)
+        self._take_report(node, msgspec.structs.replace(report, book=None) if node.member else report)
         acks = [(end.job, end.attempt) for end in report.ended]
         for end in report.ended:
             self._on_attempt_ended(node, end)

@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import ALL_NODES, NodePool, NoNode
+from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
@@ -83,7 +84,7 @@ class Reserving:
         where = await narrowed(self._registry, request.where)
         found = [
             one
-            for one in await self._pool.ask(where, ALL_NODES, ASK_S, LISTING)
+            for one in full_nodes(await self._pool.ask(where, ALL_NODES, ASK_S, LISTING))
             if holds.FACT in one.facts and (not named or one.node in named)
         ]
         ranked = self._pool.ordered(found, frozenset(), wanted.request())  # a node that answers twice counts once
