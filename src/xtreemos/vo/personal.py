@@ -96,7 +96,6 @@ def joined(grants: list[Grant], params: JoinParams, owner: str, now: int) -> Gra
         node=params.node,
         owner=owner,
         addresses=check_addresses(params.addresses),
-        joined_at=max(now, grant.made_at),
         ends_at=_ends_at(params, grant, now),
         issues=before.issues if before else (),
     )
@@ -198,7 +197,7 @@ class PersonalNodes:
                 raise TooManyAttempts(f"node {node} has {ISSUES_MAX} valid certificates, which is the most", "try again later")
             issue = Issue(serial=serial, nats_key=params.keys.nats, expires_at=min(now + CREDENTIAL_S_MAX, grant.ends_at))
             others = [one for one in grants if one.token != grant.token and one.node != node]
-            return [*others, replace(grant, sid=challenge.sid, issues=(*live, issue))]
+            return [*others, replace(grant, sid=challenge.sid, issues=(*live, issue), joined_at=now)]
 
         async with self._turns[member]:
             grant = (await personal_grants.change(desk, member, decide))[-1]

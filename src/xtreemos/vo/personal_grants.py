@@ -37,6 +37,7 @@ class Grant(Record, frozen=True, kw_only=True):
     sid: str = ""
     addresses: tuple[str, ...] = ()
     joined_at: int = 0
+    """When it got its latest credentials. Revocations are compared with this."""
     issues: tuple[Issue, ...] = ()
 
     def public(self) -> PublicNode:

@@ -10,11 +10,13 @@ import msgspec
 
 from xtreemos import names
 from xtreemos.errors import Unreachable
+from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.kv import Deleted, Entry, WatchEvent
 from xtreemos.fabric.rpc import Peer
 from xtreemos.fabric.stream import Synced
 from xtreemos.vo.client import CdaClient
-from xtreemos.vo.model import Revocation, TemporaryVo
+from xtreemos.vo.model import PublicNode, Revocation, TemporaryVo
+from xtreemos.vo.revocation import RevocationSet
 
 METHOD: Final = "personal.registry"
 SYNCED: Final = "synced"
@@ -35,6 +37,16 @@ def shown(member: str, key: str, value: bytes) -> bytes | None:
     else:
         is_shown = kind in _OF_THE_VO or kind in _OF_FILES or (kind in _OF_A_MEMBER and name == member)
     return value if is_shown else None
+
+
+def has_ended(node: PublicNode | None, revoked: RevocationSet, now: float) -> bool:
+    """Tell whether a personal node has ended. Pure.
+
+    Its record goes a little later. Meanwhile the node kills its jobs, and a manager that took those reports would not retry the jobs.
+    """
+    if node is None or 0 < node.ends_at <= now:
+        return True
+    return revoked.covers(Caller("personal", name=node.name), node.joined_at)
 
 
 async def watch(core: CdaClient, known: Mapping[str, bytes]) -> AsyncIterator[WatchEvent]:

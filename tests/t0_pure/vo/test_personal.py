@@ -233,6 +233,17 @@ def test_a_personal_node_hears_only_its_members_queries_and_records(vo):
     assert b"bob" not in personal_view.shown("alice", "revoked.sid.1", Revocation(at=1, until=2, who="user bob@demo").to_bytes())
 
 
+def test_a_personal_node_counts_as_ended_before_its_record_goes_and_may_join_again_at_once(vo):
+    def record():
+        return vo.run(vo.world.registry.personal_nodes.get(vo.pilot().name)).record
+
+    first, revoked = record(), RevocationSet()
+    assert [personal_view.has_ended(first, revoked, START + later_s) for later_s in (599, 600)] == [False, True]
+    vo.call("personal_remove", vo.alice, node=first.name)
+    revoked.apply(key := f"revoked.node.{first.name}", Revocation.from_bytes(vo.world.pub.items[key].value))
+    assert [personal_view.has_ended(one, revoked, START) for one in (first, record())] == [True, False]
+
+
 IN_A_RELEASE = """
 import sys, msgspec
 from xtreemos.fabric import subjects

@@ -417,8 +417,7 @@ class VoRuntime:
     def is_removed(self, node: str) -> bool:
         """Tell whether a node was taken out of the VO and has not joined again."""
         if member_of(node):
-            one = self.personal.get(node)  # a core node of an earlier release suspends a member and leaves this record
-            return one is None or self.revoked.is_revoked("", member_of(node), one.joined_at)
+            return personal_view.has_ended(self.personal.get(node), self.revoked, time.time())
         return node not in self.nodes and self.revoked.is_revoked("", node, 0, "node")
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
