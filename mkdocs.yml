@@ -65,6 +65,7 @@ nav:
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
       - Sites: run/sites.md
+      - A cluster as one machine: run/cluster.md
       - Sizing: run/sizing.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md

@@ -59,6 +59,8 @@ SETTINGS = {
     "XOS_PARTS": "Set in a part of a parallel job: how many parts the job has.",
     "XOS_RSH": "Set in a part of a parallel job: the program that runs a command in another part, as ssh would.",
     "XOS_HOSTFILE": "Set in a part of a parallel job: a file with the names of all parts.",
+    "XOS_CLUSTER": "Set in a session of `ssh CLUSTER`: the name of the cluster.",
+    "XOS_LOGIN_SEED": "Set in such a session: the word from which its job id is derived.",
     "XOS_SHELL": "Set in the grid shell.",
     "XOS_SHELL_IGNORE": "Names of variables whose local paths do not keep the programs of the grid shell on this machine.",
     "XOS_JOB": "Set in a job: its job id.",

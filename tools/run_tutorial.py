@@ -100,7 +100,7 @@ def normal(line: str) -> str:
     line = re.sub(r"\bj[a-z2-7]{9}(?:[a-z2-7]{3})?\b", "JOB", line)
     line = re.sub(r"^r[a-z2-7]{12}\b", "RESERVATION", line)
     line = re.sub(r"session [0-9a-f]{8}", "session SID", line)
-    line = re.sub(r"\bxos1\.[\w-]+", "TOKEN", line).replace("xos1.…", "TOKEN")
+    line = re.sub(r"\bxosc?1\.[\w…-]+", "TOKEN", line)
     line = re.sub(r"\b[0-9a-f]{32}\b", "SID", line)
     line = re.sub(rf"\b(?:{'|'.join(month_abbr[1:])}) [ \d]\d\b", "DAY", line)
     if not line.startswith("exit code"):

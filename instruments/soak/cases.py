@@ -51,6 +51,7 @@ CASES = (
     Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
     Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
+    Case("cluster", f"{T5}/test_cluster.py -m soak", 15),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
 
     # `pip install` on other platforms.

@@ -377,7 +377,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         metavar="EXPR",
         help="use only nodes that match this query, for example 'cpus>=8 and arch==x86_64'; if repeated, all must hold",
     )
-    parser.add_argument("--node", metavar="NAME", help="run on this node")
+    parser.add_argument("--node", metavar="NAME", help="run on this node, or on any machine of this cluster")
     parser.add_argument(
         "--files",
         action="append",

@@ -39,7 +39,7 @@ from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
-from xtreemos.cli import agent_commands, console, context, event, fs, image, node, owner, session, shell, site, usage
+from xtreemos.cli import agent_commands, cluster, console, context, event, fs, image, node, owner, session, shell, site, usage
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -123,6 +123,7 @@ app.add_typer(topic_commands.app, name="topics", rich_help_panel=table.SERVICES)
 app.add_typer(image.app, name="image", rich_help_panel=table.JOBS)
 app.add_typer(fs.app, name="fs", rich_help_panel=table.FILES)
 app.add_typer(vo_commands.app, name="vo", rich_help_panel=table.ADMINISTRATION)
+app.add_typer(cluster.app, name="cluster", rich_help_panel=table.MACHINE)
 app.add_typer(site.app, name="site", rich_help_panel=table.ADMINISTRATION)
 app.add_typer(lab_commands.app, name="lab", rich_help_panel=table.ADMINISTRATION)
 

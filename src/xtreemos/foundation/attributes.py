@@ -25,7 +25,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
     "wide_parallel": "switch",
-    "site": "word", "owner": "word", "labels": "words",
+    "site": "word", "owner": "word", "labels": "words", "cluster": "word",
 }  # fmt: skip
 OWN_PREFIX: Final = "attr."
 """The attributes that members set by `xos attr` are named `attr.USER.NAME`."""

@@ -26,6 +26,7 @@ from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.address.relay import Relay
 from xtreemos.node.availability import Availability
 from xtreemos.node.backup.schedule import Plan, Schedule
+from xtreemos.node.cluster.membership import Membership
 from xtreemos.node.component import Component
 from xtreemos.node.config import load_node, mistakes, usable_settings
 from xtreemos.node.console.service import Consoles
@@ -91,6 +92,7 @@ class Features(Protocol):
     ingress: Ingress
     ssh: SshDoors
     consoles: Consoles
+    cluster: Membership
 
 
 class Admin(Component):
@@ -113,6 +115,7 @@ class Admin(Component):
             "vo.joined": self._vo_joined,
             "leave": self._leave,
             "pause": self._pause,
+            **self._features.cluster.methods_of_root(),
             "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,

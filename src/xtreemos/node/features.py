@@ -18,6 +18,9 @@ from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.address.relay import Relay
 from xtreemos.node.admin import Admin, GuestSocket
 from xtreemos.node.availability import Availability
+from xtreemos.node.cluster.logins import ClusterLogins
+from xtreemos.node.cluster.membership import Membership
+from xtreemos.node.cluster.processes import ClusterProcesses
 from xtreemos.node.component import Background, Component, PerVo
 from xtreemos.node.console.service import Consoles
 from xtreemos.node.context import Node, Protocols
@@ -83,6 +86,7 @@ from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.service import Trees
+from xtreemos.node.tree.shells import JobShells
 from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.usage.service import UsageService
@@ -168,6 +172,7 @@ class Features:
             self.parts,
             self.trees,
             self.trees.beside,
+            JobShells(jobs, node.vos, self.cluster_logins.is_starting),
             self.moves,
             *self._services(),
         ]
@@ -178,6 +183,9 @@ class Features:
         return [
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
+            self.cluster,
+            self.cluster_logins,
+            ClusterProcesses(jobs, node.vos, membership=self.cluster, logins=self.cluster_logins, pool=self.moves.leaving.pool),
             self.logins,
             self.consoles,
             self.moving,
@@ -303,7 +311,9 @@ class Features:
         self.reservations = Reservations(
             jobs, allowed=self._may_reserve, is_void=self.policy.withdraws, changed=self._wake_detached
         )
-        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn)
+        self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
+        self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
+        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket)
         self.detached = Launcher(
             node,
             jobs=jobs,
@@ -358,6 +368,7 @@ class Features:
             home=self.homes.home,
             as_session=self.availability.ssh_session,
             within_budget=self.spending.ssh_session,
+            to_cluster=self.cluster_logins.bound,
         )
         self.logins = Logins(node, by_ssh, seats)
         self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)

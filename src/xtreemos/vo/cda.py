@@ -22,6 +22,7 @@ from xtreemos.vo import (
     applying,
     budgets,
     closing,
+    clusters,
     end_dates,
     erasing,
     heads,
@@ -115,7 +116,10 @@ class Cda:
         self.audit = audit
         self._refusals = (0, 0)
         self.providers = providers.Providers(self.desk, audit)
-        self._table: dict[str, Method] = {
+        self._table = self._rows(node_extra)
+
+    def _rows(self, node_extra: machines.NodeExtra | None) -> dict[str, Method]:
+        return {
             **sessions.table(self.desk),
             **second_factor.table(self.desk),
             **providers.table(self.providers),
@@ -130,6 +134,7 @@ class Cda:
             **reminders.table(self.desk),
             **machines.table(self.desk, node_extra),
             **personal.table(self.desk, node_extra),
+            **clusters.table(self.desk),
             **heads.table(self.desk),
             **accepting.table(self.desk),
             **ruling.table(self.desk),

@@ -141,6 +141,7 @@ class Issuer:
             ssh.load_public(keys.ssh),
             vo=self.vo,
             node=node.name,
+            cluster=node.attested.cluster,
             serial=serial,
             valid_after=after,
             valid_before=before,

@@ -22,6 +22,8 @@ from xtreemos.vo.model import (
     AuditHead,
     Budget,
     Closing,
+    Cluster,
+    ClusterNames,
     EndDates,
     Erased,
     Form,
@@ -230,6 +232,8 @@ class Registry:
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
         self.personal_nodes = Shelf(pub, "personal", PublicNode)
+        self.clusters = Shelf(pub, "cluster", Cluster)
+        self.cluster_names = Shelf(pub, "clusters", ClusterNames)
         self.sites = Shelf(pub, "site", Site)
         self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)
@@ -359,6 +363,10 @@ class Registry:
         """Tell whether everything of a user is void, whenever it is issued."""
         epoch = await self._epoch("user", user)
         return epoch is not None and epoch.standing
+
+    async def has_had_node(self, name: str) -> bool:
+        """Tell whether the VO has a node of this name, or still keeps the revocation of one."""
+        return await self.nodes.get(name) is not None or await self._epoch("node", name) is not None
 
     async def first_valid(self, kind: SubjectKind, name: str, now: int) -> int:
         """Return the date for what is issued to a user or node from now on: behind the last revocation, which may have been in this very second."""

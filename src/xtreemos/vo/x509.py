@@ -156,7 +156,7 @@ def make_leaf(
     if roles:
         encoded = json.dumps(sorted(roles)).encode()
         builder = builder.add_extension(x509.UnrecognizedExtension(ROLES_OID, encoded), critical=False)
-    if attested:
+    if attested not in (None, Attested()):
         builder = builder.add_extension(x509.UnrecognizedExtension(ATTESTED_OID, msgspec.json.encode(attested)), critical=False)
     return builder.sign(issuer[1], hashes.SHA256())
 

@@ -31,15 +31,15 @@ Survey = Callable[[str], Awaitable[list[Candidate]]]
 
 
 class Learning:
-    """Of one log-in. `settings` are the VO's."""
+    """Of one log-in. `settings` are the VO's. `own` is the folder of the user's catalogue."""
 
-    def __init__(self, folder: Folder, user: str, vo: str, survey: Survey, settings: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+    def __init__(self, folder: Folder, user: str, vo: str, survey: Survey, settings: Callable[[], Awaitable[dict[str, Any]]], *, own: Path | None = None) -> None:
         self._folder = folder
         self._user, self._vo = user, vo
         self.home = f"/home/{unix_name(user, vo)}"
         self._survey = survey
         self._settings = settings
-        self._own = Path.home() / ".config" / "xtreemos"
+        self._own = own or Path.home() / ".config" / "xtreemos"
         self._system = os_name(), platform.machine()
         self._usual = catalogue.parse(catalogue.USUAL, catalogue.USUAL_SOURCE)
         self._of_vo: dict[str, catalogue.Entry] = {}

@@ -30,7 +30,8 @@ from xtreemos.node.jobs.topic_door import folder_of
 from xtreemos.node.tree import door
 from xtreemos.node.tree.agents import Agents
 from xtreemos.node.tree.beside import Beside
-from xtreemos.node.tree.rights import NoChildren, Rights
+from xtreemos.node.tree.rights import NoChildren, Rights, SessionTicket
+from xtreemos.node.tree.shells import shell_of
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -50,11 +51,18 @@ MARK: Final = "driver"
 class Trees(Component):
     """Of one node. `wake`: there may be room for detached jobs that there was not."""
 
-    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], wake: Callable[[], None], spawn: Spawn) -> None:
+    def __init__(
+        self,
+        jobs: LocalJobs,
+        vos: Mapping[str, VoRuntime],
+        wake: Callable[[], None],
+        spawn: Spawn,
+        of_session: SessionTicket | None = None,
+    ) -> None:
         self._spawn = spawn
         self._jobs = jobs
         self._wake = wake
-        self._rights = Rights(jobs, vos)
+        self._rights = Rights(jobs, vos, of_session)
         self._agents = Agents(jobs.paths, jobs.node, self._rights.credentials)
         self.beside = Beside(jobs)
         self._drivers: dict[str, Running] = {}
@@ -141,7 +149,8 @@ class Trees(Component):
     def _parent(self, running: Running) -> bytes:
         """Return what the agent has to know of a job: its limits and ancestors."""
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
-        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node))
+        shell = str(folder) if (folder := shell_of(self._jobs.paths, running.key)).exists() else ""
+        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell))
 
     def _account(self, running: Running) -> Account:
         return Account(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo))

@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs import objecting
 from xtreemos.aem.agent.runs.remote import ANSWER_S
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
@@ -173,7 +174,9 @@ async def _narrowed(spec: JobSpec, registry: RegistryView | None) -> JobSpec:
     """Return the job within its user's standing `--on`, as far as that is known."""
     if registry is None:
         return spec
-    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, await registry.standing_on_to_show()))
+    standing = await registry.standing_on_to_show()
+    spec = groups.resolved(spec, registry.clusters) if spec.node else spec
+    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing))
 
 
 async def _matching(spec: JobSpec, pool: NodePool, need: Need) -> list[Candidate]:
