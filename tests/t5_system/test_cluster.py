@@ -5,6 +5,7 @@ import json
 import os
 import shlex
 import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from kits.grid import own_lab, until
 ROOT = Path(__file__).parents[2]
 PAGE = "docs/run/cluster.md"
 SSH = "xos ssh-config >~/hall.conf; ssh -F ~/hall.conf hall-c"
-COUNT = "sh -c 'i=0; while :; do i=$((i+1)); echo $i $(hostname); sleep 0.2; done'"
+LOOP = "sh -c 'began=$(date +%s); while :; do echo $began $(hostname); sleep 0.2; done'"
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -114,7 +115,7 @@ def test_rules_written_on_one_machine_hold_on_all(hall):
 @pytest.mark.soak
 def test_a_job_outlives_a_machine_that_is_drained_and_one_that_is_lost(hall):
     hall.out("xos cluster leave", node="n3", user=None)
-    with _job(hall, f"--node hall-c --keep 10s -- {COUNT}") as job:
+    with _job(hall, f"--node hall-c --keep 10s -- {LOOP}") as job:
         until(lambda: _runs_on(hall, job) == "n2", "the job runs")
         assert "xos cluster drain" in _refusal(hall, "xos cluster leave", node="n2", user=None)
         assert "stays" in hall.out("xos cluster drain", node="n2", user=None)
@@ -123,8 +124,13 @@ def test_a_job_outlives_a_machine_that_is_drained_and_one_that_is_lost(hall):
         until(lambda: _runs_on(hall, job) == "n3", "the job has moved")
         hall.out("xos cluster drain --end", node="n2", user=None)
         until(lambda: job in hall.out("xos checkpoint"), "the job is saved")
+        killed_at = int(time.time())
         hall.lab("kill", "n3")
         until(lambda: _runs_on(hall, job) == "n2", "the job is restored", 200)
-        until(lambda: "checkpoint" in hall.out(f"xos logs {job} 2>&1"), "the job says that it went on")
+        before = hall.out(f"xos logs {job}")
+        began_at, node = until(lambda: (now := hall.out(f"xos logs {job}")) != before and now, "the job writes").split()[-2:]
+        assert (int(began_at) <= killed_at, node) == (True, "n2")
         assert hall.out(f"{SSH} hostname").strip() == "n2"
         hall.out("xos cluster remove n3", node="n2", user=None)
+    assert "n2" in hall.out("xos reserve --node hall-c --cpus 1 --time 1m; xos reserve")
+    assert "hall-c" not in hall.out("xos cluster dissolve hall-c >&2 && xos vo resource list --json")
