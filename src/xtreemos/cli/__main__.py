@@ -97,11 +97,14 @@ def doctor(
             "--node", help="Check what a node needs. Without root and without a node, the default is to check the client."
         ),
     ] = False,
+    user: Annotated[
+        bool, typer.Option("--user", help="Check what a node without root can do here. This is the default if you run one.")
+    ] = False,
 ) -> None:
     """Check this machine: what works, what is missing, what that costs, how to mend it. As root, also run a trial job."""
     from xtreemos.cli.doctor import doctor as check
 
-    raise typer.Exit(check(as_json, as_node=as_node))
+    raise typer.Exit(check(as_json, as_node=as_node, user=user))
 
 
 for function in (node.up, node.down, node.status, node.join, node.leave, owner.trust, owner.pause, owner.balance):

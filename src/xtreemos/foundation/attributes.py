@@ -24,6 +24,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "gpu_cards": "words", "gpus_busy": "words",
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
+    "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
     "wide_parallel": "switch",
     "site": "word", "owner": "word", "labels": "words", "cluster": "word",
 }  # fmt: skip

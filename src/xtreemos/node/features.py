@@ -242,10 +242,19 @@ class Features:
 
     # -- construction ----------------------------------------------------------------------------------------------------
 
+    def _accounts(self) -> Accounts:
+        return Accounts(self._node.paths.private / "accounts.sqlite")
+
+    def _cgroups(self) -> Cgroups:
+        return Cgroups.detect(self._node.config.name)
+
+    def _folder_homes(self) -> FolderHomes:
+        return FolderHomes(self.policy.check_home, self.jobs.accounts.uid_for)
+
     def _build_jobs(self) -> None:
         node, paths, config = self._node, self._node.paths, self._node.config
         store = NodeStore(paths.private / "jobs.sqlite", config.vos)
-        accounts = Accounts(paths.private / "accounts.sqlite")
+        accounts = self._accounts()
         addresses = addressing.begin(paths, config)
         self.machine = MachineFacts(node)
         self.policy = NodePolicy(paths.private, lambda: node.config, self.facts, node.vos)
@@ -262,7 +271,7 @@ class Features:
             commit=GroupCommit(store, ThreadPoolExecutor(1, "store")),
             accounts=accounts,
             guests=Guests(paths, accounts),
-            cgroups=Cgroups.detect(config.name),
+            cgroups=self._cgroups(),
             take_net=self.networks.take,
             give_net=self.networks.give_back,
             adopt_net=self.networks.adopt,
@@ -296,7 +305,7 @@ class Features:
         node, uid_for = self._node, self.jobs.accounts.uid_for
         self.files = Files(node.paths, node.config.name, uid_for)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
-        self.homes = self.home_rule if self._has_grid_files else FolderHomes(self.policy.check_home, uid_for)
+        self.homes = self.home_rule if self._has_grid_files else self._folder_homes()
         self.file_service = FileService(
             node,
             files=self.files,

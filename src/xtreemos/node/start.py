@@ -198,6 +198,8 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
 
     refuse_newer(paths)
     config = load_node(paths)
+    if config.rootless is not None:
+        raise UsageError(f"node {config.name} runs without root", "its user starts it: xos up --user")
     for line in complaints(paths, config):
         say(line)
     if supervise.read_pids(str(paths.run)).get(supervise.SELF, {}).get("stopping"):
@@ -345,6 +347,12 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     return {**status, "core": status["core"] or grows, "joined": token.vo}
 
 
+def enrol(paths: NodePaths, token: Token, config: NodeConfig) -> None:
+    """Enter a VO as a plain resource with these settings, and start nothing."""
+    trust, _answer = asyncio.run(fetch_trust(token))
+    asyncio.run(_join(paths, token, trust, config, _NOTHING, core=False))
+
+
 def _refuse_link(token: Token) -> None:
     if token.kind == "apply":
         raise UsageError("this is a link for applications", "apply with: xos vo apply LINK")
@@ -367,9 +375,10 @@ async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig
     paths.private.mkdir(parents=True, exist_ok=True, mode=0o700)
     config = with_gives(paths, config, gives)
     owner = owner_key(paths)
+    ending = {"ends_at": config.rootless.ends_at} if config.rootless and config.rootless.ends_at else {}
     issued, answer = await client.join(
         token, node=config.name, addresses=[config.address], consent=lambda agreed: sign_consent(agreed, owner), core=core,
-        extra={"server": config.server_name if config.routes else ""},
+        extra={"server": config.server_name if config.routes else "", **ending},
     )  # fmt: skip
     told = answer["extra"]
     entry = _entry(trust, told)

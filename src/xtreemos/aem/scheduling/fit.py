@@ -22,6 +22,7 @@ from xtreemos.aem.scheduling.model import (
     memory_text,
     why_withheld,
 )
+from xtreemos.aem.scheduling.rootless import check_rootless
 
 BESIDE_SPARE: Final = 4
 """Extra slots for programs beside a job: a full node is exactly when somebody wants to look into a job."""
@@ -145,6 +146,7 @@ CHECKS: Final[tuple[Check, ...]] = (
     _check_size,
     check_has_cards,
     _check_program,
+    check_rootless,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
     _check_open,
     check_free_cards,

@@ -71,8 +71,9 @@ async def ask(runtime: VoRuntime) -> bool | None:
     if not others:
         return None
     client = CdaClient(runtime.issued.trust, others, lambda: runtime.issued.identity)
+    params = {"port": 0} if runtime.member else None  # a personal node has no port, but learns here that it was taken out
     try:
-        return bool((await client.ask("node.reach", timeout_s=2 * GREET_S))["reached"])
+        return bool((await client.ask("node.reach", params, timeout_s=2 * GREET_S))["reached"])
     except XosError as error:
         if (
             error.code == Revoked.code and runtime.fabric.cut_s() > CUT_S and not runtime.is_out

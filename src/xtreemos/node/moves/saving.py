@@ -96,6 +96,10 @@ class Saver:
         self._trouble = await asyncio.to_thread(fitness.trouble) if has_files else "it has no files of the grid"
         await self.captures.refresh()
 
+    def disable(self, reason: str) -> None:
+        """Save no job, in place of `look_at_tools`."""
+        self._trouble = reason
+
     @property
     def trouble(self) -> str:
         """Why this node can neither save nor restore; "" if it can."""
