@@ -60,6 +60,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/network.py
 	@$(PYTHON) bench/laptop_idle.py
 	@$(PYTHON) bench/sharing.py
+	@$(PYTHON) bench/pilots.py
 	@$(PYTHON) bench/cluster.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py

@@ -65,6 +65,7 @@ nav:
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
       - Sites: run/sites.md
+      - A Slurm cluster as a node: run/slurm.md
       - A cluster as one machine: run/cluster.md
       - Sizing: run/sizing.md
       - Keep files healthy: run/storage.md

@@ -43,6 +43,7 @@ SETTINGS = {
     "XOS_DEBUG": "Not empty: an error's causes are printed below its line.",
     "XOS_ENDED": "Set in the job that sends a notice: how the jobs that it waited for have ended, as JSON.",
     "XOS_NODE_DIR": "The folder of your node without root, for the commands with `--user`. The default is `/var/tmp/xtreemos-UID`.",
+    "XOS_GATEWAY": "Set by a Slurm pilot for its daemons: the file that names the login node's gateway.",
     "XOS_GRID": "Folder of the grid that commands speak to, as `--grid` does.",
     "XOS_INDEX": "Set in a job: its place in its array, from 0.",
     "XOS_SCRIPT": "Set for the shell that starts a job of `srun` or `salloc`: its script. The program does not see it.",

@@ -88,6 +88,17 @@ def personal_node(label: str, member: str) -> str:
     return _check("node name", _PERSONAL_NODE, f"{check_full_node(label)}_{member}", "use at most 31 characters")
 
 
+def pilot_label(label: str, slurm_job: str) -> str:
+    """Return the label of a pilot of the Slurm cluster that has joined under `label`."""
+    return f"{label}-slurm{slurm_job}"
+
+
+def login_node_of(node: str) -> str:
+    """Return the name of a pilot's login node, which stands for its pilots in `--node` and in queries; "" for any other node."""
+    found = "_" in node and re.fullmatch(r"([^_]+)-slurm[0-9]+(_.+)", node)
+    return found[1] + found[2] if found else ""
+
+
 def member_of(node: str) -> str:
     """Return the member whom a personal node serves; "" for a full node."""
     return node.partition("_")[2]

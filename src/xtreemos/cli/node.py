@@ -370,6 +370,10 @@ def join(
     user: Annotated[bool, typer.Option("--user", help="Join without root, for your own jobs only. The token is from `xos vo personal invite`.")] = False,
     no_sandbox: Annotated[bool, typer.Option("--no-sandbox", help="With --user: run jobs as plain processes, which see the machine's files but not the grid's.")] = False,
     unenforced_limits: Annotated[bool, typer.Option("--unenforced-limits", help="With --user: take jobs with --cpus or --memory, although nothing enforces those limits.")] = False,
+    slurm: Annotated[bool, typer.Option("--slurm", help="On a login node, without root: join the Slurm cluster, which then runs your own jobs in pilot jobs. Implies --user.")] = False,
+    pilots: Annotated[int | None, typer.Option(metavar="N", min=1, max=255, help="With --slurm: the most pilots at a time; 8 by default.")] = None,
+    idle: Annotated[str | None, typer.Option(metavar="TIME", help="With --slurm: a pilot without jobs ends after this time; 5m by default.")] = None,
+    sbatch: Annotated[list[str] | None, typer.Argument(metavar="[-- SBATCH-OPTIONS]", help="With --slurm: the options of one pilot, such as its partition, cores and time.")] = None,
 ) -> None:
     """Make this machine a resource of a VO. You, its owner, keep the last word on what guests may do."""
     options = dict(locals())
@@ -379,13 +383,15 @@ def join(
         from xtreemos.node.core.growing import is_candidate
         from xtreemos.node.files.space import Gives
 
-        if not user:
+        if not slurm and (pilots or idle or sbatch):
+            raise UsageError("--pilots, --idle and further arguments go with --slurm")
+        if not (user or slurm):
             if no_sandbox or unenforced_limits:
                 raise UsageError("--no-sandbox and --unenforced-limits go with --user")
             context.need_root()
         text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
         chosen = name or host_name()
-        if user:
+        if user or slurm:
             _rootless().join(text, chosen, own_address(), options)
             return
         if not yes:

@@ -25,6 +25,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
+    "group": "word", "pilot_time": "count", "time_left": "count",
     "wide_parallel": "switch",
     "site": "word", "owner": "word", "labels": "words", "cluster": "word",
 }  # fmt: skip

@@ -111,13 +111,13 @@ class _Asking:
         """Return the candidates. Raises Unreachable."""
         named = _named_node(self._asked)
         if named is not None:
-            return await (self._ask_own(1) if member_of(named) else self._ask_full_nodes(wanted, need))
+            return await (self._ask_own(wanted, named) if member_of(named) else self._ask_full_nodes(wanted, need))
         found = await self._ask_full_nodes(wanted, need)
         return found + await self._ask_own(wanted) if self._attendance.has_personal and need.limit != 0 else found
 
-    async def _ask_own(self, wanted: int) -> Answers:
+    async def _ask_own(self, wanted: int, named: str = "") -> Answers:
         return await ask_own(
-            self._fabric, self._message, self._asked, wanted=wanted, wait_s=self._wait_s, attendance=self._attendance
+            self._fabric, self._message, self._asked, wanted=wanted, wait_s=self._wait_s, attendance=self._attendance, named=named
         )
 
     async def _ask_full_nodes(self, wanted: int, need: Need) -> Answers:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
+from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.scheduling.model import NOTHING, UNKNOWN_BYTES, Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
 from xtreemos.foundation import query
@@ -52,6 +53,13 @@ def fold(nodes: Sequence[Candidate]) -> list[Candidate]:
     return [rows[name] for name in sorted(rows)]
 
 
+def size_note(machines: Sequence[Candidate]) -> str:
+    """Return the end of a group's row."""
+    logins = sum(pilots.STATE in one.facts for one in machines)
+    count = len(machines) - logins
+    return f"  {count} {'Slurm pilot' if logins else 'machine'}{'s' * (count != 1)}"
+
+
 def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
     """Return a group's row: the sums, and the other facts that its machines have in common. It is for listings only."""
     first = machines[0]
@@ -63,6 +71,8 @@ def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
     facts.setdefault("arch", "mixed")
     facts.pop("cluster", None)
     booked = min(UNKNOWN_BYTES, sum(one.ledger.used.memory_bytes for one in machines if one.ledger))
+    for login in (one for one in machines if pilots.STATE in one.facts and one.node == name):
+        facts |= pilots.listed(login.facts, booked) | {"load": round(facts["load"] - login.facts.get("load", 0), 2)}
     return dataclasses.replace(
         first,
         node=name,

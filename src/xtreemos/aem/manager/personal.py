@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from typing import cast
 
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.scheduling import pilots
+from xtreemos.aem.scheduling.queue import FairQueue
 
 
 class PersonalNodes:
@@ -26,6 +28,19 @@ class PersonalNodes:
             return shared
         own = {name: node for name, node in self._nodes[job.user].items() if self._is_live(node)}
         return ChainMap(own, cast("dict[str, NodeView]", shared))
+
+    def set_long_jobs_apart(self, queue: FairQueue[Job]) -> None:
+        """Keep a job that is too long for a pilot from blocking its line, in which only the first job is tried."""
+        for line in [line for line in queue.lines() if line[0].user in self._nodes] if self._nodes else ():
+            head, nodes = line[0], filter(self._is_live, self._nodes[line[0].user].values())
+            if head.is_too_long or not head.request.wall_s:
+                continue
+            short = [node.state() for node in nodes if pilots.check_time(head.request, node.state())]
+            for job in list(line) if short else ():
+                queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
+                if any(pilots.check_time(job.request, node) for node in short):
+                    job.note_too_long()
+                queue.add(job)
 
     def job_count(self, user: str) -> int:
         """Return how many jobs are placed on a member's nodes. They are not in the member's account."""

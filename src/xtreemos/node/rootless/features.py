@@ -18,6 +18,7 @@ from xtreemos.node.jobs.pinning import Pinning
 from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
+from xtreemos.node.slurm import allocation
 from xtreemos.node.vo.memberships import Memberships
 
 
@@ -41,6 +42,7 @@ class RootlessFeatures(Features):
             self.availability,
             self.policy,
             self.service,
+            *allocation.features(node, jobs, self.detached, self.availability),
             SavedOutput(jobs, has_files=self._has_grid_files),
             self.detached,
             self.samples,

@@ -90,7 +90,7 @@ def _choose_level(paths: NodePaths) -> NodeConfig:
         raise UsageError(f"node {config.name} has left its VO", "remove its state: xos leave --user")
     found = trial.find_obstacles(wanted)
     for row in trial.checks(found, wanted)[:2]:
-        if row.cost:
+        if row.cost and (wanted.slurm is None or wanted.slurm.pilot):  # a login node runs no jobs
             say(f"{row.detail}, so {row.cost}")
     wanted = replace(wanted, level="plain" if found.sandbox else "namespace")
     config = replace(config, rootless=wanted, files="local" if found.files else "grid")

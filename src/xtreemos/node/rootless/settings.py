@@ -11,6 +11,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.slurm.model import Role
 
 FOLDER_VARIABLE: Final = "XOS_NODE_DIR"
 FOLDER_BYTES_MAX: Final = 50
@@ -30,6 +31,8 @@ class Rootless(msgspec.Struct, frozen=True, kw_only=True):
     """Further attributes, which also replace those that the node finds itself."""
     level: Literal["namespace", "plain"] = "plain"
     """The result of the trial at its last start."""
+    slurm: Role | None = None
+    """Its part in a Slurm cluster."""
 
 
 def own_paths() -> NodePaths:

@@ -300,7 +300,7 @@ def folded_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> 
     if not (machines := groups.by_group(nodes)):
         return nodes_table(nodes, excluded)
     outside = {name for name, own in machines.items() if all(one.node in excluded for one in own)}
-    notes = {name: f"  {len(own)} machine{'s' * (len(own) > 1)}" for name, own in machines.items()}
+    notes = {name: groups.size_note(own) for name, own in machines.items()}
     return nodes_table(groups.fold(nodes), (set(excluded) - machines.keys()) | outside, notes)
 
 

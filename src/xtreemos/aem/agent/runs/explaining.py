@@ -76,7 +76,7 @@ def _needs(core: AgentCore, spec: JobSpec, options: RunOptions | None, standing:
 async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing: str) -> objecting.Answers:
     """Return who refuses a job on which node: its user by the standing `--on`, and the others as the nodes that could fit say."""
     verdicts = core.pool.verdicts(survey.matching, (), Request.of(spec))
-    possible = [one.node for one in verdicts if spec.node in (None, one.node) and not (one.refusal and one.refusal.is_permanent)]
+    possible = [one.node for one in verdicts if not (one.refusal and one.refusal.is_permanent)]
     answers = await objecting.ask_nodes(core.pool, spec, possible[:SOME])
     if len(answers.refused) == SOME < len(possible):  # else the job's node is among the best
         answers = await objecting.ask_nodes(core.pool, spec, possible)
