@@ -56,6 +56,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/moves.py
 	@$(PYTHON) bench/images.py
 	@$(PYTHON) bench/shell.py
+	@$(PYTHON) bench/rootless.py
 	@$(PYTHON) bench/laptop_edit.py
 	@$(PYTHON) bench/network.py
 	@$(PYTHON) bench/laptop_idle.py

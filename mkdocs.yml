@@ -64,6 +64,7 @@ nav:
       - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
+      - A node without root: run/without-root.md
       - Sites: run/sites.md
       - A Slurm cluster as a node: run/slurm.md
       - A cluster as one machine: run/cluster.md

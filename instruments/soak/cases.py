@@ -73,6 +73,7 @@ CASES = (
 
     # Jobs and services under faults.
     Case("selection", f"{T5}/test_selection_soak.py", 15),
+    Case("rootless", f"{T5}/test_rootless.py", 20),
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
     Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),

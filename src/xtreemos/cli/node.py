@@ -294,7 +294,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     print(
         f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
     )
-    for trouble in [*([] if user else full_disks(context.node_paths())), *troubles(found)]:
+    for trouble in _rootless().own_troubles(found) if user else [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))
     for row in found["vos"]:
         if row.get("out"):  # which is told above; an older xosd does not

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import dataclasses
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -50,6 +52,12 @@ def status() -> dict[str, Any]:
     return life.status(own_paths())
 
 
+def own_troubles(found: Mapping[str, Any]) -> list[Check]:
+    """Return what is wrong with the running node, with remedies that name the commands for it."""
+    rows = [*full_disks(own_paths()), *troubles(found)]
+    return [dataclasses.replace(row, mend=re.sub(r"\bxos (up|down|leave)\b", r"\g<0> --user", row.mend)) for row in rows]
+
+
 def leave(given: Mapping[str, Any]) -> None:
     """Leave the VO, and remove the node."""
     _refuse_others(given, "vo", "drain")
@@ -76,12 +84,12 @@ def examine() -> list[Check]:
         if wanted.slurm is not None:  # what its pilots would lose on a machine like this one
             wanted = replace(wanted, sandbox=wanted.slurm.cluster.sandbox)
         found = trial.find_obstacles(wanted)
-        rows = [*full_disks(paths), *trial.checks(found, wanted)]
+        rows = trial.checks(found, wanted)
         if start.supervisor_pid(paths) is None:
             return [Check("node", "warn", f"{config.name} is down", "it takes no jobs", "xos up --user"), *rows]
         if wanted.slurm is None and (wanted.level == "plain", config.files == "local") != tuple(map(bool, found)):
             now = f"it runs at level {wanted.level} with a {config.files} home"
             rows.append(Check("level", "warn", "the node started under other conditions", now, "xos down --user; xos up --user"))
-        return [ok("node", f"{config.name} is up"), *troubles(life.status(paths)), *rows]
+        return [ok("node", f"{config.name} is up"), *own_troubles(life.status(paths)), *rows]
     except XosError as error:
         return [Check("node", "fail", error.message, "", error.hint)]
