@@ -63,6 +63,7 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/sharing.py
 	@$(PYTHON) bench/pilots.py
 	@$(PYTHON) bench/cluster.py
+	@$(PYTHON) bench/shared_memory.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
 	@$(PYTHON) bench/fabric_size.py

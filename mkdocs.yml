@@ -42,6 +42,7 @@ nav:
       - Temporary and isolated VOs: use/temporary.md
       - Your own attributes of nodes: use/attributes.md
       - Reservations: use/reservations.md
+      - Spreading unchanged programs: use/spreading.md
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
       - Interactive login: use/sitting-down.md

@@ -24,6 +24,7 @@ INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
 PLATFORMS = f"XOS_INSTALLS=1 {T5}/test_client_platforms.py -m soak"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
+SPREAD_PACKAGES = INSTALLS_PACKAGES.replace("installs", "spread")
 WITH_RCLONE = (
     "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
 )
@@ -54,6 +55,7 @@ CASES = (
     Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
     Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
+    Case("spread", f"{SPREAD_PACKAGES} && {T5}/test_spread.py", 30),
     Case("cluster", f"{T5}/test_cluster.py -m soak", 15),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
 

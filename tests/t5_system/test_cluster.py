@@ -77,6 +77,25 @@ def test_ps_and_kill_reach_ones_own_processes_and_for_the_owner_everybodys(hall)
         assert hall.sh(f"xos wait {job}", user="bob").returncode == 128 + signal.SIGTERM
 
 
+def test_the_page_on_spreading_is_true(hall):
+    import run_tutorial
+
+    page = "docs/use/spreading.md"
+    assert run_tutorial.follow(run_tutorial.Reader(hall.name), run_tutorial.commands((ROOT / page).read_text()), page)
+
+
+def test_a_job_that_spreads_shares_memory_in_its_scope_and_with_no_other_member(hall):
+    opens = """python3 -c 'import _posixshmem as s, mmap, os; f = s.shm_open("/x", os.O_RDWR | os.O_CREAT); {}'""".format
+    script = f"""
+        {opens('os.write(f, b"shared")')}
+        far --on node!=$XOS_NODE {opens("print(mmap.mmap(f, 0)[:])")}
+        stat -c mode=%a $XOS_SPREAD_SHM
+        XOS_SPREAD_SHM=/dev/shm {opens("pass")}
+        far --node n1 true || echo refused"""
+    output = hall.out(f"xos wait $(xos sub --spread --node hall-c -o shm.out -- sh -c {shlex.quote(script)}); cat shm.out")
+    assert all(text in output for text in ("b'shared'", "mode=700", "PermissionError", "refused\n")), output
+
+
 @pytest.mark.soak
 def test_the_shell_shows_the_sums_and_sends_compilers_to_the_cluster(hall):
     rows = json.loads(hall.out("xos nodes --json --where cluster==hall-c"))

@@ -87,6 +87,7 @@ from xtreemos.node.services.serving import Serving
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.service import Trees
 from xtreemos.node.tree.shells import JobShells
+from xtreemos.node.tree.spreading import Spreading
 from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.usage.service import UsageService
@@ -148,6 +149,7 @@ class Features:
             # Jobs.
             self.service,
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
+            *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,

@@ -206,7 +206,9 @@ class Desk:
 
     def _judge(self, name: str, run: RemoteRun) -> None:
         """Take back what was taught of a program that was quick after all; one that fails there is quick, too."""
-        if run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S:
+        was_quick = run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S
+        self._learning.ran_far(name, was_quick=was_quick)
+        if was_quick:
             self._beside.start(self._learning.teach(name, goes=False), "take a lesson back")
 
     async def _far(self, words: list[str], hello: Hello) -> Run | Done:

@@ -10,7 +10,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from xtreemos.aem.agent.ghost.ports import Launcher
+from xtreemos.aem import spread
+from xtreemos.aem.agent.ghost.ports import Launcher, NotMine
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool
@@ -44,6 +45,8 @@ class ClusterView(View):
         self._uids: dict[str, dict[str, int]] = {}
 
     async def _nodes(self) -> list[Candidate]:
+        if self._parent.spec.spreads:  # such a job may not list the processes of others, and sees its ghosts as they are
+            return []
         return await self._pool.ask(self._parent.spec.where, ALL_NODES, GATHER_S, LISTING)
 
     async def _processes(self, node: str) -> Any:
@@ -74,7 +77,7 @@ class JobDesk(Desk):
             return {"catalogue": folder.of_vo.read_text(encoding="utf-8")}
 
         folder, self._sandbox = JobFolder(Path(parent.shell)), SandboxFiles(f"/proc/{pid}/root")
-        learning = Learning(folder, core.user, core.vo, survey, settings, own=folder.path)
+        learning = Learning(folder, core.user, core.vo, survey, settings, own=folder.path, spreads=parent.spec.spreads)
         view = ClusterView(folder.proc, core.pool, parent, ghosts, self._sandbox)
         super().__init__(core, launch, folder, learning, view, survey, lambda: True, files=self._sandbox)
 
@@ -88,6 +91,12 @@ class JobDesk(Desk):
             data = await asyncio.to_thread(self._sandbox.read, f"{self._learning.home}/.config/xtreemos/{name}", TEXT_BYTES_MAX)
             (self._folder.path / name).write_bytes(data)
         return await super()._read()
+
+    async def _choose(self, command: rules.Command, pid: int) -> NotMine | None:
+        """Keep the main process of a job that spreads: elsewhere, the programs that it starts would not be caught."""
+        if command.env.get(spread.MAIN_PID) == str(_inner_pid(pid)) and not command.path.startswith(self._learning.known.links):
+            return NotMine()
+        return await super()._choose(command, pid)
 
     async def _is_captured(self, command: rules.Command) -> bool:  # noqa: ARG002  # a job captures no machine's software
         return False

@@ -38,6 +38,7 @@ from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.parts import layout, packets
+from xtreemos.node.tree.shells import shell_of
 
 TMP_NAME = "tmp.tar"
 AGENT_SOCKET = "ghost.sock"
@@ -165,6 +166,8 @@ class Saver:
             return Obstacle(Kind.OTHER, f"runs beside job {running.into}")
         if running.own_streams:
             return Obstacle(Kind.SHARED, "reads and writes its caller's own descriptors")
+        if shell_of(self.jobs.paths, running.key).exists():
+            return Obstacle(Kind.OTHER, "runs in a grid shell")
         if not look:
             return None
         with contextlib.suppress(OSError):  # the job is just starting or ending; a restore checks again

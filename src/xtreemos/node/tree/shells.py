@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Final
 
+from xtreemos.aem import spread
 from xtreemos.aem.shell.folder import INNER, JobFolder
 from xtreemos.errors import TryLater
 from xtreemos.foundation.paths import NodePaths
@@ -22,7 +24,7 @@ from xtreemos.node.vo.runtime import VoRuntime
 
 _ENTER: Final = (
     f'export XOS_SHELL={INNER} PATH="$PATH:{INNER_FOLDER}/bin:{INNER}/bin"; {INNER}/xos far </dev/null >&2; '
-    f'LD_PRELOAD={INNER}/catch.so exec "$@"'
+    f'LD_PRELOAD={INNER}/catch.so${{LD_PRELOAD:+:$LD_PRELOAD}} exec "$@"'
 )
 """The first `far` makes the agent fill the folder."""
 
@@ -39,8 +41,14 @@ def _entering(sandbox: SandboxSpec) -> SandboxSpec:
     return dataclasses.replace(sandbox, argv=("/bin/sh", "-c", _ENTER, "sh", *sandbox.argv))
 
 
+def _spreading(scope: str, sandbox: SandboxSpec) -> SandboxSpec:
+    """Unlike dash, bash passes exported functions on, which GNU parallel runs."""
+    argv = "/bin/bash", "-p", "-c", f"export {spread.MAIN_PID}=$$; {_ENTER}", "xos", *sandbox.argv
+    return dataclasses.replace(sandbox, argv=argv, env=tuple((dict(sandbox.env) | {spread.SCOPE: scope}).items()))
+
+
 class JobShells(JobHook):
-    """`wanted` tells which jobs get a grid shell."""
+    """`wanted` tells which jobs get a grid shell, beside those that spread."""
 
     def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], wanted: Callable[[Start], bool]) -> None:
         self._jobs = jobs
@@ -49,7 +57,7 @@ class JobShells(JobHook):
         self._keys: set[str] = set()
 
     async def prepare(self, start: Start) -> None:
-        if not self._wanted(start):
+        if not (start.spec.spreads or self._wanted(start)):
             return
         folder = shell_of(self._jobs.paths, start.running.key)
         self._keys.add(start.running.key)
@@ -59,7 +67,7 @@ class JobShells(JobHook):
             raise TryLater(f"node {self._jobs.node} cannot make a grid shell: {error.strerror}", "tell its owner") from error
         start.forbid_spare()
         start.mount(Bind(str(folder), INNER, writable=False))  # else the job could lay links for its agent, which is outside
-        start.adapt(_entering)
+        start.adapt(functools.partial(_spreading, spread.scope_of(start.spec) or "") if start.spec.spreads else _entering)
 
     def _furnish(self, folder: Path, start: Start) -> None:
         folder.parent.mkdir(exist_ok=True)
@@ -72,6 +80,8 @@ class JobShells(JobHook):
         (folder / "xos").symlink_to(f"{INNER_FOLDER}/libexec/xos")
         (folder / "ghost.sock").symlink_to(f"{INNER_FOLDER}/ghost.sock")
         JobFolder(folder).of_vo.write_text(self._vos[start.spec.vo].settings().catalogue or "", encoding="utf-8")
+        if start.spec.spreads:
+            (folder / "spread").touch()
         for path in (*folder.iterdir(), folder):
             os.chown(path, start.uid, start.uid, follow_symlinks=False)
 

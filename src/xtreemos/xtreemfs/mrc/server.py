@@ -383,6 +383,7 @@ class Server:
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")
             tasks.create_task(TemporaryVolumes(self.core, self.admin).run(), name="temporary volumes")
+            tasks.create_task(self.admin.expire_volatile(), name="volatile volumes")
             if self._options.site:
                 tasks.create_task(AssignedVolumes(self.core, self.admin).run(), name="assigned volumes")
             tasks.create_task(self.readers.run(), name="readers")
