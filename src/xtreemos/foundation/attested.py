@@ -109,6 +109,9 @@ def _verdict(part: Query, facts: Mapping[str, Any], is_known: Callable[[str], bo
     if isinstance(part, Not):
         inner = _verdict(part.part, facts, is_known)
         return None if inner is None else not inner
-    verdicts = [_verdict(one, facts, is_known) for one in part.parts]
-    deciding = not part.every
-    return deciding if deciding in verdicts else None if None in verdicts else part.every
+    deciding, is_open = not part.every, False
+    for one in part.parts:
+        if (verdict := _verdict(one, facts, is_known)) == deciding:
+            return deciding
+        is_open |= verdict is None
+    return None if is_open else part.every

@@ -21,6 +21,7 @@ from xtreemos.errors import UsageError
 
 QUERY_CHARS_MAX = 4096
 DEPTH_MAX = 50
+_CACHED_CHARS_MAX = 255
 
 Scalar = int | float | str | bool
 Facts = Mapping[str, Scalar | list[str]]
@@ -50,6 +51,7 @@ _ARCHS = {"amd64": "x86_64", "x64": "x86_64", "x86-64": "x86_64", "arm64": "aarc
 ALIASES = {"mem": "memory", "cpu": "cpus", "cores": "cpus", "tag": "tags", "runtime": "runtimes", "gpu": "gpus", "name": "node", "label": "labels"}
 
 
+@functools.lru_cache(2048)
 def number(text: str) -> float | int | None:
     """Return what `text` counts (`2G` = 2147483648), or None if it is no number."""
     found = _NUMBER.fullmatch(text)
@@ -118,7 +120,7 @@ def _compare(have: Scalar, op: str, text: str) -> bool:
         return wanted is not None and _OPS[op](have, -wanted if text.startswith("-") else wanted)
     if op in ("==", "=", "!="):
         return _OPS[op](have, text)
-    mine, theirs = _natural(have), _natural(text)
+    mine, theirs = (_cached_natural if len(have) <= _CACHED_CHARS_MAX else _natural)(have), _cached_natural(text)
     return [part[0] for part in mine[:1]] == [part[0] for part in theirs[:1]] and _OPS[op](mine, theirs)  # a word is neither above nor below a number
 
 
@@ -128,6 +130,10 @@ def _natural(text: str) -> tuple[tuple[bool, int, str], ...]:
     return tuple((bool(word), len(digits), digits or word) for digits, word in parts)
 
 
+_cached_natural = functools.lru_cache(1024)(_natural)
+
+
+@functools.lru_cache(256)  # a manager judges one text for node after node
 def parse(text: str | None) -> Query:
     """Understand a query; None or blank matches everything.
 

@@ -87,7 +87,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many nodes the fabric has."""
     has_sites: bool = False
     ask_all: bool = False
-    """The fabric is small, or has a node of an earlier release. The fields below are empty."""
+    """The fabric is small or has a node of an earlier release, or the query is very long. The fields below are empty."""
     is_early: bool = False
     """The manager is new, and may not have heard of all nodes yet."""
     names: list[str] = []

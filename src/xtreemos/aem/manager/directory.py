@@ -19,11 +19,22 @@ from xtreemos.aem.manager.placement import NodeView
 from xtreemos.aem.manager.table import VISITORS, NodeTable, level_of
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.foundation import attested, query
+from xtreemos.foundation.attributes import tests
 
 PAGE_NODES_MAX: Final = 250
 NAMES_MAX: Final = 8192
 ROWS_BYTES_MAX: Final = 400_000
 """The nodes whose rows do not fit are named instead."""
+COMPARISONS_MAX: Final = 32
+"""The nodes judge a longer query themselves, side by side."""
+
+
+def _once_each(names: Iterable[str]) -> Iterable[str]:
+    seen: set[str] = set()
+    for name in names:
+        if name not in seen:
+            seen.add(name)
+            yield name
 
 
 class Directory:
@@ -69,7 +80,8 @@ class Directory:
         if now_s - self._began_s < AWAY_S and self._without_facts(self._unheard):
             return Page(members=len(self._members), is_early=True)
         asked = query.parse(question.where)
-        query.parse(need.gpu_query)
+        if len([*tests(asked), *tests(query.parse(need.gpu_query))]) > COMPARISONS_MAX:
+            return Page(members=len(self._members), ask_all=True)
         if need.limit is None:
             return self._listed(question, asked)
         if need.distinct:
@@ -80,7 +92,7 @@ class Directory:
         if need.visitor:
             asked = query.Group(True, (asked, query.Test(VISITORS, "truthy" if need.visitor == ANYBODY else "==", need.visitor)))
         sets = self._table.groups.narrow(asked)
-        return self._table.expected if sets is None else itertools.chain(*sets)
+        return self._table.expected if sets is None else _once_each(itertools.chain(*sets))
 
     def _matches(self, name: str, asked: query.Query, need: Need) -> bool:
         node, expected = self._table.nodes[name], self._table.expected[name]

@@ -169,7 +169,7 @@ class NodeTable:
             if is_common and len(found := first_of(itertools.islice(self._levels, TRIES * count))) == count:
                 return found, Sieve()
             sieve = self._sieves[request] = Sieve()
-            self._sift(request, sieve, self.live if possible is None else itertools.chain(*possible))
+            self._sift(request, sieve, self.live if possible is None else dict.fromkeys(itertools.chain(*possible)))
             if len(self._sieves) > SIEVES_MAX:
                 self._sieves.popitem(last=False)
         else:

@@ -221,3 +221,11 @@ def test_odd_digits_and_deep_nesting_do_not_stop_the_manager():
         model.decode(b"\x81\xa1x" + b"\x91" * 500_000 + b"\x01", Question)
     deep = model.decode(b"\x81\xa1x" * 100 + b"\x01", dict)
     assert facts.received(0, {}, facts.Telling(1, {ANSWER: deep})) == {}
+
+
+def test_a_long_query_is_left_to_the_nodes_and_a_job_with_one_costs_one_look_at_each():
+    grid = Grid(20)
+    where = f"({' or '.join(f'node>a{at}' for at in range(200))}) and not node"
+    assert grid.find(where).ask_all
+    assert grid.find(gpu_query=" or ".join("a" * 40), limit=1).ask_all
+    assert grid.cost(lambda: grid.submit(1, where=where))[0] <= 2 * 20
