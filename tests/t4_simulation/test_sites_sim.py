@@ -10,9 +10,11 @@ import pytest
 from kits.simjobs import Plan, Violation, World, seeds, simulate
 from kits.simsites import LEASE_S, Grid
 from xtreemos.aem.course import Course
-from xtreemos.aem.manager import driver
+from xtreemos.aem.manager import driver, machine
 from xtreemos.aem.manager.model import Outcome, State
+from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.aem.manager.sites import host
+from xtreemos.fabric.subjects import SUBMIT_STREAM
 
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40")) // 8
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -86,6 +88,26 @@ def test_a_job_queues_at_the_only_site_that_matches_and_can_be_killed_there():
         await a.client.kill(job, 15)
 
     assert [(row.outcome, row.attempt) for row in played(story) if row.handover] == [(Outcome.KILLED, 0)]
+
+
+def test_a_guest_neither_fills_nor_pins_the_hosts_submissions_and_outlives_compaction(monkeypatch):
+    monkeypatch.setattr(driver, "COMPACT_BYTES", 0)
+    monkeypatch.setattr(machine, "AGAIN_MAX", 0)
+
+    async def story(grid, a):
+        b = grid.sites["b"]
+        jobs = await a.submit(where="b0", count=3)
+        await asyncio.sleep(3)
+        submissions, log = b.fabric.streams[SUBMIT_STREAM], b.fabric.streams[LOG_STREAM]
+        handed = log.last
+        assert (len(grid.guests()), submissions.last) == (3, 0)
+        for _ in range(30):
+            await b.client.kill(*await b.submit(where="nowhere"), 9)
+        assert (submissions.purged_below > 1, log.purged_below > handed) == (True, True)
+        next(one for one in b.managers if one.driver.leads).crash()
+        await a._wait_each(jobs)
+
+    assert [row.outcome for row in played(story, job_s=20) if row.handover] == [Outcome.EXITED] * 3
 
 
 def test_a_job_migrates_through_all_sites_and_gets_a_signal():

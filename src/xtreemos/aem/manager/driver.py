@@ -79,6 +79,8 @@ BATCH_BYTES_MAX = 400_000
 """Of its rows. A message also has room for the names of all jobs that are forgotten at once."""
 COMPACT_AFTER = 20_000
 """Batches in the log after which all rows are written again and the log before them is dropped."""
+COMPACT_BYTES = 256 << 20
+"""The log is also compacted when it has grown by so much beyond twice its compacted size."""
 
 
 def batches_of(rows: list[Row]) -> list[list[Row]]:
@@ -111,7 +113,14 @@ class _Leader:
         self._usage: Usage | None = None
         self._inbox: list[Event] = []
         self._wake = asyncio.Event()
-        self._sites = Calls(owner.port, owner.peers, verify=self._verify_guest, push=self._push, answer=_answer, clock_s=owner.clock_s)
+        self._guest_records: dict[int, bytes] = {}
+        self._logged: set[int] = set()
+        """The guests' submissions that we have written since our last compaction."""
+        self._log_bytes = self._compacted_bytes = 0
+        self._sites = Calls(
+            owner.peers, verify=self._verify_guest, push=self._push, answer=_answer, clock_s=owner.clock_s,
+            guests=lambda site: self.machine.guest_count(site) if self.machine else 0,
+        )  # fmt: skip
         self.machine: Machine | None = None
 
     # ---- taking over
@@ -147,7 +156,7 @@ class _Leader:
         )
         for job, reason in rejected.items():
             logger.warning("job %s of the log cannot be read any more: %s", job, reason)
-        self._rows = {}
+        self._rows, self._guest_records = {}, {}
         logger.info("leads the VO's jobs: epoch %d, %s", self._epoch, self.machine.statistics())
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch_lease())
@@ -169,6 +178,8 @@ class _Leader:
                     raise Deposed("a newer manager has taken over meanwhile")
                 self._last, self._seq = message.seq, max(self._seq, batch.seq)
                 self._usage = batch.usage or self._usage
+                self._log_bytes += len(message.data)
+                self._guest_records |= batch.guest_records
                 self._rows.update((row.job, row) for row in batch.rows)
                 for job in batch.forget:
                     self._rows.pop(job, None)
@@ -183,6 +194,17 @@ class _Leader:
                 live.setdefault(row.seq, []).append(row)
         records: dict[str, tuple[JobSpec, bytes]] = {}
         rejected: dict[str, str] = {}
+
+        def take(seq: int, data: bytes) -> None:
+            rows = live.pop(seq, ())
+            try:
+                record = (peek_spec(data), data) if rows else None
+                records.update((row.job, record) for row in rows if record)
+            except XosError as error:
+                rejected.update((row.job, error.line()) for row in rows)
+
+        for seq, data in self._guest_records.items():
+            take(seq, data)
         for _ in range(BOUNDS_TRIES):
             first, last = await self._port.bounds(subjects.SUBMIT_STREAM)
             if last >= max(live, default=0):
@@ -194,12 +216,7 @@ class _Leader:
             return records, rejected
         async with contextlib.aclosing(self._port.consume(subjects.SUBMIT_STREAM, start)) as messages:
             async for message in messages:
-                rows = live.get(message.seq, ())
-                try:
-                    record = (peek_spec(message.data), message.data) if rows else None
-                    records.update((row.job, record) for row in rows if record)
-                except XosError as error:
-                    rejected.update((row.job, error.line()) for row in rows)
+                take(message.seq, message.data)
                 if message.seq >= end:
                     break
         return records, rejected
@@ -213,6 +230,7 @@ class _Leader:
     async def _try_append(self, batch: Batch) -> bool:
         """Append after what we know; False: there is more in the log than we know."""
         data = encode(batch)
+        self._log_bytes += len(data)
         while self._lease.held:
             try:
                 self._last = await self._port.append(LOG_SUBJECT, data, expected_last=self._last)
@@ -240,6 +258,7 @@ class _Leader:
 
     async def _persist(self, rows: list[Row], forget: list[str], usage: Usage | None) -> None:
         assert self.machine is not None
+        await self._persist_guests(self.machine.guest_records(rows))
         parts = batches_of(rows)
         for part in parts:
             if part is parts[-1]:
@@ -248,14 +267,28 @@ class _Leader:
             if not await self._try_append(batch):
                 raise Deposed("another manager wrote to the log")
 
+    async def _persist_guests(self, records: dict[int, bytes]) -> None:
+        """These stay out of the log of submissions, which is dropped only from its start: another site could pin and fill it."""
+        missing = [seq for seq in records if seq not in self._logged]
+        while missing:
+            part, room = dict[int, bytes](), BATCH_BYTES_MAX
+            while missing and (not part or len(records[missing[-1]]) <= room):
+                seq = missing.pop()
+                part[seq], room = records[seq], room - len(records[seq])
+            if not await self._try_append(msgspec.structs.replace(self._batch(), guest_records=part)):
+                raise Deposed("another manager wrote to the log")
+            self._logged.update(part)
+
     async def _compact(self, machine: Machine) -> None:
         """Write all rows again, then drop the log before them, and the submissions that nobody needs."""
         below = self._last + 1
+        self._logged, self._log_bytes = set(), 0
         await self._persist(machine.rows(), [], machine.usage())
+        self._compacted_bytes = self._log_bytes
         with contextlib.suppress(Unreachable):  # only housekeeping: the next time will do
             await self._port.purge(LOG_STREAM, below)
             self._first = below
-            await self._port.purge(subjects.SUBMIT_STREAM, self._sites.oldest_needed_seq(machine.oldest_needed_seq()))
+            await self._port.purge(subjects.SUBMIT_STREAM, machine.oldest_needed_seq())
 
     # ---- serving
 
@@ -275,8 +308,6 @@ class _Leader:
 
     def _submitted(self, message: Stored) -> Submitted:
         user, job = subjects.part(message.subject, 2), subjects.part(message.subject, 3)
-        if user == model.SYSTEM:  # a guest's, which names no job: see `Calls`
-            return Submitted(message.seq, user, "", b"", None)
         try:
             spec = self._owner.verify(message.data, message.stored_at).spec
             if (spec.user, spec.job) != (user, job):
@@ -356,7 +387,8 @@ class _Leader:
         while True:
             await pace.wait()
             await self._turn(machine, tasks)
-            if self._last - self._first >= COMPACT_AFTER + 2 * machine.statistics()["jobs"] // ROWS_PER_BATCH:
+            is_large = self._log_bytes >= COMPACT_BYTES + 2 * self._compacted_bytes
+            if is_large or self._last - self._first >= COMPACT_AFTER + 2 * machine.statistics()["jobs"] // ROWS_PER_BATCH:
                 await self._compact(machine)
             if not self._inbox:
                 self._wake.clear()

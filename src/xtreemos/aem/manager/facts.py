@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from xtreemos.aem.discovery.need import ANSWER, PROGRAM_SET, VISITS
-from xtreemos.aem.manager.model import MESSAGE_BYTES_MAX, FactChanges, ReportReply
+from xtreemos.aem.manager.model import MESSAGE_BYTES_MAX, FactChanges, ReportReply, is_shallow
 from xtreemos.aem.scheduling.wire import Amount
 from xtreemos.foundation.query import Scalar
 
@@ -24,7 +24,6 @@ NOISE: Final = {"load": 0.25, "busy": 0.25, "memory_free": 0, "disk_free": 0}
 NOISE_PART: Final = 0.05
 EXACT_S: Final = 60.0
 """Small changes are sent after this time."""
-NESTING_MAX: Final = 16
 
 Facts = dict[str, Any]
 _SHAPES: Final[dict[str, Any]] = {ANSWER: dict[str, Any], VISITS: dict[str, float], "memory": Amount, "memory_free": Amount}
@@ -87,14 +86,6 @@ def applied(facts: Facts, changes: FactChanges) -> Facts:
     return {name: value for name, value in facts.items() if name not in gone} | changes.changed
 
 
-def _is_shallow(value: object, depth: int = NESTING_MAX) -> bool:
-    """A value that could just be decoded may be too deep to be compared or encoded again."""
-    if not isinstance(value, dict | list | tuple):
-        return True
-    inner = [*value, *value.values()] if isinstance(value, dict) else value
-    return depth > 0 and all(_is_shallow(one, depth - 1) for one in inner)
-
-
 def _is_usable(name: str, value: object) -> bool:
     if name == PROGRAM_SET:
         return isinstance(value, str) and re.fullmatch(r"[0-9a-z]{1,16}", value) is not None
@@ -104,7 +95,7 @@ def _is_usable(name: str, value: object) -> bool:
         msgspec.convert(value, _SHAPES[name])
     except msgspec.ValidationError:
         return False
-    return _is_shallow(value)
+    return is_shallow(value)
 
 
 def received(known_id: int, known: Facts, told: Telling) -> Facts | None:

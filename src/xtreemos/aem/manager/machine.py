@@ -239,7 +239,7 @@ class Machine:
     def _take_over(self, rows: Iterable[Row], records: Mapping[str, tuple[JobSpec, bytes]], usage: model.Usage | None) -> None:
         if usage is not None:
             self._accounts.restore(usage.by_user, self._now_at() - usage.at, usage.gpus_by_user)
-        self._jobs.update((row.job, Job(row)) for row in sorted(rows, key=lambda row: row.seq))
+        self._jobs.update((row.job, Job(row)) for row in sorted(rows, key=lambda row: max(0, row.seq)))
         for job in self._jobs.values():  # all rows first: a job may wait for one that `--again` has submitted later
             self._restore(job, records.get(job.row.job))
 
@@ -249,7 +249,7 @@ class Machine:
         self._outboxes.add(row)
         self._submitters[row.user] += row.guest is None
         if row.guest is not None:
-            self._sites.host.add(job)
+            self._sites.host.add(job, record[1] if record else b"")
         if row.state is State.ENDED:
             self._keep_ended(job)
             return
@@ -333,7 +333,15 @@ class Machine:
         """Return the first submission that is still needed: by a successor, who reads those of live jobs again, or to run a failed one once more."""
         latest = self.seq - AGAIN_MAX
         needed = (job.row.seq for job in self._jobs.values() if job.row.state is not State.ENDED or (job.row.seq > latest and has_failed(job.row)))
-        return min(needed, default=self.seq + 1)
+        return min((seq for seq in needed if seq >= 0), default=self.seq + 1)  # the others are guests'
+
+    def guest_records(self, rows: Iterable[Row]) -> dict[int, bytes]:
+        """Return the submissions of the live guests among these current rows; see `Batch.guest_records`."""
+        return {row.seq: self._jobs[row.job].record for row in rows if row.guest is not None and row.state is not State.ENDED}
+
+    def guest_count(self, site: str) -> int:
+        """Return how many jobs of another site are here."""
+        return self._sites.host.room.count(site)
 
     def submitters(self) -> list[str]:
         """Return the users of whose jobs this site is the origin."""

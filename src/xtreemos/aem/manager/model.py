@@ -89,6 +89,7 @@ USER_JOBS_MAX = LIVE_JOBS_MAX // 2
 NAME_CHARS_MAX = 160
 REASON_CHARS_MAX = 1000
 EXIT_BYTES_MAX = 8192
+NESTING_MAX = 16
 UNREADABLE_END = "its node has reported an end that cannot be read"
 REPORT_ENDED_MAX = 500
 LIST_ROWS_MAX = 1000
@@ -341,6 +342,14 @@ class _Exit(msgspec.Struct):
     ended_at: _Seconds | None = None
 
 
+def is_shallow(value: object, depth: int = NESTING_MAX) -> bool:
+    """A value that could just be decoded may be too deep to be compared or encoded again."""
+    if not isinstance(value, dict | list | tuple):
+        return True
+    inner = [*value, *value.values()] if isinstance(value, dict) else value
+    return depth > 0 and all(is_shallow(one, depth - 1) for one in inner)
+
+
 def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
     """Return a node's exit record with a reason of bounded length; in place of a malformed or oversized one, a record that says so."""
     if record is None:
@@ -351,7 +360,7 @@ def checked_exit(record: dict[str, Any] | None) -> dict[str, Any] | None:
         msgspec.convert(record, _Exit)
     except msgspec.ValidationError:
         return {"reason": UNREADABLE_END}
-    return record if len(msgspec.msgpack.encode(record)) <= EXIT_BYTES_MAX else {"reason": UNREADABLE_END}
+    return record if is_shallow(record) and len(msgspec.msgpack.encode(record)) <= EXIT_BYTES_MAX else {"reason": UNREADABLE_END}
 
 
 class PartsEnd(msgspec.Struct, frozen=True, kw_only=True):
@@ -400,6 +409,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     forget: list[str] = []
     usage: Usage | None = None
     """The last one wins. Managers of earlier releases skip it."""
+    guest_records: dict[int, bytes] = {}
+    """The submissions of other sites' jobs by their `Row.seq`. Each precedes the first row that needs it."""
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True):

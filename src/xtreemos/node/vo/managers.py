@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 
 from xtreemos.aem.manager.fabricport import FabricPort
-from xtreemos.aem.manager.model import SYSTEM, BadMessage, NoManager, Query, QueryReply, decode, encode
+from xtreemos.aem.manager.model import SYSTEM, BadMessage, NoManager, Query, QueryReply, decode, encode, is_shallow
 from xtreemos.aem.manager.sites.client import UNREACHABLE, SitePort
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Message, Serving, Whereabouts, name_of, word_of
@@ -20,6 +20,7 @@ from xtreemos.errors import RemoteError, Unreachable, XosError
 from xtreemos.fabric import subjects
 from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.vo.client import Issued
+from xtreemos.vo.model import PublicNode
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.sites import CORE_SITE, Site
 from xtreemos.xtreemfs.ticket import chain_judge, proven_origin
@@ -37,6 +38,7 @@ class Runtime(Protocol):
 
     site: str
     sites: dict[str, Site]
+    nodes: dict[str, PublicNode]
     port: FabricPort
     issued: Issued
     revoked: RevocationSet
@@ -61,7 +63,7 @@ def _no_directory() -> Directory:
 def _result(raw: Any) -> Any:
     reply = decode(raw if isinstance(raw, bytes) else b"", QueryReply)
     if reply.error is not None:
-        raise RemoteError(reply.error if isinstance(reply.error.get("exit_code", 0), int) else {})
+        raise RemoteError(reply.error if is_shallow(reply.error) and isinstance(reply.error.get("exit_code", 0), int) else {})
     return reply.result
 
 
@@ -90,6 +92,9 @@ class Managers(Peers):
 
     def site_of(self, node: str, /) -> str:
         return "" if (site := self._runtime.site_of(node)) == self._runtime.site else self.key_of(site)
+
+    def is_node(self, node: str, /) -> bool:
+        return node in self._runtime.nodes
 
     def may_have(self, site: str, node: str, /) -> bool:
         """Nodes of earlier releases stay with the core nodes, whatever their site."""

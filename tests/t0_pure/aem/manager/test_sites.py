@@ -10,7 +10,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import Fence, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
-from xtreemos.aem.manager.sites import claims, wire
+from xtreemos.aem.manager.sites import claims, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
 from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
@@ -27,6 +27,9 @@ class Others(Peers):
 
     def exists(self, site):
         return site in self.sites
+
+    def is_node(self, node):
+        return node[1:].isdigit()
 
     def site_of(self, node):
         return node[0].replace("a", "")
@@ -126,6 +129,24 @@ def test_a_job_that_no_site_can_run_ends_with_the_last_refusal(bench):
     assert (bench.row(1).state, bench.row(1).exit) == (State.ENDED, {"code": 127})
 
 
+FALSE_MOVES = pytest.mark.parametrize("to", [model.MovedTo("a-invented", "s1", "word"), model.MovedTo("a1", "s1", "")])
+
+
+@FALSE_MOVES
+def test_a_host_cannot_invent_a_node_or_start_a_job_on_one_by_a_migration(bench, to):
+    hand_to_b(bench)
+    assert not orders_of(says(bench, "b", state="ended", exit={"moved": msgspec.to_builtins(to)}))
+    assert (bench.row(1).outcome, bench.machine.statistics()["nodes"]) == (Outcome.LOST, 1)
+
+
+def test_a_host_puts_no_control_characters_and_no_deep_nesting_into_a_row(bench):
+    hand_to_b(bench)
+    pair, deep = ("\x1b[2J", "\n"), msgspec.json.decode("[" * 100 + "]" * 100)
+    says(bench, "b", state="ended", won_by=pair, history=wire.History(before=(pair,)), exit={"code": 0, "more": deep})
+    assert bench.row(1).won_by == bench.row(1).before[0] == ("?[2J", "?")
+    assert bench.row(1).exit == {"reason": model.UNREADABLE_END}
+
+
 # ---- as a host
 
 
@@ -142,6 +163,37 @@ def test_a_head_hands_over_only_what_users_have_submitted_at_its_site(bench, ask
     sent = sync(bench, record=0, **asked)
     [update] = answer_of(sent).result.updates
     assert (update.state, why in update.reason, Fence() in sent, bench.rows) == ("returned", True, True, {})
+
+
+@FALSE_MOVES
+def test_an_origin_cannot_invent_a_node_or_start_a_job_on_one_by_a_migration(bench, to):
+    assert not orders_of(sync(bench, record=0, arrival=to))
+    assert (bench.rows, bench.machine.statistics()["nodes"]) == ({}, 1)
+
+
+def offer(bench, site, numbers, *, size=1, released=(), **order):
+    """Hand jobs over, each with a submission of `size` bytes. Return how many the host takes."""
+    specs = [JobSpec(job=job_name(one), vo="demo", user="alice", argv=["true"], detached=True, origin=site) for one in numbers]
+    records = [Submitted(-one, "alice", spec.job, bytes([one]) * size, spec) for one, spec in zip(numbers, specs, strict=True)]
+    bench.records |= {one.job: (one.spec, one.record) for one in records}
+    orders = [Order(job=spec.job, number=1, record=at, **order) for at, spec in enumerate(specs)]
+    token = answer_of(bench.on(SiteAsked(site, Sync(), (), "head"))).result.token
+    bench.on(SiteAsked(site, Sync(token, [], orders, [(job_name(one), 1) for one in released]), records, "head"))
+    return sum(spec.job in bench.rows for spec in specs)
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "each"), [("GUESTS_MAX", 8, {}), ("BYTES_MAX", 800, {"size": 100}), ("BYTES_MAX", 800, {"ends": "x" * 99})]
+)
+def test_the_guests_of_all_sites_have_one_quota_of_which_each_site_leaves_half(bench, monkeypatch, limit, value, each):
+    monkeypatch.setattr(quotas, limit, value)
+    assert offer(bench, "b", range(1, 10), **each) == 4
+    bench.machine = bench.make(2)
+    assert offer(bench, "c", range(10, 20), **each) == 2
+    assert offer(bench, "b", range(20, 30), released=range(1, 5), **each) == 0, "released guests count until they have ended"
+    bench.beat("a1", ended=[Ended(job_name(one), 1, Cause.KILLED, "") for one in range(1, 5)])
+    bench.wait(1)
+    assert offer(bench, "b", range(20, 30), **each) == 3
 
 
 def test_a_sync_that_was_overtaken_starts_nothing(bench):

@@ -81,6 +81,16 @@ def test_a_silent_or_garbled_site_is_named_and_its_jobs_do_not_count_as_unknown(
     with_sites(work)
 
 
+def test_a_head_writes_no_control_characters_into_a_listing():
+    async def work(client, sites):
+        [view] = answer_of(sites["b"].bench.ask("status", jobs=[job_name(2)])).result["jobs"]
+        sites["b"].changes["jobs"] = [view | {"name": "\x1b[2J", "before": [["b1", "\r"]]}]
+        [shown] = [one for one in await client.list_jobs() if one["job"] == job_name(2)]
+        assert (shown["name"], shown["before"]) == ("?[2J", [["b1", "?"]])
+
+    with_sites(work)
+
+
 def test_a_job_is_submitted_where_the_jobs_are_that_it_waits_for():
     async def work(client, _sites):
         await nodes_of(client, 1, 2)

@@ -1,9 +1,8 @@
-"""The I/O of one term of a manager with other sites: its calls, and the checking and storing of its guests' submissions."""
+"""The I/O of one term of a manager with other sites: its calls, and the checking of its guests' submissions."""
 
 from __future__ import annotations
 
 import asyncio
-import hashlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -13,11 +12,12 @@ import msgspec
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.events import Event, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
 from xtreemos.aem.manager.model import SYSTEM, Query, QueryReply, decode, encode
-from xtreemos.aem.manager.ports import Incoming, Port
+from xtreemos.aem.manager.ports import Incoming
 from xtreemos.aem.manager.signed import reason_of
 from xtreemos.aem.manager.sites import wire
 from xtreemos.aem.manager.sites.ports import Peers
-from xtreemos.errors import XosError
+from xtreemos.aem.manager.sites.quotas import Rate, key_of
+from xtreemos.errors import TryLater, XosError
 from xtreemos.fabric import subjects
 
 log = logging.getLogger(__name__)
@@ -26,8 +26,8 @@ SUBJECT: Final = subjects.question(SYSTEM, "site")
 """Where a head passes an `Envelope` to its site's manager."""
 ORIGINS: Final = "origins"
 """A user's question for `Peers.origins`."""
-STORED_S: Final = 600.0
-"""The slices of an array that arrive within this time of each other share one copy of their submission."""
+DELAY_S_MAX: Final = 5.0
+"""A message is refused if its site's rate would delay it for longer."""
 
 
 class Calls:
@@ -35,23 +35,17 @@ class Calls:
 
     def __init__(
         self,
-        port: Port,
         peers: Peers,
         *,
         verify: Callable[[bytes], JobSpec],
         push: Callable[[Event], None],
         answer: Callable[[Incoming, bytes], Awaitable[None]],
+        guests: Callable[[str], int],
         clock_s: Callable[[], float],
     ) -> None:
-        self._port, self._peers = port, peers
+        self._peers, self._guests = peers, guests
         self._verify, self._push, self._answer, self._clock_s = verify, push, answer, clock_s
-        self._stored: dict[bytes, tuple[int, float]] = {}
-        """By digest: a submission's place in our log, and when it was last offered; the oldest first."""
-
-    def oldest_needed_seq(self, otherwise: int) -> int:
-        """Return the first submission that must stay in the log because a guest's row may soon refer to it."""
-        self._stored = {digest: one for digest, one in self._stored.items() if self._clock_s() - one[1] < STORED_S}
-        return min([otherwise, *(seq for seq, _used_s in self._stored.values())])
+        self._as_host, self._as_origin = Rate(), Rate()
 
     @staticmethod
     def takes(incoming: Incoming) -> bool:
@@ -72,29 +66,30 @@ class Calls:
 
     async def _receive(self, envelope: wire.Envelope, incoming: Incoming) -> None:
         message, records = envelope.message, []
+        await self._wait_turn(envelope.site, message, len(incoming.data))
         if isinstance(message, wire.Expect):
             records.append(self._checked(message.record))
         for record in message.records if isinstance(message, wire.Sync) else ():
-            records.append(await self._kept(self._checked(record), envelope.site))
+            records.append(self._checked(record))
             await asyncio.sleep(0)  # checking a thousand signatures must not cost the manager its lease
         self._push(SiteAsked(envelope.site, message, records, incoming))
+
+    async def _wait_turn(self, site: str, message: wire.Message, size_bytes: int) -> None:
+        if (delay_s := self._as_host.delay_s(site, self._clock_s())) > DELAY_S_MAX:
+            raise TryLater(f"site {wire.name_of(site)} sends too many messages about jobs", "try again in a moment")
+        items, guests = 0, 0
+        if isinstance(message, wire.Sync):
+            items, guests = len(message.records) + len(message.orders) + len(message.released), self._guests(site)
+        self._as_host.spend(site, self._clock_s(), items=items, size_bytes=size_bytes, guests=guests)
+        if delay_s:
+            await asyncio.sleep(delay_s)
 
     def _checked(self, record: bytes) -> Submitted:
         try:
             spec = self._verify(record)
         except XosError as error:
             return Submitted(0, "", "", b"", None, reason_of(error))
-        return Submitted(0, spec.user, spec.job, record, spec)
-
-    async def _kept(self, one: Submitted, site: str) -> Submitted:
-        """Append a guest's submission to our log, where our successor finds it. Under the name SYSTEM it makes no job."""
-        if one.spec is None or one.spec.origin != wire.name_of(site):
-            return one
-        digest = hashlib.sha256(one.record).digest()
-        known = self._stored.get(digest)
-        seq = known[0] if known else await self._port.append(subjects.submit(SYSTEM, one.job), one.record)
-        self._stored[digest] = seq, self._clock_s()
-        return Submitted(seq, one.user, one.job, one.record, one.spec)
+        return Submitted(key_of(record), spec.user, spec.job, record, spec)
 
     async def carry_out(self, effect: FindSites | SendSync | TellSite) -> None:
         """Call, and feed the outcome back."""
@@ -120,9 +115,15 @@ class Calls:
             return []
 
     async def _sync(self, effect: SendSync) -> wire.SyncReply | None:
+        """A host speaks only in its replies, so the delay limits the rows that it can make us write."""
+        if delay_s := self._as_origin.delay_s(effect.site, self._clock_s()):
+            await asyncio.sleep(delay_s)
         try:
-            return msgspec.convert(await self._peers.call(effect.site, effect.message), wire.SyncReply)
-        except (XosError, msgspec.ValidationError) as error:
+            reply = msgspec.convert(await self._peers.call(effect.site, effect.message), wire.SyncReply)
+            size_bytes = len(encode(effect.message)) + len(encode(reply))
+        except (XosError, msgspec.ValidationError, RecursionError) as error:
             level = logging.DEBUG if effect.message.token is None else logging.INFO  # only the first failure in a row
             log.log(level, "the job manager of site %s does not answer: %s", wire.name_of(effect.site), error)
             return None
+        self._as_origin.spend(effect.site, self._clock_s(), items=len(reply.updates), size_bytes=size_bytes)
+        return reply

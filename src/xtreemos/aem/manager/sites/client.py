@@ -16,9 +16,10 @@ import msgspec
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.client import ClientPort, Hear, JobsClient
-from xtreemos.aem.manager.model import NOTED_ROWS_MAX, BadMessage, BadSubmission, NoManager, checked_exit
+from xtreemos.aem.manager.model import NESTING_MAX, NOTED_ROWS_MAX, BadMessage, BadSubmission, NoManager, checked_exit, is_shallow
 from xtreemos.aem.manager.sites.calls import ORIGINS
 from xtreemos.aem.status import JobStatus
+from xtreemos.aem.verdict import plain
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.errors import Unreachable as AnyUnreachable
 from xtreemos.fabric.errors import Unreachable
@@ -78,9 +79,20 @@ class Reach(Protocol):
         """Return a submission that our user has signed. Raises XosError."""
 
 
+def _printable(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return [_printable(one) for one in value]
+    if isinstance(value, dict):
+        return {key: _printable(one) for key, one in value.items()}
+    return plain(value) if isinstance(value, str) and not value.isprintable() else value
+
+
 def _checked(view: View) -> View:
     """Return another site's view of a job if all commands can use it; raise otherwise."""
     view = view | {"job": check_job(view["job"]), "exit": checked_exit(view["exit"])}
+    if not is_shallow(list(view.values()), NESTING_MAX + 1):
+        raise BadMessage("a job's description is nested too deeply")
+    view = {key: one if key == "notes" else _printable(one) for key, one in view.items()}  # notes are data for adapters
     JobStatus.from_wire(JobStatus.from_manager(view).to_wire())
     return view
 

@@ -23,13 +23,12 @@ from xtreemos.aem.manager.model import Guest, Outcome, QueryReply, Row, State
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.manager.sites import wire
 from xtreemos.aem.manager.sites.ports import Table
+from xtreemos.aem.manager.sites.quotas import Room
 from xtreemos.aem.manager.sites.wire import History, Order, Sync, SyncReply, Update, name_of
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.clocks import span
 
-GUESTS_MAX: Final = 20_000
-"""The unreleased guests of one origin."""
 RELEASED_MAX: Final = 5000
 """So many rows are kept after their release, because a job that comes again must not reuse an attempt number."""
 NUDGE_S: Final = 15.0
@@ -74,18 +73,29 @@ class Host:
         self._links: dict[str, _Link] = {}
         self._asking: list[tuple[_Link, Any, bool]] = []
         self._released: deque[Job] = deque()
+        self._dying: list[Job] = []
+        """Released guests that have not ended, and so still take room."""
+        self.room = Room()
 
     def _link(self, site: str) -> _Link:
         if site not in self._links:
             self._links[site] = _Link(site, self._table.now_s())
         return self._links[site]
 
-    def add(self, job: Job) -> None:
+    def add(self, job: Job, record: bytes) -> None:
         """Follow a guest's row."""
+        self.room.enter(job, _guest(job), record)
         if _guest(job).is_released:
             self._released.append(job)
+            self._vacate(job)
         else:
             self._link(_guest(job).site).guests[job.row.job] = job
+
+    def _vacate(self, job: Job) -> None:
+        if job.row.state is State.ENDED:
+            self.room.leave(job)
+        else:
+            self._dying.append(job)
 
     def _mark(self, job: Job, **changes: Any) -> None:
         self._table.write(job, guest=replace(_guest(job), **changes))
@@ -98,7 +108,7 @@ class Host:
     # ---- requests
 
     def on_sync(self, site: str, sync: Sync, records: Sequence[Submitted], reply: Any) -> None:
-        """Carry out a sync, whose `records` the driver has checked and stored. `settle` answers, after the guests were placed."""
+        """Carry out a sync, whose `records` the driver has checked. `settle` answers, after the guests were placed."""
         link = self._link(site)
         is_reset = sync.token is None or sync.token != link.token
         link.token, link.nudged_s = None, self._table.now_s()
@@ -125,8 +135,9 @@ class Host:
             self._table.call_off(job, model.SIGKILL)
         del link.guests[job.row.job]
         link.told.pop(job.row.job, None)
-        self._mark(job, is_released=True)
+        self._mark(job, is_released=True, ends="")
         self._released.append(job)
+        self._vacate(job)
 
     def _take(self, link: _Link, order: Order, records: Sequence[Submitted]) -> Job | None:
         table = self._table
@@ -134,7 +145,7 @@ class Host:
             self._refuse(link, order, "the site that it was handed to has forgotten it")
             return None
         taken, before = records[order.record], table.jobs.get(order.job)
-        if (spec := taken.spec) is None or (why := self._why_refused(link, order, spec)):
+        if (spec := taken.spec) is None or (why := self._why_refused(link, order, spec, taken.record)):
             self._refuse(link, order, taken.reason if spec is None else why)
             return None
         guest = Guest(link.site, order.number, order.lease_s, self._lease_end_at(link, order.lease_s), order.ends)
@@ -144,18 +155,22 @@ class Host:
             row = replace(row, state=State.PLACED, node=to.node, store=to.store, arrives=to.arrives, attempt=max(1, row.attempt))
         elif before is not None:
             row = replace(row, attempt=max(row.attempt, before.row.attempt))
+        if before is not None and order.job in link.guests:
+            self.room.leave(before)
         job = link.guests[order.job] = Job(row)
-        job.take_submission(as_guest(spec), taken.record, Request.of(spec))
+        job.take_submission(as_guest(spec), self.room.enter(job, guest, taken.record), Request.of(spec))
         table.enter(job)
         return job
 
-    def _why_refused(self, link: _Link, order: Order, spec: JobSpec) -> str:
+    def _why_refused(self, link: _Link, order: Order, spec: JobSpec, record: bytes) -> str:
         if (before := self._table.jobs.get(order.job)) is not None:
             if before.row.guest is None or (before.row.guest.site != link.site and not before.row.guest.is_released):
                 return "another job has its id"
             if before.row.state is not State.ENDED:
                 return "its earlier attempt has not ended yet"
-        if len(link.guests) >= GUESTS_MAX or self._table.is_full():
+        if order.arrival is not None and not self._table.is_migration(order.arrival):
+            return "its migration names no node of the VO, or no copy"
+        if not self.room.has_room(link.site, record, order.ends) or self._table.is_full():
             return "it has too many jobs"
         return self.why_not_for(link.site, spec, order.job, order.arrival.node if order.arrival else "")
 
@@ -237,6 +252,9 @@ class Host:
                     table.send(TellSite(link.site, wire.Nudge()))
                 else:
                     del self._links[link.site]
+        dying, self._dying = self._dying, []
+        for job in dying:
+            self._vacate(job)
         for _ in range(len(self._released) - RELEASED_MAX):
             if (job := self._released.popleft()).row.state is not State.ENDED:
                 self._released.append(job)

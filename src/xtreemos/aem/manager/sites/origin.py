@@ -210,7 +210,8 @@ class Origin:
         table, row = self._table, job.row
         node = update.node if update.node and table.peers.may_have(link.site, update.node) else ""
         update = replace(update, reason=verdict.plain(update.reason), exit=model.checked_exit(update.exit))
-        changes = update.history.over(row) | {"node": node, "among": update.among, "won_by": update.won_by}
+        won_by = update.won_by and tuple(map(verdict.plain, update.won_by))
+        changes = update.history.over(row) | {"node": node, "among": update.among, "won_by": won_by}
         changes |= {"cancelled": row.cancelled or update.cancelled, "handover": replace(_handover(job), is_taken=True)}
         if replace(row, **changes) != row:
             table.write(job, **changes)
@@ -219,7 +220,10 @@ class Origin:
         elif update.state in ("returned", "unfit"):
             self._take_back(link, job, update)
         elif update.state == "ended" and (to := model.moved_to(update.exit)) is not None:
-            table.follow(job, to)
+            if table.is_migration(to):
+                table.follow(job, to)
+            else:
+                table.lose(job, f"site {name_of(link.site)} reported a migration to no node of the VO, or without a copy")
         elif update.state == "ended":
             table.end(job, update.outcome or Outcome.LOST, update.reason, update.exit)
         else:

@@ -31,6 +31,10 @@ class Peers:
         """Return the key of a node's site by the registry; "" for a node of this site."""
         return ""
 
+    def is_node(self, _node: str, /) -> bool:
+        """Tell whether the registry has a node. `site_of` takes an unknown one for a node of the core's site."""
+        return True
+
     def may_have(self, site: str, node: str, /) -> bool:
         """Tell whether a site's manager may speak for a node."""
         return self.site_of(node) == site
@@ -90,3 +94,7 @@ class Table:
         """Return the key of the other site that manages a node, or "". A node that takes our jobs is ours, whatever its label."""
         site = self.peers.site_of(node)
         return site if site and ((ours := self.nodes().get(node)) is None or ours.draining) else ""
+
+    def is_migration(self, to: MovedTo) -> bool:
+        """Tell whether another site's word may put a job on a node. Without a copy, the job would start there ahead of the queue."""
+        return bool(to.arrives) and self.peers.is_node(to.node)

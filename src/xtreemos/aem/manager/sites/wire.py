@@ -11,6 +11,7 @@ import msgspec
 
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.model import MovedTo, Outcome, Row
+from xtreemos.aem.verdict import plain
 from xtreemos.names import JOB_PATTERN, LOST_AFTER_S
 
 ITEMS_MAX: Final = 1000
@@ -62,7 +63,7 @@ class History(msgspec.Struct, frozen=True, array_like=True):
     def over(self, row: Row) -> dict[str, Any]:
         """Return the fields that a row has with this history. No counter goes back."""
         counts = {name: max(getattr(self, name), getattr(row, name)) for name in ("attempt", "losses", "restarts", "moves")}
-        return {**counts, "before": self.before}
+        return {**counts, "before": tuple((plain(node), plain(what)) for node, what in self.before)}
 
 
 class Order(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -73,7 +74,7 @@ class Order(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """See `model.Handover`."""
     record: _Index | None = None
     """The job's submission in `Sync.records`; None once the host has confirmed the job."""
-    lease_s: Annotated[float, msgspec.Meta(ge=0, le=LOST_AFTER_S[1])] = model.GONE_S
+    lease_s: Annotated[float, msgspec.Meta(ge=LOST_AFTER_S[0], le=LOST_AFTER_S[1])] = model.GONE_S
     history: History = History()
     ends: Annotated[str, msgspec.Meta(max_length=ENDS_CHARS_MAX)] = ""
     arrival: MovedTo | None = None

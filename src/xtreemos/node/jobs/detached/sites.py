@@ -93,7 +93,7 @@ class SiteJobs(Component):
             raise TryLater("the two heads disagree about their sites, one of which was created again")
         try:
             message = msgspec.msgpack.decode(sent.message, type=wire.Message)
-        except (msgspec.MsgspecError, ValueError) as error:
+        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise UsageError(f"bad parameters: {error}") from error
         return await runtime.port.ask_manager(calls.SUBJECT, encode(wire.Envelope(sent.sender, message)), CALL_S)
 
