@@ -22,7 +22,8 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.directory import FolderDirectory
 from xtreemos.xtreemfs.errors import CapabilityRefused
-from xtreemos.xtreemfs.model import Standby, VolumeRecord, make_ino
+from xtreemos.xtreemfs.model import MrcRecord, Standby, VolumeRecord, make_ino
+from xtreemos.xtreemfs.mrc.group.member import serve
 from xtreemos.xtreemfs.mrc.server import Options, Server
 from xtreemos.xtreemfs.osd import server as osd_server
 from xtreemos.xtreemfs.protocol_copies import SetSiteReplicas
@@ -162,3 +163,22 @@ def test_a_head_creates_no_volume_and_copies_no_metadata_of_others(tmp_path):
                     await call_as(Caller("node", vo="demo", name=node), server, "mrc.follow", follow)
 
     with_osds(tmp_path, use, "n2")
+
+
+def test_a_head_takes_no_metadata_and_no_key_from_a_former_head(tmp_path, caplog):
+    async def story():
+        (tmp_path / "dir").mkdir()
+        (tmp_path / "dir" / "heads.json").write_text(json.dumps({"a": ["head"]}))
+        directory, stop = FolderDirectory(tmp_path / "dir", vo="demo", node="head"), asyncio.Event()
+        await directory.put(MrcRecord(node="former", address="", keys=(), socket=str(tmp_path / "former.sock"), site="a"))
+        options = Options(tmp_path / "copy", tmp_path / "copy.sock", group="former", site="a")
+        serving = asyncio.create_task(serve(options, directory, stop))
+        try:
+            await until(lambda: "former is not followed" in caplog.text)
+        finally:
+            stop.set()
+            await serving
+
+    with caplog.at_level("INFO"):
+        asyncio.run(story())
+    assert "former is no longer a head" in caplog.text

@@ -67,6 +67,22 @@ def test_a_sites_volumes_are_backed_up_erased_and_given_up():
         eventually(grid, f"grep one {DATA}/f")
 
 
+def test_a_site_that_is_created_again_keeps_its_volumes_and_changes_their_key():
+    with site_lab("site-again", nodes=2, sites=2) as grid:
+        eventually(grid, "xos fs mkvol data --site s2; xos fs quota data")
+        grid.out(f"echo one > {DATA}/f && sync {DATA}/f")
+        key = grid.file("n2", "/var/lib/xtreemos/node/fs/demo/site-s2/mrc/signing.key")
+        before = key.read_bytes()
+        grid.out("xos site remove s2 --force")
+        wait_on_fabric(grid, "n2", "core")
+        eventually(grid, "xos site create s2 --head n2")
+        wait_on_fabric(grid, "n2", "s2")
+        eventually(grid, f"echo new > {DATA}/g && sync {DATA}/g")
+        grid.out(f"echo two >> {DATA}/f && sync {DATA}/f")
+        assert grid.out(f"cat {DATA}/f", node="n2") == "one\ntwo\n"
+        assert key.read_bytes() != before
+
+
 def test_three_heads_fail_over_without_the_core():
     with site_lab("site-heads", nodes=6, sites=2, heads=3) as grid:
         eventually(grid, "xos fs mkvol data --site s2; xos fs quota data")

@@ -7,10 +7,14 @@ contains the id of its volume. Object servers and mounts therefore judge everyth
 from __future__ import annotations
 
 import errno
+import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final
 
+import msgspec
+
 from xtreemos.errors import PermissionRefused
+from xtreemos.foundation.attested import checked_disks
 from xtreemos.names import check_vo
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import CapabilityRefused, FsError, SignerUnknown
@@ -18,6 +22,10 @@ from xtreemos.xtreemfs.model import FILE_BYTES_MAX, NUMBER_BITS, MrcRecord, Volu
 
 _ASSIGNED: Final = ("name", "mrc", "site", "owner", "kind", "created_at", "temporary")
 _TIME_MAX: Final = 1 << 34
+_SNAPSHOTS_MAX: Final = 1 << 32
+_KEY_BYTES: Final = 32
+_KEYS_MAX: Final = 4
+_ENDPOINT: Final = re.compile(r"(?:[\w-]{1,63}(?:\.[\w-]{1,63}){0,8}|\[?[0-9a-fA-F]*:[0-9a-fA-F:]{1,38}\]?):([0-9]{1,5})", re.ASCII)
 
 
 class Authority:
@@ -63,7 +71,22 @@ def is_in_force(record: MrcRecord, heads: Collection[str]) -> bool:
     return any(node in heads for node in (record.node, *(one.node for one in record.standbys)))
 
 
-def check_server(record: MrcRecord, held: MrcRecord | None, site: str, heads: Collection[str]) -> None:
+def _is_plain(value: object) -> bool:
+    """Tell whether every node can print a value and pass it on. JSON has numbers that MessagePack lacks."""
+    if isinstance(value, msgspec.Struct):
+        value = msgspec.structs.astuple(value)
+    if isinstance(value, tuple):
+        return all(map(_is_plain, value))
+    if isinstance(value, str):
+        return "".join(value.split()).isprintable()
+    return not isinstance(value, int) or -(1 << 63) <= value < 1 << 64
+
+
+def _is_endpoint(text: str) -> bool:
+    return (found := _ENDPOINT.fullmatch(text)) is not None and 0 < int(found[1]) < 1 << 16
+
+
+def check_server(record: MrcRecord, held: MrcRecord | None, site: str, heads: Collection[str], now_at: float) -> None:
     """Raise PermissionRefused unless a head of `site` may publish this server. `held`: the record in force under that name."""
     is_own_name = record.name in heads if held is None else held.site == site
     known = {
@@ -72,6 +95,13 @@ def check_server(record: MrcRecord, held: MrcRecord | None, site: str, heads: Co
     }  # a former head stays until it is struck out
     if record.site != site or not is_own_name or record.node not in heads or any(one.node not in known for one in record.standbys):
         raise PermissionRefused(f"{record.name[:64]} is no metadata server on the heads of site {site}")
+    # The clock is the bound because it grows: a head could use up a fixed one, and leave no term for its successor.
+    if not (0 <= record.term <= now_at and 0 <= record.version <= now_at):
+        raise PermissionRefused(f"the term or the version of metadata server {record.name} is out of range")
+    has_keys = 0 < len(record.keys) <= _KEYS_MAX and all(len(key) == _KEY_BYTES for key in record.keys)
+    addresses = (record.address, *(one.address for one in record.standbys))
+    if not (has_keys and _is_plain(record) and len(record.standbys) <= len(known) and all(map(_is_endpoint, addresses))):
+        raise PermissionRefused(f"metadata server {record.name} has a malformed key or address")
 
 
 def check_update(record: VolumeRecord, held: VolumeRecord | None, site: str, taken: Iterable[int]) -> None:
@@ -93,5 +123,9 @@ def check_update(record: VolumeRecord, held: VolumeRecord | None, site: str, tak
     times = (record.backed_up_at, *(share.until for share in record.shares))
     if not all(0 <= size <= FILE_BYTES_MAX for size in sizes) or not all(0 <= at < _TIME_MAX for at in times):
         raise PermissionRefused(f"volume {record.name} has a size or a time that is out of range")
+    numbers = (record.snapshots_until, *(place.number for place in record.snapshots))
+    if not _is_plain(record) or not all(0 <= number < _SNAPSHOTS_MAX for number in numbers):
+        raise PermissionRefused(f"volume {record.name} has a number that is out of range, or unprintable text")
+    checked_disks(record.policy.disks)
     for share in record.shares:
         check_vo(share.vo)

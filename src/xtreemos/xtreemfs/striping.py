@@ -97,10 +97,13 @@ class OsdConnections:
         record = self._directory.state.osds.get(node)
         if record is None:
             raise FsError(errno.EHOSTUNREACH, f"the directory knows no OSD on {node}", "see `xos fs osds`")
-        if record.socket and (node == self._directory.node or not record.address):
+        # In a grid, another node has written this record, and must not name a socket of this machine.
+        if record.socket and (node == self._directory.node or (self._identity is None and not record.address)):
             return await rpc.connect_unix(Path(record.socket))
         if self._identity is None:
             raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} is on another node, and this process has no certificate")
+        if not record.address:
+            raise FsError(errno.EHOSTUNREACH, f"the OSD on {node} has no address", "see `xos fs osds`")
         return await dial_tls(record, self._identity())
 
     async def close(self) -> None:

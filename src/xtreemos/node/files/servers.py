@@ -23,6 +23,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.rpc import Peer, ServerCall
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import GRID_FILES, NodePaths, standby_ports, vo_ports
 from xtreemos.foundation.words import bytes_of, readable
 from xtreemos.names import unix_name
@@ -34,6 +35,7 @@ from xtreemos.node.sites.files import headed_site
 from xtreemos.node.vo.owner_key import owner_word
 from xtreemos.vo.founding import has_grid_keys, has_issuing_keys
 from xtreemos.vo.grid import SiteEntry
+from xtreemos.xtreemfs.capability import SEED_BYTES
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import NoFilesHere, TicketRefused
 from xtreemos.xtreemfs.model import VolumeRecord, make_ino
@@ -127,6 +129,13 @@ def metadata_folder(paths: NodePaths, vo: str, site: SiteEntry | None) -> Path:
     """Return the folder of a VO's `mrc` and `standby`. Each site has its own, because all its heads know the signing keys in there."""
     folder = paths.private / "fs" / vo
     return folder if site is None else folder / f"site-{site.name}"
+
+
+def replace_signing_keys(paths: NodePaths, vo: str, site: SiteEntry) -> None:
+    """Give a site's stopped metadata servers new keys: former heads know the present ones."""
+    folder = metadata_folder(paths, vo, site)
+    for path in (*folder.glob("mrc/signing.key"), *folder.glob("standby/*/signing.key")):
+        write_atomically(path, os.urandom(SEED_BYTES), 0o600)
 
 
 def keeps_copies(paths: NodePaths, config: NodeConfig, vo: str) -> bool:

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import functools
 import logging
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final, TypeVar
@@ -188,7 +189,7 @@ def _record_in(params: Mapping[str, Any]) -> MrcRecord | VolumeRecord:
         if given.server:
             return msgspec.json.decode(given.server, type=MrcRecord)
         return msgspec.json.decode(given.volume, type=VolumeRecord)
-    except (msgspec.MsgspecError, ValueError) as error:
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise UsageError(f"the record cannot be read: {error}") from error
 
 
@@ -197,8 +198,10 @@ def _server(runtime: VoRuntime, site: str, record: MrcRecord, value: bytes | Non
     if held is not None and held.site != site:
         held = in_force(runtime.public, value)
     heads = runtime.sites[site].heads if site in runtime.sites else ()
-    authority.check_server(record, _read(runtime.public.get(f"mrc.{record.name}"), MrcRecord) or held, site, heads)
-    return record if held is None or _age(record) >= _age(held) else None  # a replaced primary's word may come late
+    authority.check_server(record, _read(runtime.public.get(f"mrc.{record.name}"), MrcRecord) or held, site, heads, time.time())
+    if held is None or not authority.is_in_force(held, heads):  # a former head's term must not outrank the present heads
+        return record
+    return record if _age(record) >= _age(held) else None  # a replaced primary's word may come late
 
 
 def _volume(runtime: VoRuntime, site: str, record: VolumeRecord, value: bytes | None) -> VolumeRecord:

@@ -30,6 +30,7 @@ from xtreemos.foundation.paths import ROUTE_PORT
 from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, replacing
 from xtreemos.node.core.disk import FabricDisk
+from xtreemos.node.files.servers import replace_signing_keys
 from xtreemos.node.sites import copying, server
 from xtreemos.node.sites.connecting import connect_as_head
 from xtreemos.node.sites.files import HeadFiles, HeadRecord
@@ -132,6 +133,8 @@ class Head:
         await asyncio.to_thread(server.stop, self._node.paths, self._files)
         await asyncio.to_thread(self._files.delete)
         record = HeadRecord(site.id, f"{name}.{secrets.token_hex(4)}", await self._obtain_keys())
+        if not self._runtime.is_head:  # else it has only lost its record, and its metadata servers are running
+            await asyncio.to_thread(replace_signing_keys, self._node.paths, self._runtime.vo, site)
         self._files.save(record)
         return record
 

@@ -34,7 +34,7 @@ from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, ROOT_ID, Notify
 from xtreemos.xtreemfs.fuse.driver import Session as Kernel
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import NUMBER_BITS, VolumeRecord, make_ino, volume_of
+from xtreemos.xtreemfs.model import NUMBER_BITS, MrcRecord, VolumeRecord, make_ino, volume_of
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +97,7 @@ class Core:
         directory.on_change(self.limits.rooms.hear)
         self.releases = Releases(self.inodes, self.session_of, self.updates)
         self._terms: dict[str, int] = {}
+        self._site_keys: dict[str, tuple[bytes, ...]] = {}
         """Of the metadata servers' records, as they were seen last."""
         directory.on_change(self._follow_servers)
         self.started_ns = time.time_ns()
@@ -223,6 +224,7 @@ class Core:
             record = self.directory.state.mrcs.get(mrc)
             if record is None:
                 raise FuseError(errno.EHOSTUNREACH)
+            self._note_keys(record)
             return await self._dialer(ways.next(record, boot_clock_s()))
 
         return dial
@@ -231,10 +233,20 @@ class Core:
         """Where another metadata server has taken the place of one that we have a session with, that one need not be waited for."""
         for mrc, session in self.sessions.items():
             record = state.mrcs.get(mrc)
+            if record is not None:
+                self._note_keys(record)
             if record is not None and record.term > self._terms.get(mrc, record.term):
                 log.info("the names of %s are served by %s", mrc, record.node)
                 session.link.begin_anew()
         self._terms = {mrc: record.term for mrc, record in state.mrcs.items()}
+
+    def _note_keys(self, record: MrcRecord) -> None:
+        """A site that was created again has new keys, so object servers refuse the capabilities that we hold."""
+        if record.site and self._site_keys.setdefault(record.name, record.keys) != record.keys:
+            self._site_keys[record.name] = record.keys
+            for inode in self.inodes:
+                if any(held.mrc == record.name for _signed, held in inode.capabilities.values()):
+                    inode.capabilities.clear()
 
     def data_of(self, inode: Inode) -> FileData:
         """Return the data of a file."""

@@ -20,7 +20,7 @@ from xtreemos.fabric.rpc import Method, Peer, Prompt, ServerCall
 from xtreemos.foundation.files import write_atomically
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.xtreemfs.calls import parts_of
-from xtreemos.xtreemfs.capability import Signer
+from xtreemos.xtreemfs.capability import SEED_BYTES, Signer
 from xtreemos.xtreemfs.dialing import dial_tls
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.doors import Doors
@@ -68,7 +68,6 @@ from xtreemos.xtreemfs.ticket import Holder, chain_judge, peek_ticket, verify_ti
 log = logging.getLogger(__name__)
 
 TELL_S: Final = 5.0  # between tries to tell the directory what it does not know yet
-SEED_BYTES: Final = 32
 KEYS_FILE: Final = "signing.key"
 
 

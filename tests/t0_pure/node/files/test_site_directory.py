@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
-from xtreemos.node.files import directory, site_directory
+from xtreemos.node.files import directory, servers, site_directory
 from xtreemos.vo.model import StorageSettings
 from xtreemos.vo.sites import Site
 from xtreemos.xtreemfs import disks
@@ -36,12 +36,17 @@ from xtreemos.xtreemfs.model import (
     make_ino,
 )
 from xtreemos.xtreemfs.mrc.repair.wanted import Fleet, lack_of
+from xtreemos.xtreemfs.mrc.server import load_signer
 from xtreemos.xtreemfs.nodedirectory import applied
 from xtreemos.xtreemfs.protocol_ahead import Block, GoAhead
+from xtreemos.xtreemfs.striping import OsdConnections
 
 encode = msgspec.json.encode
 SITES = {"a": Site(name="a", heads=("a1", "a2", "a3")), "b": Site(name="b", heads=("b1",))}
-CORE, SERVER = MrcRecord(node="n1", address="", keys=()), MrcRecord(node="a1", address="", keys=(b"k",), site="a")
+CORE, SERVER = (
+    MrcRecord(node="n1", address="", keys=()),
+    MrcRecord(node="a1", address="127.0.0.1:7601", keys=(bytes(32),), site="a"),
+)
 HOME = VolumeRecord(name="home-alice", id=2, mrc="n1", owner="alice", kind="home", snapshots=(SnapshotPlace(1, 3),))
 OWN = VolumeRecord(name="own", id=1, mrc="a1", owner="alice", site="a", snapshots=(SnapshotPlace(1, 4),))
 OTHER = VolumeRecord(name="other", id=5, mrc="b1", owner="bob", site="b")
@@ -124,6 +129,13 @@ def test_a_head_publishes_its_servers_and_volumes_and_a_late_word_changes_nothin
             for one in ({"id": 2}, {"owner": "bob"}, {"kind": "home"}, {"mrc": "n1"}, {"site": ""}, {"pending": TopFolder(0)})
         ),
         *(replace(OWN, snapshots=(SnapshotPlace(2, taken),)) for taken in (0, 2, 3, 1 << 23)),
+        *(replace(SERVER, **{field: number}) for field in ("term", "version") for number in (-1, 1 << 40)),
+        *(replace(SERVER, keys=keys) for keys in ((), (b"k",), SERVER.keys * 9)),
+        *(replace(SERVER, address=text) for text in ("", "a:²", "a:99999", "a..b:1", "a\0:1", "a" * 64 + ":1")),
+        replace(SERVER, standbys=(Standby(node="a2", address=""),)),
+        replace(SERVER, socket="\0"),
+        *(replace(OWN, policy=VolumePolicy(**one)) for one in ({"quota_bytes": 1 << 64}, {"disks": "(("})),
+        *(replace(OWN, **one) for one in ({"snapshots_until": 1 << 40}, {"readers": ("\x1b[2J",)})),
         replace(OWN, account=Account(-1)),
         replace(OWN, readers=("x" * 20_000,)),
         {},
@@ -137,6 +149,28 @@ def test_a_head_publishes_nothing_beyond_its_site(core, record):
         core.publish(record)
     assert core.public == before
     assert bool(core.audited) is (refusal.type is PermissionRefused)
+
+
+def test_the_term_of_a_former_head_does_not_outrank_the_present_heads(core):
+    core.public["sitemrc.a1"] = encode(replace(SERVER, node="a9", group="a1", term=1000))
+    core.publish(SERVER)
+    assert core.state.mrcs["a1"] == SERVER
+
+
+def test_a_site_that_is_created_again_signs_with_new_keys(tmp_path):
+    paths = SimpleNamespace(private=tmp_path)
+    folders = [servers.metadata_folder(paths, "demo", site) / name for site in (SITES["a"], None) for name in ("mrc", "standby/a2")]
+    for folder in folders:
+        folder.mkdir(parents=True)
+    before = {folder: load_signer(folder).public for folder in folders}
+    servers.replace_signing_keys(paths, "demo", SITES["a"])
+    assert [load_signer(folder).public == key for folder, key in before.items()] == [False, False, True, True]
+
+
+def test_the_record_of_another_nodes_object_server_opens_no_local_socket(tmp_path):
+    view = SimpleNamespace(node="n1", state=State(osds={"a1": replace(OSDS["a1"], socket=str(tmp_path / "osd.sock"))}))
+    with pytest.raises(FsError, match="has no address"):
+        asyncio.run(OsdConnections(view, lambda: None)._make("a1"))
 
 
 def test_a_site_still_owns_the_objects_of_a_removed_volume_whose_name_was_given_away(core):

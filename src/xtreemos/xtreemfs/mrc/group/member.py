@@ -73,6 +73,8 @@ class Member:
         doors = Doors(directory, audit, socket=options.socket, listen=options.listen, credential=options.credential)
 
         async def dial(record: MrcRecord) -> Peer:
+            if options.site and record.node not in directory.state.heads.get(options.site, ()):  # it would choose our key
+                raise PermissionRefused(f"{record.node} is no longer a head of site {options.site}")
             if record.socket and (record.node == directory.node or not doors.has_identity):
                 return await rpc.connect_unix(Path(record.socket))
             return await dial_tls(record, doors.identity())
