@@ -22,6 +22,7 @@ from xtreemos.vo.sessions import NoParams
 from xtreemos.vo.sites import SIZES, HeadState, Site
 
 ASKED_AT_ONCE: Final = 128
+IS_SILENT: Final = "it does not answer"
 IS_OLD: Final = "it runs an earlier version"
 
 
@@ -144,7 +145,7 @@ class SiteMethods:
             return msgspec.convert(await self._desk.ask_node(node, "site.state", {"site": site, "id": site_id}), HeadState)
         except XosError as error:
             is_old = error.code == NoSuchMethod.code
-            return HeadState(trouble=IS_OLD if is_old else f"it does not answer at {node.addresses[0]}")
+            return HeadState(trouble=IS_OLD if is_old else f"{IS_SILENT} at {node.addresses[0]}")
         except msgspec.ValidationError:
             return HeadState(trouble="its answer is malformed")
 
@@ -182,7 +183,10 @@ class SiteMethods:
 
     async def _check_cores(self, site: str) -> None:
         for node in await self._desk.registry.public_nodes.all():
-            if node.core and node.name != self._desk.node and (await self._state(node, site)).trouble == IS_OLD:
+            trouble = (await self._state(node, site)).trouble if node.core and node.name != self._desk.node else ""
+            if trouble.startswith(IS_SILENT):
+                raise TryLater(f"core node {node.name} does not answer, so its version is unknown", "start or replace it first")
+            if trouble == IS_OLD:
                 raise TryLater(f"core node {node.name} runs an earlier version, which knows no sites", "upgrade it first")
 
     async def _check_quorum(self, site: Site, new: str) -> None:

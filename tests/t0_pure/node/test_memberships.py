@@ -3,7 +3,9 @@
 from types import SimpleNamespace
 from unittest import mock
 
+from xtreemos.foundation.paths import RPC_PORT
 from xtreemos.node.vo.memberships import Memberships
+from xtreemos.vo.model import PublicNode
 
 
 def test_only_a_change_of_a_core_node_or_of_the_configuration_walks_the_nodes():
@@ -25,3 +27,21 @@ def test_only_a_change_of_a_core_node_or_of_the_configuration_walks_the_nodes():
     node.config = SimpleNamespace(vos=(), routes=("n2",))
     assert [walks("osd.n8"), walks("osd.n8")] == [True, False]
     assert guests.update.call_count == 1
+
+
+def test_a_head_cannot_make_a_node_forget_the_core_nodes():
+    entry = SimpleNamespace(endpoints=[true := f"true:{RPC_PORT}"])
+    node = mock.Mock(config=SimpleNamespace(name="a2", founder=False, moved={}))
+    node.go_by = lambda _runtime, endpoints, _fabric: setattr(entry, "endpoints", endpoints)
+    memberships = Memberships(node, guests=None, ssh=None, moved=None, quorum=None, revocations=None)
+
+    def follow(site, names):
+        nodes = {name: PublicNode(name=name, addresses=(name,), core=True, joined_at=0) for name in names}
+        with mock.patch("xtreemos.node.vo.memberships.moving"):
+            memberships._follow_cores(SimpleNamespace(site=site, nodes=nodes, entry=entry, secrets=None))
+        return entry.endpoints
+
+    for forged in ("x", "abc", "defghijk", "lmn"):
+        assert {true, f"{forged[0]}:{RPC_PORT}"} <= set(follow("a", forged))
+        assert len(entry.endpoints) <= 6
+    assert follow("core", ["true"]) == [true]

@@ -9,7 +9,7 @@ import pytest
 from kits.kv import MemoryBucket
 from kits.vo import NOBODY, ROOT, START, World
 from xtreemos.aem.manager.model import Cause, Ended, Said
-from xtreemos.errors import XosError
+from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import BadToken, RevisionMismatch
@@ -37,6 +37,8 @@ class Lyon:
     async def _answer(self, node, _method, _params):
         if self.states[node.name] is None:
             raise NoSuchMethod("site.state")
+        if self.states[node.name] == "down":
+            raise Unreachable("no answer")
         return self.states[node.name]
 
     def join(self, name):
@@ -87,6 +89,8 @@ def test_a_site_that_cannot_work_is_refused_with_the_reason(lyon):
     lyon.states |= {"a": None, "b": {"trouble": "\x1b[2J"}, "n1": None}
     for words, head in (("it runs an earlier version", "a"), ("malformed", "b"), ("core node n1 runs an earlier", "c")):
         lyon.refused(words, "create_site", site="lyon", heads=[head])
+    lyon.states["n1"] = "down"
+    lyon.refused("core node n1 does not answer", "create_site", site="lyon", heads=["c"])
 
 
 def test_a_queue_is_given_up_only_by_force(lyon):

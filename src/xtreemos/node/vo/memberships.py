@@ -19,6 +19,8 @@ from xtreemos.node.people.accounts import Guests
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.vo.revocations import Revocations
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo.machines import CORES
+from xtreemos.vo.sites import CORE_SITE
 
 log = logging.getLogger(__name__)
 
@@ -83,6 +85,9 @@ class Memberships(Component):
         node = self._node
         cores = growing.core_addresses(node.config, runtime)
         carriers = growing.carriers(runtime.entry.endpoints, [f"{address}:{RPC_PORT}" for address in cores])
+        if runtime.site != CORE_SITE:  # this registry is the heads' word, and they must not take away our way to the core nodes
+            kept = runtime.entry.endpoints[-CORES:]
+            carriers = [*(one for one in carriers[:CORES] if one not in kept), *kept]
         if carriers:
             node.go_by(runtime, carriers, [one.replace(f":{RPC_PORT}", f":{NATS_PORT}") for one in carriers])
         known = [one.addresses[0] for one in runtime.nodes.values() if one.core]
