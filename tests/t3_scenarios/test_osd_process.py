@@ -283,7 +283,7 @@ def test_nobody_is_let_in_before_the_directory_was_seen(tmp_path, kind):
         seen = asyncio.Event()
 
         async def watch(call):
-            if call.params == {"vo": VO}:
+            if call.params["vo"] == VO:
                 asked.set()
                 await seen.wait()
                 call.send_event("synced")
