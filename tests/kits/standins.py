@@ -33,7 +33,7 @@ from kits.nats import NatsGrid
 from xtreemos.aem.manager.fabricport import FabricPort
 from xtreemos.aem.manager.model import Capacity
 from xtreemos.errors import TryLater
-from xtreemos.fabric import rpc, subjects
+from xtreemos.fabric import kv, rpc, stream, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.kv import open_bucket
@@ -41,6 +41,7 @@ from xtreemos.fabric.link import Link
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.facts import live_facts, static_facts
+from xtreemos.node.files import heartbeats
 from xtreemos.node.files.directory import DirService
 from xtreemos.node.jobs.advertising import Advertising
 from xtreemos.node.jobs.detached.contact import ContactFile
@@ -53,6 +54,7 @@ from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import Issuer, SessionKeys
 from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.model import Node, PublicNode
+from xtreemos.xtreemfs import nodedirectory
 from xtreemos.xtreemfs.model import OsdRecord
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
 
@@ -69,6 +71,14 @@ async def until(holds: Callable[[], object]) -> None:
     async with asyncio.timeout(WAIT_S):
         while not holds():
             await asyncio.sleep(0.01)
+
+
+def be_patient(patch) -> None:
+    """Lengthen timeouts through a MonkeyPatch: a stalled machine must add no retry to the counts, and get no stale answer."""
+    limits = {kv: "PAGE_S POLL_S", stream: "TRY_S HEARTBEATS_MISSED_MAX", heartbeats: "ASK_S", nodedirectory: "CURRENT_S"}
+    for module, names in limits.items():
+        for name in names.split():
+            patch.setattr(module, name, 600)
 
 
 def disk_of(name: str) -> OsdRecord:

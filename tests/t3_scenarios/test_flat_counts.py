@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kits.standins import CORE, SLOTS, WAIT_S, standins, until
+from kits.standins import CORE, SLOTS, WAIT_S, be_patient, standins, until
 from xtreemos.aem.agent.runs import finding
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.discovery import asking
@@ -21,7 +21,7 @@ from xtreemos.aem.discovery.need import LISTING, PROGRAM_SET, VISITS, Need
 from xtreemos.aem.manager import directory as manager_directory
 from xtreemos.aem.manager import model as manager_model
 from xtreemos.aem.manager import placement
-from xtreemos.fabric import kv, link, snapshot, stream, subjects
+from xtreemos.fabric import kv, link, snapshot, subjects
 from xtreemos.node.files import directory, heartbeats
 from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.detached import nodejobs
@@ -38,14 +38,7 @@ numbers = itertools.count(1)
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
     with asyncio.Runner() as runner, pytest.MonkeyPatch.context() as patch:
-        for module, name in (
-            (kv, "PAGE_S"),
-            (kv, "POLL_S"),
-            (stream, "TRY_S"),
-            (stream, "HEARTBEATS_MISSED_MAX"),
-            (heartbeats, "ASK_S"),
-        ):
-            patch.setattr(module, name, 600)  # a stalled machine must not add retries to the counts
+        be_patient(patch)
         patch.setattr(heartbeats, "BATCH_S", 0.01)
         patch.setattr(directory, "OSD_QUIET_S", 0)  # each beat is one that a small VO writes
         stack = contextlib.AsyncExitStack()
@@ -98,7 +91,7 @@ def test_a_node_starts_with_two_reads_and_fetches_only_the_changes_after_a_cut(r
         truth = grid.core.runtime.public
         await grid.nodes["s3"].stop()
         await grid.pub.put("note.old", b"1")
-        await until(lambda: "note.old" in truth)
+        await until(lambda: all("note.old" in node.runtime.public for node in grid.nodes.values()))
         async with grid.counting() as counts:
             node = await grid.start("s3", round_trip_s=0)
             await node.beat()
@@ -153,6 +146,7 @@ def find(run, monkeypatch):
     for module, names in (limits | {nodejobs: "ANNOUNCE_S_MAX REPORT_S_MAX"}).items():
         for name in names.split():
             monkeypatch.setattr(module, name, WAIT_S)
+    monkeypatch.setattr(manager_directory, "BEAT_S", 0)  # the VO may have grown within the last second
 
     async def as_member(claim, grid):
         await reported(grid)

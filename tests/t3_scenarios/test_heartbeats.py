@@ -5,7 +5,7 @@ import asyncio
 import msgspec
 import pytest
 
-from kits.standins import CORE, disk_of, standins, until
+from kits.standins import CORE, be_patient, disk_of, standins, until
 from xtreemos.errors import PermissionRefused, RemoteError, UsageError
 from xtreemos.fabric import kv, snapshot, subjects
 from xtreemos.foundation.attested import Attested
@@ -16,6 +16,7 @@ from xtreemos.xtreemfs import heartbeat
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
+    be_patient(monkeypatch)
     monkeypatch.setattr(heartbeats, "SMALL_NODES", 2)
     monkeypatch.setattr(heartbeats, "BATCH_S", 0.01)
     monkeypatch.setattr(directory, "OSD_QUIET_S", 0)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 
 import pytest
@@ -14,6 +15,23 @@ from xtreemos.lab import store
 pytestmark = pytest.mark.timeout(600)
 
 
+def patiently(grid, script: str, node: str = "n1") -> str:
+    """Repeat a script until it succeeds, and return its output. A look-up gives up on a site that stalls for a few seconds."""
+
+    def attempt():
+        print(done := grid.sh(script, node=node, timeout_s=2 * SETTLE_S))
+        return None if done.returncode else done
+
+    return until(attempt, script, SETTLE_S).stdout.decode().strip()
+
+
+def wait_login_at_site(grid) -> None:
+    """A login follows its node a little later, and a command that it serves at that moment may fail."""
+    is_at_site = "ss -Htne state established dst 10.78.2.12:7602 | grep -w uid:$(id -u)"
+    patiently(grid, f"xos nodes && {is_at_site}", "n4")
+    patiently(grid, "cd /; job=$(xos sub --files none -- true) && xos wait $job", "n4")
+
+
 @pytest.fixture(scope="module")
 def grown():
     """The lab, which gains its site while alice waits on n4 for a detached job there; and the result of that wait."""
@@ -24,13 +42,14 @@ def grown():
         ).strip()
         waiting = Shell(grid, node="n4")
         waiting.sendline(f"xos wait {job}")
-        if vo_status(grid, "n2")["site"] == "core":  # a lab of XOS_T5_LAB may have the site already
+        if until(lambda: vo_status(grid, "n2"))["site"] == "core":  # a lab of XOS_T5_LAB may have the site already
             grid.out("xos site allow s2", node="n2", user=None)
             grid.out("xos site create s2", timeout_s=150)
         wait_on_fabric(grid, "n4", "s2")
         grid.out("touch site-is-there")
         said, code = waiting.answer(SETTLE_S), waiting.code()
         waiting.end()
+        wait_login_at_site(grid)
         yield grid, (code, said)
 
 
@@ -40,23 +59,23 @@ def sites(grown):
 
 
 def test_a_site_has_its_own_fabric_and_manager_and_none_of_the_vos_keys(sites):
-    listed = json.loads(sites.out("xos site list --json", node="n4"))
+    listed = json.loads(patiently(sites, "xos site list --json", "n4"))
     assert listed == [{"site": "core", "heads": ["n1"], "nodes": 2}, {"site": "s2", "heads": ["n2"], "nodes": 2}]
-    assert vo_status(sites, "n4")["server"] == "10.78.2.12:7602"
-    assert vo_status(sites, "n2")["manager"]
+    until(lambda: vo_status(sites, "n4").get("server") == "10.78.2.12:7602", "n4 uses the head's server")
+    until(lambda: vo_status(sites, "n2").get("manager"), "the head runs a manager")
     secrets = {path.name for path in sites.file("n2", "/var/lib/xtreemos/node").rglob("*.secret")}
     assert "head.secret" in secrets
     assert not secrets & {"issuing.secret", "root.secret", "grid.secret"}
-    assert sites.out("xos run --on node==n2 -- hostname", node="n4").strip() == "n2"
-    sites.out("cd /; xos wait $(xos sub --files none -- true)", node="n4")
+    assert patiently(sites, "xos run --on node==n2 -- hostname", "n4") == "n2"
 
 
 def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_there(sites):
     first = sites.out("cd; xos sub --on site==s2 -- sh -c 'hostname > crossed; exec sleep 600'").strip()
     until(lambda: sites.sh(f"test -s ~/crossed && xos ps {first} | grep running", node="n4").returncode == 0, "the job runs", 90)
-    second = sites.out(f"cd; xos sub --after {first}:any -- sh -c 'cat crossed; rm crossed'", node="n4").strip()
-    assert sites.sh(f"xos kill {first}; xos wait {first}", node="n4").returncode in (137, 143)
-    assert sites.out(f"xos wait {second} && xos logs {second}").strip() in ("n2", "n4")
+    second = patiently(sites, f"cd; xos sub --after {first}:any -- cat crossed", "n4")
+    patiently(sites, f"xos kill {first}; timeout 10 xos wait {first}; [[ $? =~ 137|143 ]]", "n4")
+    assert patiently(sites, f"xos wait {second} && xos logs {second}") in ("n2", "n4")
+    sites.out("rm ~/crossed")
 
 
 def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
@@ -64,13 +83,13 @@ def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
         return sites.sh(command, node="n4").stdout.decode()
 
     until(lambda: printed("xos nodes").count("site=") == 4, "the nodes of both sites", SETTLE_S)
-    sites.out("xos run --node n3 -- xos attr set speed=7")
+    patiently(sites, "xos run --node n3 -- xos attr set speed=7")
     try:
         job = until(lambda: printed("xos run --on 'attr.alice.speed>5' -- sh -c 'echo $XOS_JOB'").strip(), "the job", SETTLE_S)
         until(lambda: [job, "n3"] in [row.split()[:2] for row in printed("xos ps -a").splitlines()], "its row", SETTLE_S)
     finally:
-        sites.out("xos attr rm speed --node n3", node="n4")
-    assert json.loads(sites.out("xos attr list --json")) == []
+        remove = "xos attr rm speed --node n3"
+        until(lambda: sites.sh(remove, node="n4") and patiently(sites, "xos attr list --json") == "[]", remove, SETTLE_S)
 
 
 def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
@@ -94,6 +113,11 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
     create = "xos fs mkvol at-s2 --site s2; xos fs quota at-s2"  # the head's metadata server may still be starting
     until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
     shell = Shell(sites, node="n4")  # a later one would first wait for its home, which is at the core
+
+    def typed(command: str) -> str:
+        print(said := shell.do(command, 2 * SETTLE_S))
+        return "" if shell.code() else said
+
     try:
         shell.do("cd /")
         with core_cut_off(sites, "n2"):
@@ -102,14 +126,14 @@ def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_rest
             for node in ("n2", "n4"):
                 wait_on_fabric(sites, node, "s2")
             until(lambda: shell.do("xos nodes", SETTLE_S).count("site=s2") == 2, "the login is back", SETTLE_S)
-            assert "n2" in shell.do("xos run --files none --on 'site==s2 and node!=n4' -- hostname", SETTLE_S).split()
-            said = shell.do("job=$(xos sub --files none --retry 1 -- true) && xos wait $job && xos ps $job", SETTLE_S)
-            assert shell.code() == 0, said
-            job = "xos run --files at-s2:rw --node n2 -- dd if=/proc/sys/kernel/ostype of=/xos/demo/at-s2/f conv=fsync"
-            assert "Linux" in shell.do(f"{job} && cat /xos/demo/at-s2/f", SETTLE_S)
+            write = "xos run --files at-s2:rw --node n2 -- dd if=/proc/sys/kernel/ostype of=/xos/demo/at-s2/f conv=fsync"
+            for command, word in (
+                ("xos run --files none --on 'site==s2 and node!=n4' -- hostname", "n2"),
+                ("job=$(xos sub --files none --retry 1 -- true) && xos wait $job && xos ps $job", "true"),
+                (f"{write} && cat /xos/demo/at-s2/f", "Linux"),
+            ):  # the manager and the metadata server return in any order
+                assert word in until(functools.partial(typed, command), command, SETTLE_S).split()
     finally:
         shell.end()
-    until(
-        lambda: not sites.sh("for n in n2 n3 n4; do xos run --node $n -- ls || exit; done").returncode, "homes are back", SETTLE_S
-    )
+    patiently(sites, "for n in n2 n3 n4; do xos run --node $n -- ls || exit; done")
     until(lambda: b"no volume" in sites.sh("xos fs rmvol --force --yes at-s2").stderr, "the volume is removed", SETTLE_S)
