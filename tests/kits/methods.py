@@ -572,7 +572,7 @@ AT_A_HEAD = (
     Row("site.token",           "F + F + + F", lambda s: s.token_request | {"has_left": True}, variant="a former node"),
     Row("site.token",           "F + F F F F", lambda s: s.token_request | {"certificate": s.members_certificate}, variant="another's certificate"),
     Row("site.registry",        "F + F F F F", lambda s: {"method": "standing_on"}),
-    Row("site.state",           "F F F F F +"),
+    Row("site.state",           "F F F F + +"),
     Row("site.keys",            "F F F F + F", lambda s: {"id": s.site_id}),
     Row("rss.gossip",           "F F F F + +", then="usage"),
     Row("rss.step",             "F F F F + +"),
@@ -590,7 +590,7 @@ AT_THE_CORE = (
     Row("cda.own_site",         "A A + + + +"),
     *(Row(f"cda.{name}", "A A A A A A") for name in ("create_site", "replace_head", "remove_site", "attest_node", "resource_invite")),
     Row("cda.remove_node",      "A A A A A A", lambda s: {"node": "nowhere"}),
-    Row("site.state",           "F F F F F +"),
+    Row("site.state",           "F F F F + +"),
     Row("dir.heartbeats",       "F F P P P +", lambda s: {"beats": heartbeat.encode([heartbeat.of(OsdRecord(node="nowhere", address=""))])}),
 )
 # fmt: on

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 
 import pytest
 
-from kits.grid import own_lab, until
-from kits.sites import SETTLE_S, site_lab, submit, vo_status, wait_on_fabric, wait_running
+from kits.grid import Shell, own_lab, until
+from kits.laptop import added
+from kits.sites import SETTLE_S, core_cut_off, site_lab, submit, vo_status, wait_on_fabric, wait_running
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
 
@@ -107,3 +109,82 @@ def test_a_site_has_topics_follows_new_keys_of_the_vo_and_ends_when_its_head_lea
         assert not grid.file("n2", SITE_FOLDER).exists()
         grid.sh("xos logout")
         assert [row["site"] for row in json.loads(grid.out("xos site list --json"))] == ["core"]
+
+
+def test_a_laptop_uses_a_site_and_a_dissolved_vo_leaves_nothing_there():
+    with plain_lab("dissolved", 3) as grid:
+        create(grid, "n2")
+        wait_on_fabric(grid, "n3", "s1")
+        job = submit(grid, "n3", "--node n3 -- sleep 1000")
+        with added(grid) as laptop:
+            laptop.login()
+            until(lambda: b"running" in laptop.sh(f"xos ps {job}").stdout, "the laptop finds the site's job", SETTLE_S)
+            assert laptop.out("mkdir work; cd work; echo 1 > a; xos run --cwd copy --node n3 -- cat a") == "1\n"
+            assert laptop.out("j=$(xos sub --cwd home --node n3 -- hostname) && xos wait $j && xos logs $j") == "n3\n"
+        grid.out("xos vo dissolve demo --yes")
+        until(lambda: b"closing" in grid.sh("xos sub -- true", node="n3").stderr, "the site takes no jobs")
+        grid.out("xos vo dissolve demo --finish --now --yes", user=None, timeout_s=150)
+        for node in ("n2", "n3"):
+            until(lambda at=node: not grid.file(at, SITE_FOLDER).parent.exists(), f"{node} removes the VO", SETTLE_S)
+            assert not grid.sh("pgrep -x 'nats-server|sleep'", node=node, user=None).stdout
+
+
+def test_a_replaced_heads_guest_is_retried_and_its_volume_and_saved_output_can_be_had_again():
+    with plain_lab("forced", 3) as grid:
+        create(grid, "n2")
+        wait_on_fabric(grid, "n3", "s1")
+        until(lambda: not grid.sh("xos fs mkvol gen --site s1; echo g > /xos/demo/gen/g").returncode, "a volume", SETTLE_S)
+        done = grid.out("cd; j=$(xos sub --node n1 -- echo saved) && xos wait $j && echo $j", node="n3").strip()
+        own, guest = submit(grid, "n3", "--node n3 -- sleep 1000"), submit(grid, "n1", "--retry 1 --node n3 -- sleep 1000")
+        wait_running(grid, "n3", own)
+        wait_running(grid, "n1", guest)
+        grid.out("xos site allow s1", node="n3", user=None)
+        for option in ("", "--force"):
+            said = grid.sh(f"xos site replace s1 n2 n3 {option}", timeout_s=150).stderr
+            assert b"have not ended: 2" in said
+            assert b"volumes: gen" in said
+        until(lambda: b"head was replaced" in grid.sh(f"xos stat {own}").stdout, "the killed job names the reason")
+        assert [row["state"] for row in json.loads(grid.out("xos ps -a --json")) if row["job"] == guest] == ["queued"]
+        assert grid.out(f"xos logs --earlier {done}") == "saved\n"
+        assert b"have n2 made a head again" in grid.sh("xos fs quota gen").stderr
+
+        grid.out("xos site replace s1 n3 n2", timeout_s=150)
+        until(lambda: grid.sh("cat /xos/demo/gen/g", node="n3").stdout == b"g\n", "the volume is back", SETTLE_S)
+        wait_running(grid, "n1", guest)
+        assert b"to undo this" in grid.sh("xos site deny", node="n2", user=None).stderr
+        until(lambda: "has withdrawn" in grid.out("xos site show s1"), "the administrator sees the reason")
+
+
+def test_a_job_is_repeated_at_an_origin_that_it_excludes_and_both_sides_of_a_cut_name_it():
+    with site_lab("named", nodes=2, sites=2) as grid:
+        job = submit(grid, "n2", "--on 'site!=s2' -- false")
+        until(lambda: grid.sh(f"xos wait {job}").returncode == 1, "the job fails", SETTLE_S)
+        grid.out(f"xos sub --again {job}")
+        assert "head n1: serving, runs the manager" in grid.out("xos site show core")
+        shell = Shell(grid, node="n2")
+        shell.do("cd /")
+        with contextlib.closing(shell), core_cut_off(grid, "n2"):
+            assert "head n2: serving" in shell.do("xos site show s2")
+            assert "core node" in shell.do("xos usage")
+            assert b"no answer from n2" in grid.sh("xos run --on site==s2 -- true").stderr
+            assert b"they have site" in grid.sh("xos run --on site==typo -- true").stderr
+            assert b"no answer from n2" in grid.sh("xos vo suspend bob").stderr
+            submit(grid, "n1", "--on site==s2 -- true")
+            until(lambda: "site s2 does not answer" in grid.out("xos ps --json"), "the job says why it waits")
+
+
+def test_a_guest_with_retry_is_killed_at_a_cut_off_site_before_it_starts_at_a_third():
+    with site_lab("retry", nodes=3, sites=3) as grid:
+
+        def running() -> set[str]:
+            return {node for node in ("n2", "n3") if grid.sh("pgrep -xf 'sleep 1000'", node=node, user=None).stdout}
+
+        job = submit(grid, "n1", "--retry 1 --lost-after 1m --on 'site!=s1' -- sleep 1000")
+        wait_running(grid, "n1", job)
+        [first] = until(running)
+        grid.lab("cut", first)
+        until(lambda: not running(), "the host's lease ends", SETTLE_S)
+        assert first not in until(running, "the job starts again", 2 * SETTLE_S)
+        grid.lab("heal", first)
+        wait_running(grid, "n1", job)
+        assert grid.sh(f"xos kill {job}; xos wait {job}").returncode == 143

@@ -33,6 +33,7 @@ def allow(name: Name, vo: Vo = None) -> None:
 
         _decide(check_name(name), vo)
         print(f"this machine may be a head of site {name}; an administrator decides with: xos site create {name}")
+        print(f"or, if the site has heads already: xos site replace {name} OLD NEW")
 
     context.guarded(work)
 
@@ -61,7 +62,12 @@ def _decide(site: str, vo: str | None) -> None:
         raise UsageError(f"this machine cannot be a head: {why}", "choose another machine")
     if site and files.server_config.exists() and files.allowed_site() not in ("", site):
         raise UsageError(f"this machine is a head of site {files.allowed_site()}", "to end that: xos site deny")
+    withdrawn = files.allowed_site() if not site and files.server_config.exists() else ""
     files.allow(site)
+    if withdrawn:
+        text.note(
+            f"without two other heads, the jobs and volumes of site {withdrawn} stop; to undo this: xos site allow {withdrawn}"
+        )
 
 
 @app.command()
@@ -76,6 +82,8 @@ def create(
 ) -> None:
     """Give a site heads (administrators). Its nodes change to the site's fabric; their jobs run on."""
     context.run(_change("create_site", {"site": name, "heads": head or []}, as_json, vo))
+    if not as_json:
+        print("detached jobs and services that were submitted before now still depend on the core nodes")
 
 
 @app.command()
@@ -91,9 +99,15 @@ def replace(
     context.run(_change("replace_head", {"site": name, "old": old, "new": new, "force": force}, as_json, vo))
 
 
+def _note_losses(answer: dict[str, Any]) -> None:
+    for loss in answer.get("lost", ()):
+        text.note(f"site {answer['site']} has lost {loss}")
+
+
 async def _change(method: str, params: dict[str, Any], as_json: bool, vo: str | None) -> None:
     """Change a site's heads, and wait until they serve."""
-    name = (await ask(method, params, vo))["site"]
+    name = params["site"]
+    _note_losses(await ask(method, params, vo))
     end_s = time.monotonic() + READY_S
     while True:
         site = await ask("site", {"site": name}, vo)
@@ -111,8 +125,9 @@ async def _change(method: str, params: dict[str, Any], as_json: bool, vo: str | 
 @app.command()
 def remove(name: Name, force: Force = False, vo: Vo = None) -> None:
     """Take a site's heads away (administrators). Its machines stay in the VO, and return to the core's fabric."""
-    context.run(ask("remove_site", {"site": name, "force": force}, vo))
+    _note_losses(context.run(ask("remove_site", {"site": name, "force": force}, vo)))
     print(f"site {name} has no heads any more; its nodes return to the core's fabric")
+    print("the jobs that were submitted there are forgotten; their saved output remains: xos logs --earlier JOB")
 
 
 @app.command("list")

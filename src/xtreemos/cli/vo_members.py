@@ -46,7 +46,10 @@ async def ask(method: str, params: dict[str, Any], vo: str | None) -> Any:
     """Ask a core node of a VO as its member; `vo` None: of the default one."""
     if vo is not None:
         need_log_in(vo)
-    return await context.agent_call("cda", {"method": method, "params": params}, vo=vo)
+    answer = await context.agent_call("cda", {"method": method, "params": params}, vo=vo)
+    if isinstance(answer, dict) and "site_warning" in answer:
+        text.note(answer.pop("site_warning"))
+    return answer
 
 
 async def fetch(vo: str | None, *, match: str = "", after: str = "", limit: int = sys.maxsize) -> list[dict[str, Any]]:

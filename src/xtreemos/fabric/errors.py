@@ -14,7 +14,7 @@ class Unreachable(errors.Unreachable):
     def __init__(
         self,
         message: str,
-        hint: str = "check `xos status`; it goes on by itself when the fabric is back",
+        hint: str = "check `xos status`; the connection returns by itself when the fabric is back",
         *,
         definite: bool = False,
     ) -> None:

@@ -140,7 +140,15 @@ class CdaClient:
         for endpoint in [only] if only else random.sample(self.endpoints, len(self.endpoints)):
             host, port = split_endpoint(endpoint)
             try:
-                peer = await rpc.connect_tls(host, port, context, cda_dns(self.trust.vo), identify=identify, timeout_s=CONNECT_S)
+                peer = await rpc.connect_tls(
+                    host,
+                    port,
+                    context,
+                    cda_dns(self.trust.vo),
+                    identify=identify,
+                    timeout_s=CONNECT_S,
+                    who=f"core node {host}:{port}",
+                )
             except Unreachable as error:
                 last = error
                 if isinstance(error.__cause__, SSLError | ConnectionResetError):  # so ends a handshake for a VO that is not served

@@ -6,7 +6,7 @@ is there, which nodes, what is revoked). When both change, `vo` is written first
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Generic, Protocol, TypeVar
 
@@ -256,10 +256,15 @@ class Registry:
         place = None if entry is None else msgspec.json.decode(entry.value, type=VolumePlace)
         return None if place is None or place.removed else place
 
-    async def volumes_at(self, site: str) -> list[str]:
-        """Return the names of the volumes whose metadata the heads of a site store, sorted."""
+    async def volumes_at(self, site: str, heads: Collection[str]) -> list[str]:
+        """Return the names of the volumes whose metadata these heads of a site store, sorted."""
+        servers = set(heads)
+        for entry in await self._pub.entries("sitemrc.*"):  # a group of servers keeps the name of its first head
+            server = msgspec.json.decode(entry.value, type=ServerPlace)
+            if server.node in heads or any(one["node"] in heads for one in server.standbys):
+                servers.add(entry.key.partition(".")[2])
         places = [msgspec.json.decode(entry.value, type=VolumePlace) for entry in await self._pub.entries("volume.*")]
-        return sorted(place.name for place in places if place.site == site and not place.removed)
+        return sorted(place.name for place in places if place.site == site and place.mrc in servers and not place.removed)
 
     async def has_site_server(self, head: str) -> bool:
         """Tell whether a head has ever registered a metadata server."""

@@ -9,21 +9,19 @@ from typing import Annotated, Any, Final
 import msgspec
 
 from xtreemos import names
-from xtreemos.errors import NotFound, TryLater, UsageError, XosError
+from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.fabric.rpc import NoSuchMethod
-from xtreemos.vo import sites, standing
+from xtreemos.vo import site_states, sites, standing
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed
 from xtreemos.vo.model import PublicNode
 from xtreemos.vo.registry import Held
 from xtreemos.vo.sessions import NoParams
+from xtreemos.vo.site_states import IS_OLD, IS_SILENT
 from xtreemos.vo.sites import SIZES, HeadState, Site
 
 ASKED_AT_ONCE: Final = 128
-IS_SILENT: Final = "it does not answer"
-IS_OLD: Final = "it runs an earlier version"
 
 
 class SiteParams(msgspec.Struct, forbid_unknown_fields=True):
@@ -81,27 +79,27 @@ class SiteMethods:
         return {"site": name, "heads": list(heads)}
 
     async def replace_head(self, _caller: Caller, params: ReplaceParams) -> dict[str, Any]:
-        """Give a head's place to another machine; answers `{site, heads}`. The successor of a single head starts with an empty queue."""
+        """Give a head's place to another machine; answers `{site, heads, lost}`. The successor of a single head starts with an empty queue."""
         held = await self._held(params.site)
         site = sites.with_head_replaced(held.record, params.old, params.new, self._desk.rng(8).hex())
         await self._check_candidate(site.name, params.new)
+        lost = []
         if site.size > 1:
             await self._check_quorum(site, params.new)
-        elif not params.force:
-            await self._check_idle(held.record)
+        else:
+            lost = await self._losses(held.record, staying=params.new, force=params.force)
         try:
             await self._shelf.replace(site.name, held, site)
         except RevisionMismatch as error:
             raise TryLater(f"site {site.name} was changed meanwhile", "try again") from error
-        return {"site": site.name, "heads": list(site.heads)}
+        return {"site": site.name, "heads": list(site.heads), "lost": lost}
 
     async def remove_site(self, _caller: Caller, params: RemoveParams) -> dict[str, Any]:
-        """Return a site's nodes to the core's fabric; answers `{site}`. The heads delete the site's keys and queue."""
+        """Return a site's nodes to the core's fabric; answers `{site, lost}`. The heads delete the site's keys and queue."""
         held = await self._held(params.site)
-        if not params.force:
-            await self._check_idle(held.record)
+        lost = await self._losses(held.record, force=params.force)
         await self._shelf.delete(params.site)
-        return {"site": params.site}
+        return {"site": params.site, "lost": lost}
 
     async def site_list(self, _caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{sites: [{site, heads, nodes}]}`, the core's site first; `nodes` is a count."""
@@ -110,15 +108,8 @@ class SiteMethods:
 
     async def site(self, _caller: Caller, params: SiteParams) -> dict[str, Any]:
         """Answer `{site, size, created_at, nodes, heads: [{node, serves, jobs, trouble}]}`. Each head is asked; `jobs` is nil unless it runs the manager."""
-        site = (await self._held(params.site)).record
-        states = zip(site.heads, await self._states(site, site.heads), strict=True)
-        return {
-            "site": site.name,
-            "size": site.size,
-            "created_at": site.created_at,
-            "nodes": [one.name for one in await self._machines(site.name)],
-            "heads": [{"node": node, "serves": one.serves, "jobs": one.jobs, "trouble": one.trouble} for node, one in states],
-        }
+        nodes = {one.name: one for one in await self._desk.registry.public_nodes.all()}
+        return await site_states.shown(self._desk.ask_node, params.site, nodes, {one.name: one for one in await self._shelf.all()})
 
     async def own_site(self, caller: Caller, _params: NoParams) -> dict[str, Any]:
         """Answer `{site}`: the calling node's site with the addresses of its heads; nil for the core's site."""
@@ -131,7 +122,7 @@ class SiteMethods:
     async def _held(self, name: str) -> Held[Site]:
         held = await self._shelf.get(sites.check_name(name))
         if held is None:
-            raise NotFound(f"VO {self._desk.vo} has no site {name} with heads", "see `xos site list`")
+            raise site_states.no_site(name)
         return held
 
     async def _nodes(self, wanted: Sequence[str]) -> dict[str, PublicNode]:
@@ -140,34 +131,28 @@ class SiteMethods:
     async def _machines(self, site: str) -> list[PublicNode]:
         return [one for one in await self._desk.registry.public_nodes.all() if one.attested.site == site and not one.core]
 
-    async def _state(self, node: PublicNode, site: str, site_id: str = "") -> HeadState:
-        try:
-            return msgspec.convert(await self._desk.ask_node(node, "site.state", {"site": site, "id": site_id}), HeadState)
-        except XosError as error:
-            is_old = error.code == NoSuchMethod.code
-            return HeadState(trouble=IS_OLD if is_old else f"{IS_SILENT} at {node.addresses[0]}")
-        except msgspec.ValidationError:
-            return HeadState(trouble="its answer is malformed")
+    async def _state(self, node: PublicNode, site: str) -> HeadState:
+        return await site_states.state_of(self._desk.ask_node, node, site)
 
     async def _states(self, site: Site, heads: Sequence[str]) -> list[HeadState]:
-        nodes = await self._nodes(heads)
-        states = dict(
-            zip(nodes, await asyncio.gather(*(self._state(one, site.name, site.id) for one in nodes.values())), strict=True)
-        )
-        return [states.get(name) or HeadState(trouble="it has left the VO") for name in heads]
+        return await site_states.states_of(self._desk.ask_node, site, heads, await self._nodes(heads))
 
     async def _volunteers(self, site: str) -> tuple[str, ...]:
         machines, turn = await self._machines(site), asyncio.Semaphore(ASKED_AT_ONCE)
         if not machines:
             raise NotFound(f"no machine apart from core nodes is at site {site}", f"first: xos vo resource set NODE --site {site}")
 
-        async def agrees(node: PublicNode) -> str:
+        async def ask(node: PublicNode) -> tuple[str, HeadState]:
             async with turn:
-                return node.name if (await self._state(node, site)).agrees else ""
+                return node.name, await self._state(node, site)
 
-        found = tuple(filter(None, await asyncio.gather(*map(agrees, machines))))
-        if not found:
-            raise NotAllowed(f"no machine offers to be a head of site {site}", f"as root on one or three: xos site allow {site}")
+        states = await asyncio.gather(*map(ask, machines))
+        if not (found := tuple(name for name, state in states if state.agrees)):
+            others = [f"{name}: {state.trouble}" for name, state in states if not state.trouble.startswith(sites.NOT_AGREED)]
+            why = f" ({'; '.join(others[:3])})" if others else ""
+            raise NotAllowed(
+                f"no machine offers to be a head of site {site}{why}", f"as root on one or three: xos site allow {site}"
+            )
         return found
 
     async def _check_candidate(self, site: str, name: str) -> None:
@@ -195,20 +180,22 @@ class SiteMethods:
             hint = f"start them; if two heads are lost: xos site remove {site.name} --force, and create it again"
             raise TryLater(f"the other two heads of site {site.name} must be serving", hint)
 
-    async def _check_idle(self, site: Site) -> None:
-        if volumes := await self._desk.registry.volumes_at(site.name):
-            raise NotAllowed(
-                f"the heads of site {site.name} store the metadata of volumes: {', '.join(volumes)[:400]}",
-                "copy their files elsewhere and remove them with `xos fs rmvol`, or give them up: --force",
-            )
+    async def _losses(self, site: Site, *, force: bool, staying: str = "") -> list[str]:
+        """Describe all that goes with a site's heads, except with the disk of `staying`. Without `force`, any loss is refused."""
+        remedies = {}
         counts = [state.jobs for state in await self._states(site, site.heads) if state.jobs is not None]
         if not counts:
-            raise NotAllowed(f"the manager of site {site.name} does not answer, and may have jobs", "to give them up: --force")
-        if max(counts):
+            remedies["any detached jobs of its manager, which does not answer"] = "start its heads"
+        elif max(counts):
+            remedies[f"detached jobs that have not ended: {max(counts)}"] = "wait for the jobs"
+        if volumes := await self._desk.registry.volumes_at(site.name, set(site.heads) - {staying}):
+            remedies[f"the metadata of volumes: {', '.join(volumes)[:400]}"] = "copy the volumes elsewhere and remove them"
+        if remedies and not force:
             raise NotAllowed(
-                f"the manager of site {site.name} has detached jobs that have not ended: {max(counts)}",
-                "wait for them, or give them up: --force",
+                f"site {site.name} would lose {', and '.join(remedies)}",
+                f"{', '.join(remedies.values())}, or accept the loss: --force",
             )
+        return list(remedies)
 
 
 def _detail(_params: SiteParams, answer: dict[str, Any]) -> dict[str, str]:

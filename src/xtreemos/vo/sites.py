@@ -21,6 +21,7 @@ from xtreemos.vo.model import PublicNode, Record
 CORE_SITE: Final = "core"
 SIZES: Final = (1, 3)
 TROUBLE_CHARS_MAX: Final = 400
+NOT_AGREED: Final = "its owner has not agreed"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]{0,62}")
 
 

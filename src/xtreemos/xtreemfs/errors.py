@@ -43,11 +43,14 @@ class VolumeLost(XosError):
     fault = "environment"
     code = "volume-lost"
 
-    def __init__(self, name: str, node: str) -> None:
-        """Make it for volume `name`, whose metadata server was on `node`."""
+    def __init__(self, name: str, node: str, site: str = "") -> None:
+        """Make it for volume `name`, whose metadata server was on `node`, a head of `site` or a core node."""
+        remedy = "bring that machine back with its disk"
+        if site:
+            remedy = f"have {node} made a head again (xos site create {site}, or xos site replace)"
         super().__init__(
             f"the names in volume {name} were kept on {node} and cannot be had any more",
-            f"bring that machine back with its disk, or give the volume up: xos fs rmvol --force {name}",
+            f"{remedy}, or give the volume up: xos fs rmvol --force {name}",
         )
 
 

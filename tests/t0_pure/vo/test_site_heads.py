@@ -109,6 +109,28 @@ def test_a_queue_is_given_up_only_by_force(lyon):
     assert lyon.call("own_site", Caller("node", vo="demo", name="c")) == {"site": None}
 
 
+def test_all_losses_are_named_together_and_the_way_back_to_a_volume_is_free(lyon):
+    lyon.call("create_site", site="lyon", heads=["a"])
+    run(lyon.world.registry._pub.put("volume.gen", b'{"name": "gen", "mrc": "a", "site": "lyon"}'))
+    lyon.states["a"]["jobs"] = 4
+    lyon.refused("have not ended: 4.*volumes: gen", "remove_site", site="lyon")
+    assert len(lyon.call("replace_head", site="lyon", old="a", new="b", force=True)["lost"]) == 2
+    assert lyon.call("replace_head", site="lyon", old="b", new="a")["lost"] == []
+
+
+def test_a_volume_counts_after_its_first_head_was_replaced(lyon):
+    lyon.call("create_site", site="lyon", heads=["b", "c", "d"])
+    run(lyon.world.registry._pub.put("volume.gen", b'{"name": "gen", "mrc": "a", "site": "lyon"}'))
+    run(lyon.world.registry._pub.put("sitemrc.a", b'{"node": "a", "standbys": [{"node": "b"}]}'))
+    lyon.refused("volumes: gen", "remove_site", site="lyon")
+
+
+def test_an_offer_for_another_site_is_named_and_the_cores_site_is_shown(lyon):
+    lyon.states |= {name: {"trouble": sites.NOT_AGREED} for name in "abc"} | {"d": {"trouble": "allowed site lyno"}}
+    lyon.refused(r"\(d: allowed site lyno\)", "create_site", site="lyon")
+    assert [head["node"] for head in lyon.call("site", site="core")["heads"]] == ["n1"]
+
+
 def test_a_removed_head_leaves_no_place_to_a_namesake(lyon):
     lyon.call("create_site", site="lyon", heads=["a", "b", "c"])
     first = lyon.record()

@@ -17,7 +17,7 @@ from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any
 
-from xtreemos.aem.agent import jobcalls
+from xtreemos.aem.agent import at_sites, jobcalls
 from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.auditing import search_audit
 from xtreemos.aem.agent.commands import dispatch
@@ -441,10 +441,12 @@ class Agent:
             await self.registry.check_home_disks_obeyed()
         if method == "site_list":
             return await self.session.read(method)
+        if method == "site":
+            return await at_sites.show_site(self.session, params)
         if method == "set_isolation" and params.get("isolated"):
             return await self._isolate()
         try:
-            return await self.session.cda.call(method, params)
+            return await at_sites.with_warning(method, await self.session.cda.call(method, params), self.pool)
         finally:
             if method in ("attest_node", "set_standing_on", "offer_image", "set_default_image", "close", "reopen", "set_budget"):
                 self.registry.forget()

@@ -319,7 +319,18 @@ class JobsApi:
         With `earlier`, pass the saved output of their earlier attempts instead.
         """
         named = await self._finder.resolve(names)
-        found = await self._finder.find_all(named)
+        pool, tickets = self._core.pool, self._core.tickets
+        sources = logs.Sources(pool, SavedCopies(pool, tickets) if tickets and self.own_job is None else None)
+        try:
+            found = await self._finder.find_all(named)
+        except JobUnknown:
+            if (
+                earlier
+                and len(jobs := ids_of(named)) == 1
+                and await sources.copy_forgotten(jobs[0], streams, write=write, say=warn)
+            ):
+                return []
+            raise
         wanted = [
             logs.Log(found[job], f"{one.array}.{task_index(job)}", f"{task_index(job)}: ".encode())
             if one.array
@@ -327,8 +338,6 @@ class JobsApi:
             for one in named
             for job in one.jobs
         ]
-        pool, tickets = self._core.pool, self._core.tickets
-        sources = logs.Sources(pool, SavedCopies(pool, tickets) if tickets and self.own_job is None else None)
         if earlier:
             return await logs.copy_earlier_logs(sources, wanted, streams, write=write, say=warn)
         if follow:

@@ -23,8 +23,8 @@ from typing import Annotated, Any, Protocol
 import msgspec
 
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, SMALL_MAX, SOME, Need
-from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, LISTING, SMALL_MAX, SOME, Need
+from xtreemos.aem.scheduling.fit import fits, names_text
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
 from xtreemos.aem.scheduling.rank import (
     Verdict,
@@ -344,6 +344,8 @@ class NodePool:
         """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for. Raises as `check_fits`."""
         if not where and node is None:
             return None
+        if node is None and (silent := await self.silent_at_sites(where)):
+            return NoNode(f"no answer from {names_text(silent)}, and no other node matches {where!r}", "see `xos nodes`")
         there = await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES)
         some = "for example " * (len(there) >= SOME)
         if (
@@ -360,6 +362,20 @@ class NodePool:
         return NoNode(
             f"no node matches {where!r}", f"they have {some}{attributes.what_there_is(parse(where), [one.facts for one in there])}"
         )
+
+    async def silent_at_sites(self, where: str | None) -> list[str]:
+        """Return the nodes that may match and do not answer, as far as that is known. In a VO without sites, nobody is asked."""
+        if not self._has_sites():
+            return []
+        asked, attendance = parse(where), Attendance()
+        try:
+            await self.ask_all(where, GATHER_S, attendance, LISTING)
+            silent = list(attendance.absent(()).names)
+            values = await self._registry(silent) if silent and attested.named(asked) else {}
+        except XosError as error:
+            log.info("nobody says which nodes are silent: %s", error)
+            return []
+        return [node for node in silent if attested.allows(asked, node, values.get(node, Attested()))]
 
     async def check_fits(self, node: str, where: str) -> None:
         """Raise NoNode if a node answers and does not match: it is not away, so there is nothing to wait for."""

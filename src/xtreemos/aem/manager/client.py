@@ -43,7 +43,6 @@ UNASKED_JOBS_MAX = 1000
 """A session submits this many jobs between two questions for its user's room in the queue."""
 WAIT_S = 15.0
 RETRY_S = 0.25
-NO_MANAGER = "the VO's job manager does not answer; submitted jobs are safe and go on"
 Hear = Callable[[list[dict[str, Any]]], Awaitable[None]]
 """Takes rows of `Machine.silent`; of one without `node` the manager itself is silent."""
 WAIT_JOBS_AT_ONCE = NOTED_ROWS_MAX  # the answer has a row for each and must fit one message
@@ -75,8 +74,9 @@ class OldManager(XosError):
 class JobsClient:
     """One user's view of the VO's detached jobs; keep it for the session: it sees at once what it submitted itself."""
 
-    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float], role: Callable[[str], bytes] = lambda _method: b"") -> None:
-        """`clock_s`: monotonic seconds. `role` makes the statement for a method (`role.sign_role`)."""
+    def __init__(self, port: ClientPort, user: str, *, clock_s: Callable[[], float], role: Callable[[str], bytes] = lambda _method: b"", site: str = "") -> None:
+        """`clock_s`: monotonic seconds. `role` makes the statement for a method (`role.sign_role`). Errors name the manager's `site`."""
+        self._no_answer = f"the job manager of site {site} does not answer" if site else "the VO's job manager does not answer"
         self._role = role
         self._port = port
         self._user = user
@@ -240,7 +240,8 @@ class JobsClient:
         try:
             result = await self._ask("wait", {"jobs": jobs, "wait_s": WAIT_S, "every": every}, once_s=WAIT_S + ASK_ONCE_S)
         except NoManager:  # whoever waits, waits: the caller's deadline is his own
-            result = {"ended": [], "silent": [{"node": "", "job": jobs[0], "count": len(jobs), "reason": NO_MANAGER}]}
+            reason = f"{self._no_answer}; submitted jobs are safe and go on"
+            result = {"ended": [], "silent": [{"node": "", "job": jobs[0], "count": len(jobs), "reason": reason}]}
         if hear is not None:
             await hear(result.get("silent", []))
         return list(result["ended"])
@@ -257,7 +258,7 @@ class JobsClient:
                 raw = await self._port.ask_manager(subjects.question(self._user, method), data, once_s)
             except Unreachable as error:
                 if self._clock_s() >= deadline_s:
-                    raise NoManager("the VO's job manager does not answer", "submitted jobs are safe; try again soon") from error
+                    raise NoManager(self._no_answer, "submitted jobs are safe; try again soon") from error
                 await asyncio.sleep(RETRY_S)
                 continue
             reply = decode(raw, QueryReply)

@@ -5,6 +5,7 @@ REASON_MEMORY = "memory limit"
 REASON_NODE_MEMORY = "node out of memory"
 REASON_JOBD = "jobd died"
 REASON_FENCED = "killed, as its agent was out of reach"
+REASON_SITE = "its site was removed, or that site's only head was replaced"
 REASON_MOVED = "moved"  # no end of the job: it goes on where the record's `moved` says
 REASON_UNWELL = "health check failed"
 REASON_NOT_FOUND = "program not found"

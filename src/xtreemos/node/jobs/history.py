@@ -7,6 +7,7 @@ from typing import Any
 
 from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.status import OF_NODE, JobStatus, usage_of
+from xtreemos.foundation.jobd.reasons import REASON_SITE
 from xtreemos.node.jobs.detached.nodestore import Attempt
 
 ROWS_MAX = 2000
@@ -22,6 +23,8 @@ def _row(one: Attempt, node: str) -> JobStatus:
     record: dict[str, Any] = one.exit or {"code": None, "signal": None, "reason": one.reason or one.cause, "ended_at": one.ended_at}
     if not one.exit and one.cause == Cause.KILLED:
         record["cause"] = one.cause
+    if one.reason == REASON_SITE:  # xosd restarts with its site, so the exit record may lack this
+        record = record | {"reason": one.reason}
     cpu_s, memory_bytes = usage_of(record)
     status = JobStatus(
         job=one.job,

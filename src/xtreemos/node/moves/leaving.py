@@ -198,7 +198,10 @@ class Leaving:
 
     def _check_followed(self, running: Running) -> None:
         if running.detached and not self._manager_follows(running):
-            raise NotMoved("the VO's job manager does not answer, or is of an earlier version or of this node's former site", "try again")
+            raise NotMoved(
+                "the VO's job manager does not answer, or is of an earlier version or of this node's former site",
+                "try again, unless the job began before its node changed sites: such a job can never move",
+            )
         if not running.detached and running.follower is None:
             raise NotMoved("nobody is attached to it", f"first: xos attach {running.job}")
 

@@ -83,6 +83,10 @@ class SiteDirectory:
         await Searching(self._runtime, self.gossip, lookup).run(self._tasks)
         return sorted(filter(self.gossip.is_registered, lookup.holders - {self._runtime.site}))
 
+    def silent_for(self, where: str) -> list[str]:
+        """Return the sites that a query names and whose last call has failed. Raises BadQuery."""
+        return sorted(self.gossip.suspects.keys() & (self._named_sites(parse(where)) or ()))
+
     def announce(self, word: str) -> None:
         """Say that this site has a word, until `withdraw` or the end of this process."""
         if word not in self._announced:

@@ -61,7 +61,9 @@ class Follower:
         """Say why this machine will not be a head of a site; "" if it will."""
         if why := obstacle(self._node.paths, self._node.config, self._runtime.vo):
             return why
-        return "" if self._files.allowed_site() == site else f"its owner has not agreed; as root there: xos site allow {site}"
+        if allowed := self._files.allowed_site():
+            return "" if allowed == site else f"its owner has allowed site {allowed}, not {site}"
+        return f"{sites.NOT_AGREED}, or has withdrawn; as root there: xos site allow {site}"
 
     async def run(self) -> None:
         """Follow until xosd restarts."""

@@ -18,8 +18,9 @@ from xtreemos.node.sites import registry
 from xtreemos.node.sites.following import Follower
 from xtreemos.node.sites.head import Head
 from xtreemos.node.vo.runtime import VoRuntime
+from xtreemos.vo import site_states
 from xtreemos.vo.site_access import SiteToken, TokenRequest
-from xtreemos.vo.sites import TROUBLE_CHARS_MAX, HeadState
+from xtreemos.vo.sites import CORE_SITE, TROUBLE_CHARS_MAX, HeadState
 
 T = TypeVar("T")
 
@@ -107,9 +108,12 @@ class Sites(Component):
             await bucket.put(key, b"1")
 
     async def _registry(self, call: ServerCall) -> Any:
-        """`site.registry {method}` of a user: what the CDA answers to `standing_on`, `node_list`, `images`, `rules`, `settings` or `site_list`, by the site's copy of the registry. Jobs may ask the first three."""
+        """`site.registry {method}` of a user: what the CDA answers to `standing_on`, `node_list`, `images`, `rules`, `settings`, `site` or `site_list`, by the site's copy of the registry. Jobs may ask the first three."""
         self._serving(call)
         method = str(call.params.get("method"))
+        if method == "site" and not call.caller.job:
+            runtime = self._node.vos[call.caller.vo]
+            return await site_states.shown(runtime.ask_node, str(call.params.get("site")), runtime.nodes, runtime.sites)
         if method not in (registry.FOR_JOBS if call.caller.job else registry.ANSWERS):
             raise NotForYou(f"a head does not answer {method[:40]!r} to {call.caller}")
         if method == "node_list" and isinstance(names := call.params.get("nodes"), list):
@@ -117,14 +121,16 @@ class Sites(Component):
         return registry.ANSWERS[method](self._node.vos[call.caller.vo], call.caller.name)
 
     async def _state(self, call: ServerCall) -> Any:
-        """`site.state {site, id}` of a core node: `{agrees, serves, jobs, trouble}` of this machine as a head of that site."""
-        if not call.caller.has_role("core"):
-            raise self._refusal(call, "it is no core node")
+        """`site.state {site, id}` of a core node or a head: `{agrees, serves, jobs, trouble}` of this machine as a head of that site."""
+        if not call.caller.has_role("core") and self._node.vos[call.caller.vo].headed_by(call.caller) is None:
+            raise self._refusal(call, "it is no core node and no head")
         follower, head, manager = self._followers.get(call.caller.vo), self._head(call), self._node.vos[call.caller.vo].manager
+        jobs = manager.statistics().get("live") if manager else None
+        if follower is None and call.params.get("site") == CORE_SITE:
+            return msgspec.to_builtins(HeadState(serves=self._node.vos[call.caller.vo].fabric.state.connected, jobs=jobs))
         refusal = follower.refusal(str(call.params.get("site"))) if follower else "it is a core node"
         if refusal or head is None or head.site.id != call.params.get("id"):
             return msgspec.to_builtins(HeadState(agrees=not refusal, trouble=refusal or "it is starting"))
-        jobs = manager.statistics().get("live") if manager else None
         return msgspec.to_builtins(HeadState(agrees=True, serves=head.serves, jobs=jobs, trouble=head.trouble[:TROUBLE_CHARS_MAX]))
 
     async def _keys(self, call: ServerCall) -> Any:

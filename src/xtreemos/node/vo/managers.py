@@ -52,6 +52,7 @@ class Runtime(Protocol):
 class Directory(Protocol):
     """RSS and ADS, see `node.rss.directory`."""
 
+    def silent_for(self, where: str) -> list[str]: ...
     async def find_sites(self, where: str, count: int) -> Sequence[Any]: ...
     async def sites_with(self, word: str) -> list[str]: ...
 
@@ -99,6 +100,9 @@ class Managers(Peers):
     def may_have(self, site: str, node: str, /) -> bool:
         """Nodes of earlier releases stay with the core nodes, whatever their site."""
         return name_of(site) in (CORE_SITE, self._runtime.site_of(node))
+
+    def silent_for(self, where: str, /) -> list[str]:
+        return [] if self._directory is _no_directory else self._directory().silent_for(where)
 
     async def find(self, where: str, count: int, /) -> list[Found]:
         return [

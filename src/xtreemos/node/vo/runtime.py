@@ -302,7 +302,7 @@ class VoRuntime:
             node=self.node,
             node_extra=node_extra,
         )
-        self.cda.desk.ask_nodes_by(self._ask_node)
+        self.cda.desk.ask_nodes_by(self.ask_node)
         self._served.set()
         self.backup_schedule = Schedule(vo, self.node, functools.partial(run_in_process, NodePaths(self.folder.parents[2]), self.vo))
         self.serve_manager(vo)
@@ -342,7 +342,8 @@ class VoRuntime:
         assert self.manager is not None
         return self.manager
 
-    async def _ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:
+    async def ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:
+        """Call a node once, on a connection of its own. Raises XosError."""
         with contextlib.closing(await connect_head(node.attested.site, {node.name: node.addresses[0]}, self.issued)) as peer:
             return await peer.call(method, dict(params), timeout_s=ASK_S)
 

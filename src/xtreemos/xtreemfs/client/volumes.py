@@ -284,7 +284,7 @@ class VolumeService:
 
     def _check_there(self, record: VolumeRecord) -> None:
         if not self._client.directory.state.is_served(record):
-            raise VolumeLost(record.name, record.mrc)
+            raise VolumeLost(record.name, record.mrc, record.site)
 
     def _uid(self, call: ServerCall) -> int:
         uid = call.caller.uid

@@ -10,7 +10,7 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import Fence, FindSites, SendSync, SiteAnswered, SiteAsked, SitesFound, Submitted, TellSite
 from xtreemos.aem.manager.model import Cause, Ended, Outcome, State
-from xtreemos.aem.manager.sites import claims, quotas, wire
+from xtreemos.aem.manager.sites import claims, origin, quotas, wire
 from xtreemos.aem.manager.sites.ports import Peers
 from xtreemos.aem.manager.sites.wire import Found, Order, Sync, SyncReply, Update
 from xtreemos.foundation.placed import GRACE_S, Answer, Claim, Grant, Question
@@ -53,13 +53,13 @@ def only(kind, sent):
     return effect
 
 
-def search(bench, *found):
-    line = only(FindSites, bench.submit(1, where="gpu", files=b"ticket", volumes={"data": "ro"})).line
+def search(bench, *found, **fields):
+    line = only(FindSites, bench.submit(1, where="gpu", files=b"ticket", volumes={"data": "ro"}, **fields)).line
     return bench.on(SitesFound(line, found))
 
 
-def hand_to_b(bench):
-    assert only(SendSync, search(bench, Found("b", ("b1",), 1, 1))).message == Sync()
+def hand_to_b(bench, **fields):
+    assert only(SendSync, search(bench, Found("b", ("b1",), 1, 1), **fields)).message == Sync()
     assert bench.row(1).state is State.QUEUED, "nothing goes to a site that has not just answered"
     sent = bench.on(SiteAnswered("b", SyncReply((1, 1), is_reset=True)))
     assert (bench.row(1).state, only(SendSync, sent).message.records) == (State.HANDED, [b"record"])
@@ -119,7 +119,37 @@ def test_a_job_is_lost_with_a_site_that_is_removed(bench):
     hand_to_b(bench)
     bench.peers.sites.remove("b")
     bench.wait(1)
-    assert (bench.row(1).outcome, bench.row(1).reason) == (Outcome.LOST, "site b was removed")
+    assert (bench.row(1).outcome, bench.row(1).reason) == (Outcome.LOST, f"site b {origin.GONE}")
+
+
+def shown(bench):
+    [view] = answer_of(bench.ask("status", jobs=[JOB])).result["jobs"]
+    return view["state"], view["reason"]
+
+
+def test_a_job_of_a_removed_site_is_retried_after_the_margin_and_not_after_its_lease(bench):
+    hand_to_b(bench, retry=1)
+    bench.peers.sites.remove("b")
+    bench.wait(1)
+    bench.wait(origin.MARGIN_S - 5)
+    assert (bench.row(1).state, shown(bench)[0]) == (State.HANDED, "queued")
+    bench.wait(6)
+    assert (bench.row(1).state, bench.row(1).losses) == (State.QUEUED, 1)
+
+
+def test_a_job_of_a_removed_site_can_be_killed_at_once(bench):
+    hand_to_b(bench, retry=1)
+    bench.peers.sites.remove("b")
+    bench.wait(1)
+    bench.ask("kill", job=JOB, signal=15)
+    bench.wait(1)
+    assert bench.row(1).outcome is Outcome.KILLED
+
+
+def test_a_job_names_the_silent_site_that_it_waits_for(bench):
+    bench.peers.silent_for = lambda _where: ["b"]
+    search(bench)
+    assert shown(bench) == ("queued", "waiting: site b does not answer")
 
 
 def test_a_job_that_no_site_can_run_ends_with_the_last_refusal(bench):

@@ -120,3 +120,12 @@ def test_a_listing_does_not_wait_for_a_site_from_which_the_own_one_is_cut_off():
         assert (asyncio.get_running_loop().time(), client.absent()) == (began_s, {"b": ["b1"]})
 
     with_sites(work)
+
+
+def test_only_a_repeat_with_the_signed_on_counts_as_known_to_its_origin():
+    async def work(client, _sites):
+        assert await client.repeats_as_signed(spec_of(2, course=Course(replaces=1)))
+        assert not await client.repeats_as_signed(spec_of(2, course=Course(replaces=1), where="site!=b"))
+        assert not await client.repeats_as_signed(spec_of(2, course=Course()))
+
+    with_sites(work)

@@ -24,7 +24,11 @@ def parser() -> options.Parser:
     )
     made.add_argument("jobs", nargs="+", metavar="JOB", help="a job id, an array, or one task as ARRAY.7")
     made.add_argument("-f", "--follow", action="store_true", help="keep printing new output until the jobs have ended")
-    made.add_argument("--earlier", action="store_true", help="print the saved output of the attempts before the latest one")
+    made.add_argument(
+        "--earlier",
+        action="store_true",
+        help="print the saved output of the attempts before the latest one, or of one job that the VO has forgotten",
+    )
     made.add_argument("--stderr", action="store_true", help="print only standard error")
     made.add_argument("--stdout", action="store_true", help="print only standard output")
     return made

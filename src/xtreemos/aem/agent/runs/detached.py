@@ -73,6 +73,7 @@ class Detached:
             self._origins,
             clock_s=time.monotonic,
             role=lambda method: sign_role(session.issued, int(time.time()), method),
+            site="" if session.site == CORE_SITE else session.site,
         )
 
     async def submit(self, spec: JobSpec) -> str:
@@ -91,7 +92,8 @@ class Detached:
         is_notice = spec.course is not None and spec.course.told and spec.volumes == {}
         client = self._client  # it refuses the job if this machine changes its site meanwhile
         if elsewhere := client.site_for(spec):
-            await self._origins.check_allowed(elsewhere, spec.where)
+            is_repeat = bool(spec.where) and await client.repeats_as_signed(spec)  # then that site has the job already
+            await self._origins.check_allowed(elsewhere, await self._registry.standing_on() if is_repeat else spec.where)
         origin = elsewhere or self._session.site
         named = spec.job if origin == CORE_SITE else f"{spec.job}@{origin}"  # see `Ticket.origin`
         spec = msgspec.structs.replace(spec, origin=origin, files=b"" if is_notice else self._tickets.for_job(named, spec.volumes))

@@ -230,18 +230,25 @@ class Sources:
 
     async def copy_earlier(self, log: Log, streams: Sequence[int], *, write: Write, say: Say) -> None:
         """Write the saved output of a job's earlier attempts, the oldest first. Raises NotFound if there is none."""
-        status, found = log.status, False
         if self._saved is None:
             raise UsageError("only a log-in can read saved output")
-        last = status.attempt if status.state == "queued" else status.attempt - 1
+        last = log.status.attempt if log.status.state == "queued" else log.status.attempt - 1
+        if not await self._copy_attempts(log, last, streams, write=write, say=say):
+            raise NotFound(f"there is no saved output of an earlier attempt of job {log.name}", f"see `xos stat {log.name}`")
+
+    async def copy_forgotten(self, job: str, streams: Sequence[int], *, write: Write, say: Say) -> bool:
+        """Write the saved output of a job that no manager knows, as after the removal of its site; tell whether there is any."""
+        return await self._copy_attempts(Log(JobStatus(job=job), job), EARLIER_MAX, streams, write=write, say=say)
+
+    async def _copy_attempts(self, log: Log, last: int, streams: Sequence[int], *, write: Write, say: Say) -> bool:
+        found = False
         for attempt in range(max(1, last + 1 - EARLIER_MAX), last + 1):
             lines = Lines(log.prefix, write)
-            if await self._saved.copy_any(status.job, attempt, streams, lines.write):
+            if self._saved is not None and await self._saved.copy_any(log.status.job, attempt, streams, lines.write):
                 found = True
                 await lines.end()
                 await say(f"that was attempt {attempt} of job {log.name}; if its node has failed, the end may be missing")
-        if not found:
-            raise NotFound(f"there is no saved output of an earlier attempt of job {log.name}", f"see `xos stat {log.name}`")
+        return found
 
     async def is_lost_with_node(self, status: JobStatus) -> bool:
         """Tell whether a job has ended as lost, and a saved copy is the only output that can be had now."""

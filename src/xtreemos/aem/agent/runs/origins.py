@@ -53,5 +53,5 @@ class Origins:
         if not any(values.site in labels and attested.allows(asked, name, values) for name, values in nodes.items()):
             raise PermissionRefused(
                 f"the job belongs with jobs that were submitted at site {site}, which its --on excludes",
-                f"submit it on a node of site {site}",
+                f"submit it on a node of site {site}, or as a job of its own after `xos wait`",
             )

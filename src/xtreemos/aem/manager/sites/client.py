@@ -101,9 +101,16 @@ class AllSitesClient(JobsClient):
     """In a VO without sites, this sends exactly the messages of `JobsClient`."""
 
     def __init__(
-        self, port: ClientPort, user: str, reach: Reach, *, clock_s: Callable[[], float], role: Callable[[str], bytes]
+        self,
+        port: ClientPort,
+        user: str,
+        reach: Reach,
+        *,
+        clock_s: Callable[[], float],
+        role: Callable[[str], bytes],
+        site: str = "",
     ) -> None:
-        super().__init__(port, user, clock_s=clock_s, role=role)
+        super().__init__(port, user, clock_s=clock_s, role=role, site=site)
         self._reach = reach
         self._clients: dict[str, JobsClient] = {}
         self._places: OrderedDict[str, str] = OrderedDict()
@@ -123,7 +130,7 @@ class AllSitesClient(JobsClient):
                 self._failed[site] = self._clock_s(), list(heads)
                 continue
             port, self._heads[site] = self._reach.port(site, heads), list(heads)
-            self._clients.setdefault(site, JobsClient(port, self._user, clock_s=self._clock_s, role=self._role))
+            self._clients.setdefault(site, JobsClient(port, self._user, clock_s=self._clock_s, role=self._role, site=site))
         return list(sites)
 
     async def _gather(self, sites: list[str], ask: Callable[[str], Awaitable[list[View]]]) -> dict[str, list[View]]:
@@ -239,6 +246,11 @@ class AllSitesClient(JobsClient):
         if len(sites := {self.origin_of(job) for job in named}) > 1:
             raise UsageError("--after names jobs that were submitted at different sites", "wait for some of them with `xos wait`")
         return next(iter(sites), "")
+
+    async def repeats_as_signed(self, spec: JobSpec) -> bool:
+        """Tell whether a job replaces one that the user has signed for its origin with the same `--on`."""
+        before = await self.submission(spec.job) if spec.course is not None and spec.course.replaces else None
+        return before is not None and before.where == spec.where
 
     async def submit_at(self, site: str, record: bytes) -> str:
         """Submit at a site that `site_for` has named."""

@@ -1,7 +1,7 @@
 """The manager as the *origin* of jobs that it has handed to other sites. Pure, and rebuilt from the rows.
 
 A job leaves the state `HANDED` in two ways only: by a final update of its host, or when the host has been silent for the job's
-lease. Nothing is concluded from a failed call.
+lease. An administrator who gives up the host's queue ends that lease. Nothing is concluded from a failed call.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ UNSEEN_ATTEMPTS: Final = 1000
 """So many attempt numbers are skipped after a site's silence, because that site may have used them."""
 MARGIN_S: Final = 90.0
 """Added to the lease of a job that may run again: the lease of the host's nodes, and the skew between its heads' clocks."""
+GONE: Final = "was removed, or its only head was replaced"
 
 
 @dataclass(slots=True, eq=False)
@@ -41,6 +42,8 @@ class _Link:
 
     site: str
     heard_s: float
+    gone_s: float | None = None
+    """Since when the registry lacks this site: it was removed, or its only head was replaced."""
     token: wire.Token | None = None
     jobs: dict[str, Job] = field(default_factory=dict)
     updates: dict[str, Update] = field(default_factory=dict)
@@ -57,6 +60,10 @@ class _Link:
 def _handover(job: Job) -> Handover:
     assert job.row.handover is not None
     return job.row.handover
+
+
+def _may_rerun(job: Job) -> bool:
+    return not job.row.cancelled and (job.always or job.row.retry > job.row.losses)
 
 
 class Origin:
@@ -136,9 +143,11 @@ class Origin:
     def _look(self, now_s: float) -> None:
         for link in list(self._links.values()):
             is_gone = not self._table.peers.exists(link.site)
+            if is_gone != (link.gone_s is not None):
+                link.gone_s = now_s if is_gone else None
             for job in list(link.jobs.values()) if is_gone or self._is_silent(link) else ():
-                if self._left_s(job, link) <= 0 or (is_gone and not job.row.retry):
-                    what = "was removed" if is_gone else f"has been away for {span(_handover(job).lease_s)}"
+                if self._left_s(job, link) <= 0 or (is_gone and not _may_rerun(job)):
+                    what = GONE if is_gone else f"has been away for {span(_handover(job).lease_s)}"
                     self._table.lose(job, f"site {name_of(link.site)} {what}")
                     if job.row.state is State.QUEUED:
                         self._table.write(job, attempt=job.row.attempt + UNSEEN_ATTEMPTS)
@@ -269,7 +278,8 @@ class Origin:
         return self._table.now_s() - link.heard_s >= model.AWAY_S
 
     def _left_s(self, job: Job, link: _Link) -> float:
-        return _handover(job).lease_s + MARGIN_S * bool(job.row.retry) - (self._table.now_s() - link.heard_s)
+        end_s = min(link.heard_s + _handover(job).lease_s, math.inf if link.gone_s is None else link.gone_s)
+        return end_s + MARGIN_S * bool(job.row.retry) - self._table.now_s()
 
     def started_at(self, job: Job) -> float | None:
         """Return when a handed job's present attempt started."""
@@ -280,9 +290,10 @@ class Origin:
         """Return the state and the reason that users see for a handed job."""
         row, link = job.row, self._links[_handover(job).site]
         site, update = name_of(link.site), link.updates.get(row.job)
+        if link.gone_s is not None:
+            return "queued", f"waiting: site {site} {GONE}; the job starts again in {span(max(1.0, self._left_s(job, link)))}"
         if self._is_silent(link):
-            may_rerun = job.always or row.retry > row.losses
-            then = "counts as killed" if row.cancelled else "starts elsewhere" if may_rerun else "counts as lost"
+            then = "counts as killed" if row.cancelled else "starts elsewhere" if _may_rerun(job) else "counts as lost"
             silent_s, left_s = self._table.now_s() - link.heard_s, max(1.0, self._left_s(job, link))
             return "away", f"site {site} has not answered for {span(silent_s)}; the job {then} after {span(left_s)} more"
         if update is None:

@@ -39,6 +39,10 @@ class Peers:
         """Tell whether a site's manager may speak for a node."""
         return self.site_of(node) == site
 
+    def silent_for(self, _where: str, /) -> list[str]:
+        """Return the names of the sites that a query names and that have just failed to answer."""
+        return []
+
     async def find(self, _where: str, _count: int, /) -> list[Found]:
         """Return other sites with matching nodes, the best first, until `count` nodes with room are found."""
         return []

@@ -52,6 +52,8 @@ class _Line:
     pause_s: float = SEARCH_S[0]
     found: dict[str, Found] | None = None
     """None until the first search has ended."""
+    silent: Sequence[str] = ()
+    """The sites that the query names, and that have not answered the last search."""
     suits_here: bool = False
     here: list[Sequence[Job]] = field(default_factory=list)
     """The queue's own blocked lines, which shrink as jobs leave them."""
@@ -145,6 +147,7 @@ class Slices:
         line.search_s, line.pause_s = self._table.now_s() + line.pause_s, min(2 * line.pause_s, SEARCH_S[1])
         job, width = line.sample, _width(line.sample)
         line.found = {one.site: one for one in sites if one.matching >= width and self._may_see(one, job)}
+        line.silent = self._table.peers.silent_for(job.request.where or "")
         willing = [one for one in line.found.values() if not self._has_declined(line, job, one.site)]
         chosen = [one for one in willing if one.free >= width]
         busy = {site: size for site, size in line.windows.items() if site in line.found and line.waiting.get(site)}
@@ -237,8 +240,10 @@ class Slices:
     def why(self, job: Job) -> str:
         """Return why a job waits here although only other sites can run it; "" for any other job."""
         line = self._lines.get(_key(job)) if self._lines and job.row.guest is None and job in self._table.queue else None
-        if line is None or line.suits_here or not line.found:
+        if line is None or line.suits_here:
             return ""
+        if not line.found:
+            return f"waiting: site {line.silent[0]} does not answer" if line.silent else ""
         if sites := [name_of(site) for site in line.windows or line.found if not self._has_declined(line, job, site)]:
             return f"waiting: for site {' or '.join(sites[:3])} to take it"
         site, (_until_s, said) = next(iter(line.declined[_kind(job)].items()))

@@ -8,17 +8,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable
+import logging
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 from xtreemos.errors import TryLater
 from xtreemos.fabric.connection import Fabric
 from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.jobd.reasons import REASON_SITE
 from xtreemos.node.jobs.detached.nodejobs import NodeJobs
+from xtreemos.node.jobs.running import Running
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import sites
 from xtreemos.vo.grid import SiteEntry
 from xtreemos.vo.site_access import SiteAccess
+
+log = logging.getLogger(__name__)
 
 LOOK_S: Final = 1.0
 QUIET_LOOKS: Final = 8
@@ -47,7 +52,15 @@ async def fabric_of(runtime: VoRuntime, manager: str) -> Fabric:
     return fabric
 
 
-async def finish(runtime: VoRuntime, manager: str, jobs: NodeJobs, fabric: Fabric, done: Callable[[], Awaitable[None]]) -> None:
+async def finish(
+    runtime: VoRuntime,
+    manager: str,
+    jobs: NodeJobs,
+    fabric: Fabric,
+    *,
+    live: Mapping[str, Running],
+    done: Callable[[], Awaitable[None]],
+) -> None:
     """Run `jobs` until nothing of that manager is left, then call `done`. The jobs of a fabric that is gone are killed."""
     async with contextlib.AsyncExitStack() as stack, asyncio.TaskGroup() as tasks:
         if manager:
@@ -60,7 +73,10 @@ async def finish(runtime: VoRuntime, manager: str, jobs: NodeJobs, fabric: Fabri
             await asyncio.sleep(LOOK_S)
             is_gone = bool(manager) and _site(runtime, manager) is None
             if is_gone and jobs.held:
-                await jobs.give_up(list(jobs.held), "the manager of its site is gone")
+                for job, attempt in jobs.held:
+                    if orphan := live.get(f"{job}.{attempt}"):
+                        log.info("%s", orphan.must_end(REASON_SITE))
+                await jobs.give_up(list(jobs.held), REASON_SITE)
             quiet = quiet + 1 if await jobs.is_settled(is_manager_gone=is_gone) else 0
         await cancel_all([running])
     await done()

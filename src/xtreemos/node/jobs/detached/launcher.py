@@ -103,7 +103,7 @@ class Launcher(JobHook, Component):
             fabric = await former.fabric_of(runtime, manager)
             left = self._former[vo, manager] = self._connect(vo, manager, fabric, draining)
             done = functools.partial(self._forget, vo, manager)
-            self._node.spawn(former.finish(runtime, manager, left, fabric, done), f"former jobs {vo}")
+            self._node.spawn(former.finish(runtime, manager, left, fabric, live=jobs.live, done=done), f"former jobs {vo}")
         self._node.spawn(self.by_vo[vo].run(), f"detached {vo}")
         await jobs.tell_jobd_again()
 

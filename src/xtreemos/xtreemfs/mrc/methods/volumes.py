@@ -258,7 +258,7 @@ class Admin:
         number = self._core.state.volume_id(name)
         row = self._core.state.find_volume(number) if number is not None else None
         if row is None and (lost := self._lost(name)) is not None:
-            raise VolumeLost(name, lost.mrc)
+            raise VolumeLost(name, lost.mrc, lost.site)
         if row is None:
             raise VolumeUnknown(f"this metadata server has no volume {name[:64]!r}", "`xos fs volumes` lists them")
         return row
