@@ -92,6 +92,10 @@ async def _in_session(request: web.Request, handler: Handler) -> web.StreamRespo
         if not request.path.startswith("/static/"):
             await request.app[SESSION].check()
         return await handler(request)
+    except ConnectionError:
+        if request.transport is not None and not request.transport.is_closing():
+            raise
+        return web.Response(status=web.HTTPBadRequest.status_code)  # the browser has left, so nobody reads an answer
     except web.HTTPNotFound:
         error = NotFound("there is no such page")
     except web.HTTPRequestEntityTooLarge:
