@@ -465,6 +465,7 @@ def test_a_replica_outside_the_disks_of_its_volume_is_not_healed(tmp_path, monke
             path_of(osds, ino, "n1").unlink()
             with no_repair(monkeypatch):
                 monkeypatch.setattr(world.server.core, "barred", lambda _volume: frozenset({"n1"}))
+                monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda *_times: True)  # it went with a disk
                 await world.server.repairing._copier.mend(ino, ["n1"])
                 assert (world.at(ino), path_of(osds, ino, "n1").exists()) == ({"n2"}, False)
 

@@ -225,7 +225,7 @@ def test_what_root_imports_of_a_member_s_account_is_that_member_s_on_every_node(
 def test_health_is_told_to_root_of_a_core_node(grid):
     assert "no damage" in grid.out("cd /; xos fs scrub --node n2", user=None)
     assert grid.out("cd /; xos fs fsck", user=None) == "sound\n"
-    assert "core nodes have one" in refused(grid, "xos fs fsck", 2, user=None, node="n2")
+    assert "core nodes and heads have one" in refused(grid, "xos fs fsck", 2, user=None, node="n2")
     assert {row["node"] for row in json.loads(grid.out("xos fs osds --json"))} == {"n1", "n2"}
     row = json.loads(grid.out("xos fs top --once --json"))
     assert row["mrcs"]["n1"]["up"]
