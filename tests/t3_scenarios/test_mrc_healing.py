@@ -15,6 +15,7 @@ from kits.mrc import until
 from kits.osd import path_of, raw, with_osds
 from kits.replicas import World, flip, hasten
 from xtreemos.xtreemfs import capability
+from xtreemos.xtreemfs.disks import Zones
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.lease import table_model
 from xtreemos.xtreemfs.model import SUM_BYTES
@@ -464,8 +465,7 @@ def test_a_replica_outside_the_disks_of_its_volume_is_not_healed(tmp_path, monke
             await world.settle()
             path_of(osds, ino, "n1").unlink()
             with no_repair(monkeypatch):
-                monkeypatch.setattr(world.server.core, "barred", lambda _volume: frozenset({"n1"}))
-                monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda *_times: True)  # it went with a disk
+                monkeypatch.setattr(world.server.core, "zones", lambda _volume: Zones(barred=frozenset({"n1"})))
                 await world.server.repairing._copier.mend(ino, ["n1"])
                 assert (world.at(ino), path_of(osds, ino, "n1").exists()) == ({"n2"}, False)
 
