@@ -9,7 +9,7 @@ import pytest
 from kits.kv import MemoryBucket
 from kits.vo import NOBODY, ROOT, START, World
 from xtreemos.aem.manager.model import Cause, Ended, Said
-from xtreemos.errors import XosError
+from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import jwt
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import BadToken, RevisionMismatch
@@ -37,6 +37,8 @@ class Lyon:
     async def _answer(self, node, _method, _params):
         if self.states[node.name] is None:
             raise NoSuchMethod("site.state")
+        if self.states[node.name] == "down":
+            raise Unreachable("no answer")
         return self.states[node.name]
 
     def join(self, name):
@@ -87,6 +89,8 @@ def test_a_site_that_cannot_work_is_refused_with_the_reason(lyon):
     lyon.states |= {"a": None, "b": {"trouble": "\x1b[2J"}, "n1": None}
     for words, head in (("it runs an earlier version", "a"), ("malformed", "b"), ("core node n1 runs an earlier", "c")):
         lyon.refused(words, "create_site", site="lyon", heads=[head])
+    lyon.states["n1"] = "down"
+    lyon.refused("core node n1 does not answer", "create_site", site="lyon", heads=["c"])
 
 
 def test_a_queue_is_given_up_only_by_force(lyon):
@@ -103,6 +107,28 @@ def test_a_queue_is_given_up_only_by_force(lyon):
     assert lyon.record().id != first.id
     lyon.call("remove_site", site="lyon")
     assert lyon.call("own_site", Caller("node", vo="demo", name="c")) == {"site": None}
+
+
+def test_all_losses_are_named_together_and_the_way_back_to_a_volume_is_free(lyon):
+    lyon.call("create_site", site="lyon", heads=["a"])
+    run(lyon.world.registry._pub.put("volume.gen", b'{"name": "gen", "mrc": "a", "site": "lyon"}'))
+    lyon.states["a"]["jobs"] = 4
+    lyon.refused("have not ended: 4.*volumes: gen", "remove_site", site="lyon")
+    assert len(lyon.call("replace_head", site="lyon", old="a", new="b", force=True)["lost"]) == 2
+    assert lyon.call("replace_head", site="lyon", old="b", new="a")["lost"] == []
+
+
+def test_a_volume_counts_after_its_first_head_was_replaced(lyon):
+    lyon.call("create_site", site="lyon", heads=["b", "c", "d"])
+    run(lyon.world.registry._pub.put("volume.gen", b'{"name": "gen", "mrc": "a", "site": "lyon"}'))
+    run(lyon.world.registry._pub.put("sitemrc.a", b'{"node": "a", "standbys": [{"node": "b"}]}'))
+    lyon.refused("volumes: gen", "remove_site", site="lyon")
+
+
+def test_an_offer_for_another_site_is_named_and_the_cores_site_is_shown(lyon):
+    lyon.states |= {name: {"trouble": sites.NOT_AGREED} for name in "abc"} | {"d": {"trouble": "allowed site lyno"}}
+    lyon.refused(r"\(d: allowed site lyno\)", "create_site", site="lyon")
+    assert [head["node"] for head in lyon.call("site", site="core")["heads"]] == ["n1"]
 
 
 def test_a_removed_head_leaves_no_place_to_a_namesake(lyon):

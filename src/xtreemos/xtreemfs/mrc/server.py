@@ -21,7 +21,7 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.names import member_of
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.xtreemfs.calls import parts_of
-from xtreemos.xtreemfs.capability import Signer
+from xtreemos.xtreemfs.capability import SEED_BYTES, Signer
 from xtreemos.xtreemfs.dialing import dial_tls
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.doors import Doors
@@ -71,7 +71,6 @@ log = logging.getLogger(__name__)
 NOT_FOR_PERSONAL = frozenset({"mrc.follow", "mrc.struck", "mrc.repairs"})
 """Methods that need no ticket, and that a mount does not need."""
 TELL_S: Final = 5.0  # between tries to tell the directory what it does not know yet
-SEED_BYTES: Final = 32
 KEYS_FILE: Final = "signing.key"
 
 
