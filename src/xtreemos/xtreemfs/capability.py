@@ -30,7 +30,6 @@ from xtreemos.xtreemfs.model import BlockCapability, Capability, SessionToken
 CAPABILITY_DOMAIN = b"xos-capability-v1|"
 BLOCK_DOMAIN = b"xos-capability-block-v1|"
 SESSION_DOMAIN = b"xos-client-session-v1|"
-SEED_BYTES = 32
 SIGNATURE_BYTES = 64
 SEAL_BYTES = 16
 RECORD_BYTES_MAX = 2048

@@ -504,6 +504,8 @@ OSD_BYTES_MAX = 1 << 60
 OSD_FREE_BYTES_MIN = 64 << 20  # an OSD with less gets no new files, nor one with less than a hundredth, or
 OSD_FREE_BYTES_MAX = 1 << 30
 OSD_BEAT_S = 10
+SEED_BYTES = 32
+"""The length of a metadata server's stored signing key."""
 OSD_QUIET_S = 30
 """An OSD's record that says nothing new is written this seldom: each write goes into the VO's replicated log."""
 OSD_SILENT_S = 60

@@ -35,10 +35,9 @@ from xtreemos.node.sites.files import headed_site
 from xtreemos.node.vo.owner_key import owner_word
 from xtreemos.vo.founding import has_grid_keys, has_issuing_keys
 from xtreemos.vo.grid import SiteEntry
-from xtreemos.xtreemfs.capability import SEED_BYTES
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import NoFilesHere, TicketRefused
-from xtreemos.xtreemfs.model import VolumeRecord, make_ino
+from xtreemos.xtreemfs.model import SEED_BYTES, VolumeRecord, make_ino
 from xtreemos.xtreemfs.nodedirectory import applied
 from xtreemos.xtreemfs.nodeidentities import read_tickets
 from xtreemos.xtreemfs.ticket import is_for_children, job_behind, peek_ticket, session_behind

@@ -20,14 +20,14 @@ from xtreemos.fabric.rpc import Method, Peer, Prompt, ServerCall
 from xtreemos.foundation.files import write_atomically
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.xtreemfs.calls import parts_of
-from xtreemos.xtreemfs.capability import SEED_BYTES, Signer
+from xtreemos.xtreemfs.capability import Signer
 from xtreemos.xtreemfs.dialing import dial_tls
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.doors import Doors
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
-from xtreemos.xtreemfs.model import Level, MrcRecord, Share, Standby
+from xtreemos.xtreemfs.model import SEED_BYTES, Level, MrcRecord, Share, Standby
 from xtreemos.xtreemfs.mrc.accounts import Accounts
 from xtreemos.xtreemfs.mrc.actors import Actors, VerifyTicket
 from xtreemos.xtreemfs.mrc.assigned import AssignedVolumes
