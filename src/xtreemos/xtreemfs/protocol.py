@@ -592,8 +592,6 @@ class VolumeStat(Message, frozen=True, array_like=True):
     who: Who
     name: str
     untold: Untold = {}
-    renews: bool = False
-    """The owner renews the lease of a volatile volume."""
 
 
 class QuotaRow(Message, frozen=True, array_like=True):

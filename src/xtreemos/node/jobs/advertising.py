@@ -63,8 +63,7 @@ class Advertising(Component):
             message.data,
             self._jobs.facts(vo),
             self._me(vo),
-            members=len(runtime.personal) if runtime.member else runtime.site_size,
-            has_personal=bool(runtime.personal),
+            members=runtime.site_size,
             is_reserved=is_reserved,
             has_sites=bool(runtime.sites),
         )

@@ -1,1 +1,0 @@
-"""This machine as a part of a cluster; see README.md."""
