@@ -1,4 +1,4 @@
-"""Many real daemons in three sites: `make soak CASE=many-daemons`. XOS_DAEMONS is their number; 60 need about 12 GB of memory.
+"""Many real daemons in three sites: `make soak CASE=many-daemons`. XOS_DAEMONS is their number; 60 need about 10 GB of memory.
 
 n1 is the core node, n2 and n3 are heads, and the other nodes go round the sites in turn.
 """
