@@ -56,10 +56,14 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/moves.py
 	@$(PYTHON) bench/images.py
 	@$(PYTHON) bench/shell.py
+	@$(PYTHON) bench/rootless.py
 	@$(PYTHON) bench/laptop_edit.py
 	@$(PYTHON) bench/network.py
 	@$(PYTHON) bench/laptop_idle.py
 	@$(PYTHON) bench/sharing.py
+	@$(PYTHON) bench/pilots.py
+	@$(PYTHON) bench/cluster.py
+	@$(PYTHON) bench/shared_memory.py
 	@$(PYTHON) bench/fs_size.py
 	@$(PYTHON) bench/vo.py
 	@$(PYTHON) bench/fabric_size.py

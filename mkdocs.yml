@@ -42,6 +42,7 @@ nav:
       - Temporary and isolated VOs: use/temporary.md
       - Your own attributes of nodes: use/attributes.md
       - Reservations: use/reservations.md
+      - Spreading unchanged programs: use/spreading.md
       - Slurm, PBS and Grid Engine scripts: use/clusters.md
       - ssh, scp and sftp: use/ssh.md
       - Interactive login: use/sitting-down.md
@@ -64,7 +65,10 @@ nav:
       - The shared console: run/console.md
       - Erase a person, dissolve a VO: run/ending.md
       - Operators: run/grid.md
+      - A node without root: run/without-root.md
       - Sites: run/sites.md
+      - A Slurm cluster as a node: run/slurm.md
+      - A cluster as one machine: run/cluster.md
       - Sizing: run/sizing.md
       - Keep files healthy: run/storage.md
       - Backups of files: run/backups.md

@@ -45,6 +45,7 @@ SLEEP_ALLOWED = {
 
 CODE_ALLOWED = {
     "futures/worker.py": "functions are sent to grid workers and their results come back: that is code of the user's own, both ways",
+    "futures/script.py": "runs the script that the user has named, here and in that user's workers",
 }
 
 REGISTRY_HOSTS = [

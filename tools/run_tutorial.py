@@ -1,6 +1,6 @@
 """Types what a documentation page says in its ```console blocks, in a lab of its own, and compares what comes out.
 
-`python tools/run_tutorial.py [--name LAB] [PAGE...]`; root. A block holds commands behind a prompt, `host# `, `alice@n1$ `, `me@laptop$ ` or
+`python tools/run_tutorial.py [--name LAB] [PAGE...]`; root. A block holds commands behind a prompt, `host# `, `alice@n1$ `, `me@laptop$ `, `me@login$ ` or
 `root@n2# `, each followed by what it prints. A page with `root@` prompts gets a lab of three bare machines. The comparison is loose: numbers, job names and blanks may differ, `...` stands for any lines. A line
 `^Z` or `^C` is a key, pressed once a job of alice runs. Exit codes are compared as they are. Comments before a block:
 
@@ -41,7 +41,7 @@ UP_WAIT_S = 180.0
 QUIET_S = 1.0
 PROMPT = "next-command> "
 KEYS = {"^Z": "\x1a", "^C": "\x03"}
-_PROMPTS = re.compile(r"(host#|alice@n\d\$|me@laptop\$|root@n\d#) (.*)")
+_PROMPTS = re.compile(r"(host#|alice@n\d\$|me@laptop\$|me@login\$|root@n\d#) (.*)")
 _BLOCK = re.compile(r"((?:^<!-- .*? -->\n)*)(?:^<!--\n)?^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _DIRECTIVE = re.compile(r"<!-- (.*?): (.*?) -->")
 _ESCAPES = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]|\x1b[()=>][0-9A-B]?|[\r\x03\x1a]")
@@ -100,7 +100,7 @@ def normal(line: str) -> str:
     line = re.sub(r"\bj[a-z2-7]{9}(?:[a-z2-7]{3})?\b", "JOB", line)
     line = re.sub(r"^r[a-z2-7]{12}\b", "RESERVATION", line)
     line = re.sub(r"session [0-9a-f]{8}", "session SID", line)
-    line = re.sub(r"\bxos1\.[\w-]+", "TOKEN", line).replace("xos1.…", "TOKEN")
+    line = re.sub(r"\bxosc?1\.[\w…-]+", "TOKEN", line)
     line = re.sub(r"\b[0-9a-f]{32}\b", "SID", line)
     line = re.sub(rf"\b(?:{'|'.join(month_abbr[1:])}) [ \d]\d\b", "DAY", line)
     if not line.startswith("exit code"):
@@ -184,11 +184,11 @@ class Reader:
             window.child.sendline(self.enter(command.prompt[5:-1]))
             window.child.expect(r"bash-.*# ", timeout=WAIT_S)
             window.set_prompt()
-        opened = re.fullmatch(r"xos lab exec (n\d|laptop) --user alice -- bash", command.text)
+        opened = re.fullmatch(r"xos lab exec (n\d|laptop|login) --user alice -- bash", command.text)
         if opened:
-            self.windows["me@laptop$" if opened[1] == "laptop" else f"alice@{opened[1]}$"] = window = Window()
+            self.windows[f"me@{opened[1]}$" if opened[1] in ("laptop", "login") else f"alice@{opened[1]}$"] = window = Window()
             window.child.sendline(text)
-            window.child.expect(r"@(n\d|laptop):.*\$ ", timeout=WAIT_S)
+            window.child.expect(r"@(n\d|laptop|login):.*\$ ", timeout=WAIT_S)
             window.set_prompt()
             return
         window = self.windows[command.prompt]

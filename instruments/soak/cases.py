@@ -24,6 +24,7 @@ INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
 PLATFORMS = f"XOS_INSTALLS=1 {T5}/test_client_platforms.py -m soak"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
+SPREAD_PACKAGES = INSTALLS_PACKAGES.replace("installs", "spread")
 WITH_RCLONE = (
     "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
 )
@@ -42,6 +43,9 @@ CASES = (
     Case("cpython-futures", f"tools/cpython-tests.sh && {T5}/test_futures_cpython.py", 20),
     Case("batch-clients", f"tools/batch-clients.sh && XOS_CLIENTS=1 {T5}/test_batch_clients.py", 90),
     Case("slurm", f"{SLURM_PACKAGES} && tools/slurm-clients.sh && XOS_SLURM=1 PYTHONPATH=bench {T5}/test_batch_slurm.py", 40),
+    Case("slurm-pilots", f"{SLURM_PACKAGES} && XOS_SLURM=1 {T5}/test_slurm_pilots.py", 40),
+    Case("slurm-page", f"{SLURM_PACKAGES} && {PYTHON} tools/run_tutorial.py docs/run/slurm.md", 15),
+    Case("slurm-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/node/slurm -k fuzz", 10),
     Case("weeks-work", f"XOS_WEEK=1 {T5}/test_weeks_work.py", 30),
     Case("shell-story", f"XOS_STORY=1 {T5}/test_shell_story.py", 20),
     Case("routers", f"tools/parallel-clients.sh && XOS_ROUTERS=1 {T5}/test_routers.py", 90),
@@ -51,6 +55,8 @@ CASES = (
     Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
     Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
+    Case("spread", f"{SPREAD_PACKAGES} && {T5}/test_spread.py", 30),
+    Case("cluster", f"{T5}/test_cluster.py -m soak", 15),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
 
     # `pip install` on other platforms.
@@ -69,6 +75,7 @@ CASES = (
 
     # Jobs and services under faults.
     Case("selection", f"{T5}/test_selection_soak.py", 15),
+    Case("rootless", f"{T5}/test_rootless.py", 20),
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
     Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),

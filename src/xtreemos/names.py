@@ -16,6 +16,7 @@ LAST_GRID_UID = 2147483647 - 1
 
 _NAME = re.compile(r"[a-z_][a-z0-9_-]{0,30}")
 _NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,62}")
+_PERSONAL_NODE = re.compile(r"[a-z0-9][a-z0-9-]{0,30}_[a-z_][a-z0-9_-]{0,30}")
 _SID = re.compile(r"[0-9a-f]{32}")
 JOB_PATTERN = r"j[a-z2-7]{12}"
 _JOB = re.compile(JOB_PATTERN)
@@ -78,7 +79,38 @@ def check_service(text: str) -> str:
 
 
 def check_node(text: str) -> str:
-    """Return `text` if it may name a node; raise BadName otherwise."""
+    """Return `text` if it may name a full or a personal node; raise BadName otherwise."""
+    return text if isinstance(text, str) and _PERSONAL_NODE.fullmatch(text) else check_full_node(text)
+
+
+def personal_node(label: str, member: str) -> str:
+    """Return the name of a member's personal node. No full node has a `_` in its name. Raises BadName."""
+    return _check("node name", _PERSONAL_NODE, f"{check_full_node(label)}_{member}", "use at most 31 characters")
+
+
+def pilot_label(label: str, slurm_job: str) -> str:
+    """Return the label of a pilot of the Slurm cluster that has joined under `label`."""
+    return f"{label}-slurm{slurm_job}"
+
+
+def login_node_of(node: str) -> str:
+    """Return the name of a pilot's login node, which stands for its pilots in `--node` and in queries; "" for any other node."""
+    found = "_" in node and re.fullmatch(r"([^_]+)-slurm[0-9]+(_.+)", node)
+    return found[1] + found[2] if found else ""
+
+
+def member_of(node: str) -> str:
+    """Return the member whom a personal node serves; "" for a full node."""
+    return node.partition("_")[2]
+
+
+def serves(node: str, user: str) -> bool:
+    """Tell whether a node may have a user's jobs and tickets."""
+    return member_of(node) in ("", user)
+
+
+def check_full_node(text: str) -> str:
+    """Return `text` if it may name a node that serves all members; raise BadName otherwise."""
     return _check("node name", _NODE, text, "use 1 to 63 of a-z, 0-9 and -")
 
 

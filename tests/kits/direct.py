@@ -43,7 +43,7 @@ from xtreemos.vo.grid import VoEntry, load_grid, split_endpoint
 from xtreemos.vo.model import Credentials
 from xtreemos.vo.statement import sign_statement
 from xtreemos.vo.tls import client_context, identify_node
-from xtreemos.vo.tokens import parse_token
+from xtreemos.vo.tokens import parse_token, sign_consent
 from xtreemos.vo.x509 import vo_dns
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
@@ -56,6 +56,7 @@ ANSWER_S = 30.0
 SILENT_S = 0.3
 """A call that waits counts as admitted after this time; a caller who should be refused is given ANSWER_S."""
 PASSWORD = "correct-horse-5"
+PERSONAL = "box_dave"
 NOT_CONNECTED = "not-connected"
 
 
@@ -204,11 +205,22 @@ class Callers:
                 "member", "claim_service", {"name": f"{methods.SERVICE}-{caller}", "port": 1, "share": "owner", "job": ""}
             )
         self.tickets = {caller: ticket_of(self.issued[caller], "n2") for caller in ("guest", "member", "other")}
+        for label in ("member", "admin"):  # each of them removes one
+            await self._join_personal("member", f"{label}_{scene.member}")
+        self.issued["personal"] = await self._join_personal("other", PERSONAL)
+        self.tickets["personal"] = ticket_of(self.issued["other"], PERSONAL)
+        self.fabrics["personal"] = await connect_fabric(PERSONAL, self.demo, self.issued["personal"], None, wait_s=ANSWER_S)
         scene.ticket_for_core = ticket_of(self.issued["member"], "n1")
         self.fabrics["core"] = await connect_fabric("n1", self.demo, self.issued["core"], load_vo(KEYS), wait_s=ANSWER_S)
         for caller, user in (("adminjob", "alice"), ("job", scene.member)):
             await self._become_job(caller, user)
         self._records = await directory()
+
+    async def _join_personal(self, caller: str, node: str) -> Issued:
+        token = parse_token((await self._cda(caller, "personal_invite", {}))["token"])
+        consent = functools.partial(sign_consent, owner=SessionKeys.fresh().ssh)
+        here = [split_endpoint(self.demo.endpoints[0])[0]]
+        return (await client_for(self.demo).join(token, node=node, addresses=here, consent=consent, core=False, extra={}))[0]
 
     async def _become_job(self, caller: str, user: str) -> None:
         job = self.setting.jobs[caller]
@@ -243,7 +255,7 @@ class Callers:
         if caller == "nobody":
             return await self._mrc_directly(caller, method, message)
         if method == "mrc.session":  # on a connection of its own, for a connection has one session
-            return await self._mrc_directly("core" if caller == "core" else "node", method, message)
+            return await self._mrc_directly(caller if caller in ("core", "personal") else "node", method, message)
         return await first_answer(self.mounts[caller].peer, method, calls.params(message))
 
     async def _local(self, socket: str, caller: str, method: str, params: Any) -> Any:
@@ -288,7 +300,7 @@ class Callers:
 
     async def _manager(self, caller: str, method: str, params: Any) -> Any:
         fabric = await self._fabric(caller)
-        user = self.scene.member if caller in ("node", "core") else self.issued[caller].credentials.name
+        user = self.scene.member if caller in ("node", "core", "personal") else self.issued[caller].credentials.name
         user = manager.SYSTEM if caller == "core" and method in ("placed", "moving", "whereabouts", "serving") else user
         issued = self.issued[caller]  # whatever its roles, it claims the administrator's
         claim = sign_statement(role.DOMAIN, msgspec.msgpack.encode(int(time.time())), issued.credentials.x509, issued.keys.x509)
@@ -351,8 +363,8 @@ class Callers:
     async def open_mounts(self) -> None:
         """Give each caller a session with the MRC, as a mount process has one, and look the member's files up."""
         self.tickets["admin"] = ticket_of(self.issued["admin"], "n2", volumes={methods.VOLUME: "rw"}, admin=True)
-        for caller in methods.CALLERS[1:]:
-            node = self.issued["core" if caller == "core" else "node"]
+        for caller in (*methods.CALLERS[1:], "personal"):
+            node = self.issued[caller if caller in ("core", "personal") else "node"]
             self.mounts[caller] = Client(await connect(self.demo, self._records["mrc.n1"]["address"], node))
             await self.mounts[caller].open(self.tickets.get(caller, b""), since=True, copies=True)
         scene, own = self.scene, self.mounts["member"]
@@ -389,7 +401,7 @@ def cell_of(row: Row, scene: Scene, found: Outcome) -> str:
 async def try_row(callers: Callers, server: str, row: Row) -> str:
     """Call one method as every caller. Those who should be refused go first, while the member's property is still there."""
     scene, cells = callers.scene, {}
-    expected = dict(zip(methods.callers_of(server), row.cells.split(), strict=True))
+    expected = methods.expected(server, row)
     if server in ("mrc", "osd"):
         await callers.renew_mounts()
     for caller in sorted(expected, key=lambda caller: expected[caller] == "+"):

@@ -17,6 +17,7 @@ other callers aim at the same thing. Rows run from top to bottom, so a row may u
 | adminjob | the credentials of an administrator's job |
 | node | a node that is not core; the two jobs above run there |
 | core | the core node |
+| personal | a personal node of *other*; its column is `personal_cell` |
 
 A cell is `+` if the caller gets past the guard, `0` if the call is answered without what the row `shows`, or a letter of `REFUSALS`.
 A call that would do harm is given parameters that fail after the guard; `then` names that error, which counts as `+`.
@@ -176,6 +177,7 @@ XOSD = (
     Row("ping",                 "+ + + + + + + + +"),
     Row("grid.facts",           "+ + + + + + + + +"),
     Row("node.reach",           "F F F F F F F + +"),
+    Row("personal.registry",    "F F F F F F F F F"),
     Row("node.console",         "F + + + F + F F F"),
     Row("core.ready",           "F F F F F F F + +"),
     Row("core.enlist",          "F F F F F F F P +", then="usage"),
@@ -201,6 +203,10 @@ XOSD = (
     Row("program.check",        "F P + P F P F F F", lambda s: {"spec": _spec(s)}),
     Row("run.void",             "F 0 + 0 F 0 F F F", _job, shows=lambda s: "True"),
     Row("job.list",             "F 0 + 0 + + 0 F F", lambda s: {"everybody": True}, shows=_job_id),
+    Row("cluster.attend",       "F + + + F + F F F", then="not-found"),
+    Row("cluster.vouch",        "F + + + F + F F F"),
+    Row("cluster.processes",    "F + + + + + + + +", then="not-found"),
+    Row("cluster.signal",       "F + + + + + + + +", then="not-found"),
     Row("job.processes",        "F 0 + 0 F 0 F F F", shows=_job_id),
     Row("job.stat",             "F H + H F H F F F", _job),
     Row("job.logs",             "F H + H F H F F F", _job),
@@ -282,6 +288,12 @@ CDA = (
     Row("cda.accept",           "+ X + + F + F + +", then=BAD),
     Row("cda.join_node",        "+ X + + F + F + +", then=BAD),
     Row("cda.readmit_node",     "+ X + + F + F + +", then=BAD),
+    Row("cda.personal_join",    "+ X + + F + F + +", then=BAD),
+    Row("cda.personal_renew",   "+ X + + F + F + +", then=BAD),
+    Row("cda.personal_invite",  "A X + + F + F A A"),
+    Row("cda.personal_list",    "A X + 0 F + F A A", shows=lambda s: f"admin_{s.member}"),
+    Row("cda.personal_remove",  "A X + M F + F A A", lambda s: {"node": f"{'admin' if s.caller == 'admin' else 'member'}_{s.member}"}),
+    Row("cda.set_personal_limit", "A X A A F + F A A", then=BAD),
     Row("cda.members",          "A X + + F + F + +"),
     Row("cda.node_list",        "A X + + + + + + +"),
     Row("cda.standing_on",      "A X + + + + + A A"),
@@ -356,6 +368,12 @@ CDA = (
     Row("cda.remove_node",      "A X A A F + F A A", lambda s: {"node": "nowhere"}, then="no-such-member: has no node"),
     Row("cda.audit_heads",      "A X A A F + F + +"),
     Row("cda.audit_note",       "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_found",    "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_invite",   "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_join",     "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_settings", "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_remove",   "A X A A F A F + +", then=BAD),
+    Row("cda.cluster_dissolve", "A X A A F + F A A", then=BAD),
     Row("cda.move_node",        "A X A A F A F + +", then=BAD),
     Row("cda.renew_node",       "A X A A F A F + +", then=BAD),
     Row("cda.issuing_keys",     "A X A A F A F A +"),
@@ -393,6 +411,9 @@ SUBJECTS = (
     _sent("nodes.x",              "X P P P P P P + +"),
     _sent("_INBOX.x",             "X P P P P P P + +"),
     _sent("beat.n2",              "X P P P P P P + +"),
+    _sent("beat.box_dave",        "X P P P P P P P +"),
+    _sent("personalbeat.box_dave", "X P P P P P P P +"),
+    _sent("personalbeat.box_bob", "X P P P P P P P +"),
     _sent("beat.n1",              "X P P P P P P P +"),
     _sent("jobs.ended.n2.x",      "X P P P P P P + +"),
     _sent("jobs.ended.n1.x",      "X P P P P P P P +"),
@@ -523,6 +544,10 @@ OSD = (
 # The cells' columns:           root member stranger
 XOSD_SOCKET = (
     Row("status",               "+ X X"),
+    Row("cluster.join",         "+ X X", lambda s: {"cluster": "hall", "vo": "nowhere"}, then="not-found"),
+    Row("cluster.invite",       "+ X X", then="not-found"),
+    Row("cluster.remove",       "+ X X", then="not-found"),
+    Row("cluster.show",         "+ X X", then="not-found"),
     Row("pause",                "+ X X", lambda s: {"on": False}),
     Row("trust",                "+ X X"),
     Row("move_away",            "+ X X", lambda s: {"vo": "phys"}),
@@ -616,6 +641,29 @@ TABLES: dict[str, tuple[Row, ...]] = {
     "fs/demo/osd.sock": OSD_SOCKET,
 }
 """By server, in the order in which they run. The last rows log the users out and withdraw the servers, so they need a lab of their own."""
+
+FOR_PERSONAL = {
+    "xosd": {"personal.registry": "+", "node.reach": "+", "relay.line": "+", "job.credentials": "L"},
+    "cda": {"cda.personal_invite": "+", "cda.personal_remove": "M"},
+    "subjects": {"personalbeat.box_dave": "+"},
+    "osd": {"osd.status": "+", "osd.reads": "0", "osd.writes": "0"}
+    | {f"osd.{name}": "K" for name in ("fence", "delete", "oldblocks", "judged", "empty", "heal", "pull")},
+    "mrc": {"mrc.struck": "P", "mrc.repairs": "P"},
+    "mrc directly": {"mrc.names": "+"},
+}
+"""The exceptions of `personal_cell`."""
+
+
+def personal_cell(server: str, row: Row) -> str:
+    """Return the cell of a personal node: that of a stranger, and with its member's ticket at the MRC, that of its member."""
+    usual = "P" if server in ("manager", "subjects") else row.cells.split()[CALLERS.index("other" if server == "mrc" else "nobody")]
+    return FOR_PERSONAL.get(server, {}).get(row.method, usual)
+
+
+def expected(server: str, row: Row) -> dict[str, str]:
+    """Return the cells of a row by caller, with the personal node's."""
+    cells = dict(zip(callers_of(server), row.cells.split(), strict=True))
+    return cells if server.endswith(".sock") else cells | {"personal": personal_cell(server, row)}
 
 
 def callers_of(server: str) -> tuple[str, ...]:

@@ -93,6 +93,8 @@ xos vo policy --json
 xos vo policy history --json
 xos vo policy test --json
 xos vo budget --json
+xos vo personal list --json
+xos vo personal limit --json
 xos why --json -- true
 xos vo catalogue --json
 xos vo image --json

@@ -82,9 +82,8 @@ def test_every_row_is_well_formed_and_every_method_has_a_caller_who_gets_past_it
     assert not [row.method for _server, row in rows if not set(row.cells.split()) <= {"+", "0", *methods.REFUSALS}]
     at_sites = [row for table in methods.SITE_TABLES.values() for row in table]
     assert not [row.method for row in at_sites if len(row.cells.split()) != len(methods.SITE_CALLERS)]
-    assert {row.method for row in (*at_sites, *(row for _server, row in rows)) if "+" in row.cells} == {
-        row.method for _server, row in rows
-    }
+    passed = {row.method for server, row in rows if "+" in methods.expected(server, row).values()}
+    assert passed | {row.method for row in at_sites if "+" in row.cells} == {row.method for _server, row in rows}
     assert len({(server, row.method, row.variant) for server, row in rows}) == len(rows)
 
 

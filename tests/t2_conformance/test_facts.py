@@ -36,9 +36,9 @@ def test_every_attribute_is_known_to_those_who_check_queries(tmp_path):
     said = facts.static_facts("n1", tmp_path, tmp_path / "tags").keys() | facts.live_facts(tmp_path).keys()
     said |= probe_all().keys() & ATTRIBUTES.keys()  # an agent learns the other names from the nodes
     assert ATTRIBUTES.keys() - said == {
-        "users", "reachable", "busy", "checkpoints", "trusts", "trees", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
+        "users", "reachable", "busy", "checkpoints", "trusts", "trees", "spreads", "clock_off", "relayed", "parallel", "serves", "services", "reservations", "part_addresses",
         "file_scopes", "site", "owner", "labels", "images", "software", "gpus", "gpu_cards", "gpus_busy",
         "temporary_vos", "isolation", "wide_parallel",
-        "programs",
+        "programs", "cluster", "rootless", "takes_limits", "grid_home", "group", "time_left", "pilot_time",
     }, "these are the daemon's"  # fmt: skip
     assert not said - ATTRIBUTES.keys()

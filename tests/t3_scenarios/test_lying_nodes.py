@@ -106,7 +106,7 @@ class Grid:
             user="alice",
             grid=Path(),
             pool=self.pool,
-            registry=SimpleNamespace(standing_on=self._standing, default_image=lambda: asyncio.sleep(0, "")),
+            registry=SimpleNamespace(clusters=(), standing_on=self._standing, default_image=lambda: asyncio.sleep(0, "")),
         )
         detached = self.detached = SimpleNamespace(statuses_of=self._managed, tasks=None)
         self.finder = JobFinder(self.agent, detached)

@@ -63,6 +63,7 @@ def outcomes():
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("server", methods.TABLES)
 def test_every_method_admits_and_refuses_the_callers_that_its_row_names(outcomes, server):
-    rows = [row for row in methods.TABLES[server] if outcomes[server][row.method + row.variant] != row.cells]
-    wrong = [f"{row.method}: the table says {row.cells}, the server {outcomes[server][row.method + row.variant]}" for row in rows]
-    assert not wrong, "\n".join([f"columns: {' '.join(methods.callers_of(server))}", *wrong])
+    table = {row.method + row.variant: " ".join(methods.expected(server, row).values()) for row in methods.TABLES[server]}
+    found = outcomes[server]
+    wrong = [f"{name}: the table says {cells}, the server {found[name]}" for name, cells in table.items() if found[name] != cells]
+    assert not wrong, "\n".join([f"columns: {' '.join(methods.expected(server, methods.TABLES[server][0]))}", *wrong])

@@ -276,6 +276,10 @@ class JobSpec(msgspec.Struct, frozen=True, kw_only=True):
     """The outbox that has sent it, see `manager.outboxes`. Managers of earlier releases ignore it."""
     origin: Annotated[str, msgspec.Meta(max_length=64)] = "core"
     """The site at which a detached job was submitted. Other sites accept the job only from that site's heads."""
+    spreads: bool = False
+    """It runs in a grid shell. `where` then asks for `spread.FACT`: earlier releases ignore this field."""
+    local_shm: bool = False
+    """It spreads, but has no volume for shared memory."""
 
     def __post_init__(self) -> None:
         check_job(self.job)

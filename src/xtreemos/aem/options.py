@@ -186,6 +186,33 @@ class RunOptions:
     later: bool = False
     job: str = ""
     """The id that the outbox has given the job."""
+    spread: bool = False
+    local_shm: bool = False
+
+
+def _add_spread(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add("--spread", action="store_true", help="run the programs that the job starts on all nodes within --node and --on")
+    add("--local-shm", action="store_true", help="with --spread: do not share POSIX shared memory between these programs")
+
+
+def check_spread(chosen: RunOptions) -> RunOptions:
+    """Return the options unchanged, or raise UsageError if they do not go with `--spread`."""
+    if chosen.local_shm and not chosen.spread:
+        raise UsageError("--local-shm is for jobs that spread", "add --spread")
+    if not chosen.spread:
+        return chosen
+    if chosen.nodes:
+        raise UsageError("--spread starts programs on any node, and --nodes on a fixed set", "choose one")
+    if chosen.keep_s is not None:
+        raise UsageError("a job with --spread cannot be checkpointed", "use --retry in place of --keep")
+    if chosen.gpus:
+        raise UsageError("the programs of a job with --spread would not get its GPUs", "start them with `far --gpus N`")
+    if chosen.files is not None and not chosen.local_shm:
+        raise UsageError("a job with --files cannot reach a volume for shared memory", "add --local-shm")
+    if chosen.image_ref is not None:
+        raise UsageError("a job with --spread cannot run in an image", "write --image node, and name images in your catalogue")
+    return chosen
 
 
 def _add_sweep(parser: argparse.ArgumentParser) -> None:
@@ -377,7 +404,7 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
         metavar="EXPR",
         help="use only nodes that match this query, for example 'cpus>=8 and arch==x86_64'; if repeated, all must hold",
     )
-    parser.add_argument("--node", metavar="NAME", help="run on this node")
+    parser.add_argument("--node", metavar="NAME", help="run on this node, or on any machine of this cluster")
     parser.add_argument(
         "--files",
         action="append",
@@ -489,6 +516,7 @@ def parser(name: str) -> Parser:
             help="take jobs or arrays in place of a program, and resubmit those that failed; tasks keep their XOS_INDEX",
         )
         _add_sweep(made)
+        _add_spread(made)
         _add_course(made)
         _add_service(made)
         made.add_argument(
@@ -627,13 +655,15 @@ def parse(name: str, words: list[str]) -> RunOptions:
         each=found.each or (bool(found.nodes) and "".join(argv[:1]).rpartition("/")[2] == "torchrun"),
         lose_part=found.lose_part,
         adopt=found.adopt,
+        spread=getattr(found, "spread", False),
+        local_shm=getattr(found, "local_shm", False),
         files=None if found.files is None else filescope.joined(found.files),
         into=getattr(found, "into", None),
         part=getattr(found, "part", False),
         within="" if found.within is None else check_within(found.within),
         reservation="" if found.reservation is None else check_reservation(found.reservation),
     )
-    return _with_keep_as_retry(name, replace(chosen, **_service(found), **_sweep(found), **_why(found)))
+    return _with_keep_as_retry(name, replace(check_spread(chosen), **_service(found), **_sweep(found), **_why(found)))
 
 
 def _with_keep_as_retry(name: str, chosen: RunOptions) -> RunOptions:

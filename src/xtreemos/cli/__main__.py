@@ -39,7 +39,7 @@ from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
-from xtreemos.cli import agent_commands, console, context, event, fs, image, node, owner, session, shell, site, usage
+from xtreemos.cli import agent_commands, cluster, console, context, event, fs, image, node, owner, session, shell, site, usage
 from xtreemos.cli import batch as batch_commands
 from xtreemos.cli import lab as lab_commands
 from xtreemos.cli import topics as topic_commands
@@ -97,11 +97,14 @@ def doctor(
             "--node", help="Check what a node needs. Without root and without a node, the default is to check the client."
         ),
     ] = False,
+    user: Annotated[
+        bool, typer.Option("--user", help="Check what a node without root can do here. This is the default if you run one.")
+    ] = False,
 ) -> None:
     """Check this machine: what works, what is missing, what that costs, how to mend it. As root, also run a trial job."""
     from xtreemos.cli.doctor import doctor as check
 
-    raise typer.Exit(check(as_json, as_node=as_node))
+    raise typer.Exit(check(as_json, as_node=as_node, user=user))
 
 
 for function in (node.up, node.down, node.status, node.join, node.leave, owner.trust, owner.pause, owner.balance):
@@ -123,6 +126,7 @@ app.add_typer(topic_commands.app, name="topics", rich_help_panel=table.SERVICES)
 app.add_typer(image.app, name="image", rich_help_panel=table.JOBS)
 app.add_typer(fs.app, name="fs", rich_help_panel=table.FILES)
 app.add_typer(vo_commands.app, name="vo", rich_help_panel=table.ADMINISTRATION)
+app.add_typer(cluster.app, name="cluster", rich_help_panel=table.MACHINE)
 app.add_typer(site.app, name="site", rich_help_panel=table.ADMINISTRATION)
 app.add_typer(lab_commands.app, name="lab", rich_help_panel=table.ADMINISTRATION)
 

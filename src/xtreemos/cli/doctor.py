@@ -27,6 +27,7 @@ from xtreemos.node.config import NodeConfig, complaints, load_node, private_netw
 from xtreemos.node.gpus import doctor as gpu_doctor
 from xtreemos.node.gpus.lending import AUTO
 from xtreemos.node.jobs import addressing
+from xtreemos.node.rootless.settings import own_paths
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job
 
@@ -106,12 +107,19 @@ def _as_node() -> list[Check]:
     return [*of_node, *mistakes, *_of_machine(config), *gpu_doctor.examine(config.gpus if config else AUTO), run_trial_job()]
 
 
-def doctor(json: bool = False, *, as_node: bool = False) -> int:
+def _without_root() -> list[Check]:
+    from xtreemos.cli import rootless  # a client lacks its modules
+
+    return rootless.examine()
+
+
+def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> int:
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
-    if as_node:
-        need_node("--node")
-    as_node = can_run_node() and (as_node or os.geteuid() == 0 or has_node(node_paths().dir))
-    checks = _as_node() if as_node else doctor_client.examine()
+    if as_node or user:
+        need_node("--node" if as_node else "--user")
+    user = user or (not as_node and os.geteuid() != 0 and os.path.exists(own_paths().private / "node.json"))
+    as_node = can_run_node() and (as_node or user or os.geteuid() == 0 or has_node(node_paths().dir))
+    checks = _without_root() if user else _as_node() if as_node else doctor_client.examine()
     if json:
         print(json_module.dumps([asdict(check) for check in checks], indent=1))
     else:

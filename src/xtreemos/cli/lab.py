@@ -35,7 +35,7 @@ def up(
     bare: Annotated[bool, typer.Option(help="Machines only: start none of our software on them.")] = False,
     files: Annotated[str, typer.Option(metavar="grid|local", help="Homes: the same on all nodes, or folders of each node.")] = "grid",
     unkind: Annotated[bool, typer.Option("--unkind", help=f"The same as --with for each of {', '.join(UNKIND)}.")] = False,
-    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out; or gpus: each has two stand-ins for GPUs.")] = None,
+    with_: Annotated[list[str] | None, typer.Option("--with", metavar="WHAT", help=f"Machines with one of {', '.join(UNKIND)}; or {FORGETFUL}: a power cut takes what was not synced; or routers: machines from n3 on can only call out; or gpus: each has two stand-ins for GPUs; or slurm: also a Slurm cluster of the machines login, c1 and c2.")] = None,
     laptop: Annotated[bool, typer.Option("--laptop", help="Also a laptop: a machine without a node, used without root.")] = False,
     heads: Annotated[int, typer.Option(metavar="1|3", help="Give each site but s1 its own fabric, with this many heads.")] = 0,
     site_delay: Annotated[int, typer.Option(metavar="MS", help="Delay packets between sites by this much, in each direction.")] = 0,

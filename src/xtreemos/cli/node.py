@@ -8,6 +8,7 @@ import socket
 import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
+from types import ModuleType
 from typing import Annotated, Any, Literal
 
 import typer
@@ -16,6 +17,7 @@ from xtreemos.cli import context
 from xtreemos.cli.troubles import full_disks, line, troubles
 from xtreemos.errors import NotFound, UsageError, XosError
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.tools import need_node
 
 STORAGE_HELP = "What this machine gives to each VO's files, for example 100G; none, or auto: half of what is free. VO=SIZE: to that VO instead; VO=auto ends that."
 DISK_HELP = "A folder on a further disk for the VOs' files, beside the ones that are known; may be given again."
@@ -164,6 +166,15 @@ def files_kind(text: str | None) -> Literal["grid", "local"] | None:
 
 
 ADDRESS_HELP = "IP address at which others reach this machine; may be changed at any time."
+User = Annotated[bool, typer.Option("--user", help="Act on your own node without root, whose folder XOS_NODE_DIR may name.")]
+
+
+def _rootless() -> ModuleType:
+    """Return the commands for `--user`, which only a machine with the software of a node can import."""
+    need_node("--user")
+    from xtreemos.cli import rootless
+
+    return rootless
 
 
 def up(
@@ -191,8 +202,10 @@ def up(
     console: Annotated[str | None, typer.Option(metavar="URL|off", help=CONSOLE_HELP)] = None,
     console_certificate: Annotated[Path | None, typer.Option(metavar="FILE", help=CERTIFICATE_HELP)] = None,
     console_key: Annotated[Path | None, typer.Option(metavar="FILE", help=KEY_HELP)] = None,
+    user: User = False,
 ) -> None:
     """Start this machine's node; the first one founds a grid."""
+    options = dict(locals())
 
     def work() -> None:
         from xtreemos.node import start
@@ -229,12 +242,16 @@ def up(
         if shared is not None:
             asyncio.run(switch.wait_serving(paths, shared.origin))
             print(f"members sign in at {shared.origin}")
-        if new_terms and "lending" not in status:
-            raise UsageError("the running node is of an earlier version, and ignores when it is lent", "type: xos up --restart")
         if new_terms:
-            _print_lending(status["lending"] | {"terms": ""})
+            _confirm_terms(status)
 
-    context.guarded(work)
+    context.guarded(lambda: _rootless().up(options) if user else work())
+
+
+def _confirm_terms(status: Mapping[str, Any]) -> None:
+    if "lending" not in status:
+        raise UsageError("the running node is of an earlier version, and ignores when it is lent", "type: xos up --restart")
+    _print_lending(status["lending"] | {"terms": ""})
 
 
 def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_name: str, *, core: bool) -> None:
@@ -251,22 +268,23 @@ def _make_node(paths: NodePaths, name: str | None, address: str | None, grid_nam
         raise UsageError("this node does not carry the fabric", "let it, with a token for core nodes: xos join --core TOKEN")
 
 
-def down() -> None:
+def down(user: User = False) -> None:
     """Stop this machine's node; running jobs of it end."""
 
     def work() -> None:
         from xtreemos.node import start
 
-        context.need_root()
-        stopped = start.down(context.node_paths())
+        if not user:
+            context.need_root()
+        stopped = _rootless().down() if user else start.down(context.node_paths())
         print("the node is down" if stopped else "the node was not up")
 
     context.guarded(work)
 
 
-def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False) -> None:
+def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False, user: User = False) -> None:
     """Show this machine's node: its VOs, jobs, and how it is connected."""
-    found: dict[str, Any] = context.run(context.node_status())
+    found: dict[str, Any] = context.run(asyncio.to_thread(lambda: _rootless().status()) if user else context.node_status())
     if as_json:
         print(json.dumps(found, indent=1))
         return
@@ -276,7 +294,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     print(
         f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
     )
-    for trouble in [*full_disks(context.node_paths()), *troubles(found)]:
+    for trouble in _rootless().own_troubles(found) if user else [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))
     for row in found["vos"]:
         if row.get("out"):  # which is told above; an older xosd does not
@@ -349,17 +367,33 @@ def join(
     files: Annotated[str | None, typer.Option(metavar="grid|local", help=FILES_HELP)] = None,
     tmp: Annotated[str | None, typer.Option(metavar="SIZE", help=TMP_HELP)] = None,
     overbook: Annotated[float | None, typer.Option(metavar="FACTOR", help=OVERBOOK_HELP)] = None,
+    user: Annotated[bool, typer.Option("--user", help="Join without root, for your own jobs only. The token is from `xos vo personal invite`.")] = False,
+    no_sandbox: Annotated[bool, typer.Option("--no-sandbox", help="With --user: run jobs as plain processes, which see the machine's files but not the grid's.")] = False,
+    unenforced_limits: Annotated[bool, typer.Option("--unenforced-limits", help="With --user: take jobs with --cpus or --memory, although nothing enforces those limits.")] = False,
+    slurm: Annotated[bool, typer.Option("--slurm", help="On a login node, without root: join the Slurm cluster, which then runs your own jobs in pilot jobs. Implies --user.")] = False,
+    pilots: Annotated[int | None, typer.Option(metavar="N", min=1, max=255, help="With --slurm: the most pilots at a time; 8 by default.")] = None,
+    idle: Annotated[str | None, typer.Option(metavar="TIME", help="With --slurm: a pilot without jobs ends after this time; 5m by default.")] = None,
+    sbatch: Annotated[list[str] | None, typer.Argument(metavar="[-- SBATCH-OPTIONS]", help="With --slurm: the options of one pilot, such as its partition, cores and time.")] = None,
 ) -> None:
     """Make this machine a resource of a VO. You, its owner, keep the last word on what guests may do."""
+    options = dict(locals())
 
     def work() -> None:
         from xtreemos.node import start
         from xtreemos.node.core.growing import is_candidate
         from xtreemos.node.files.space import Gives
 
-        context.need_root()
+        if not slurm and (pilots or idle or sbatch):
+            raise UsageError("--pilots, --idle and further arguments go with --slurm")
+        if not (user or slurm):
+            if no_sandbox or unenforced_limits:
+                raise UsageError("--no-sandbox and --unenforced-limits go with --user")
+            context.need_root()
         text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
         chosen = name or host_name()
+        if user or slurm:
+            _rootless().join(text, chosen, own_address(), options)
+            return
         if not yes:
             _ask_owner(chosen)
         gives = Gives(files_kind(files), storage_bytes(storage), disk_folders(disk), tmp_bytes=tmp_bytes(tmp), storage_vo=storage_vo(storage), overbook=overbook_factor(overbook))
@@ -380,8 +414,13 @@ def leave(
     yes: Annotated[bool, typer.Option("--yes", help="Leave without being asked, though files have data here.")] = False,
     purge: Annotated[bool, typer.Option("--purge", help="Also remove the VO's processes, files, keys and accounts from this machine, or those of a VO that it has left before. Refused while files have data here.")] = False,
     discard_data: Annotated[bool, typer.Option("--discard-data", help="With --purge: delete the data here, even if it is a file's only replica.")] = False,
+    user: User = False,
 ) -> None:
     """Take this machine out of a VO; its running jobs end. If files have data here, it says of how many, and asks."""
+    if user:
+        options = {"vo": vo or context.vo_option(), "drain": drain, "discard_data": discard_data}
+        context.guarded(lambda: _rootless().leave(options))
+        return
     context.guarded(context.need_root)
     if purge or discard_data:
         context.guarded(lambda: _purge(vo or context.vo_option() or _only_vo(), purge=purge, drain=drain, yes=yes, discard=discard_data))

@@ -22,6 +22,7 @@ from xtreemos.cli import (
     vo_image,
     vo_login,
     vo_members,
+    vo_personal,
     vo_policy,
     vo_quota,
     vo_share,
@@ -35,6 +36,7 @@ from xtreemos.names import check_user, check_vo
 app = typer.Typer(help="Found a VO, invite its people and machines, look after it.", no_args_is_help=True)
 resource = typer.Typer(help="Machines of a VO.", no_args_is_help=True)
 app.add_typer(resource, name="resource")
+app.add_typer(vo_personal.app, name="personal")
 app.add_typer(vo_members.app)
 app.add_typer(vo_end_dates.app)
 app.add_typer(vo_ending.app)

@@ -9,8 +9,9 @@ from dataclasses import dataclass
 from typing import Literal
 
 from xtreemos.foundation.attested import Attested
+from xtreemos.names import member_of
 
-CallerKind = Literal["anonymous", "user", "node", "local"]
+CallerKind = Literal["anonymous", "user", "node", "personal", "local"]
 JOB_ROLE = "job:"
 """Before a job's id, the role of credentials that are that job's (see `vo.children`)."""
 
@@ -21,6 +22,7 @@ class Caller:
 
     `anonymous` proved nothing (only *open* methods), `user` and `node` hold a credential of VO `vo`, `local` is a process
     of this machine known by its Unix `uid` (from SO_PEERCRED; other kinds have None).
+    `personal` is a node that one member controls. It is no `node`, so a method refuses it unless it names this kind.
     """
 
     kind: CallerKind
@@ -40,6 +42,11 @@ class Caller:
         return role in self.roles
 
     @property
+    def member(self) -> str:
+        """The name of a user, or of the member whom a personal node serves; "" for other callers."""
+        return self.name if self.kind == "user" else member_of(self.name) if self.kind == "personal" else ""
+
+    @property
     def job(self) -> str:
         """The job whose credentials these are; "" for those of a log-in or a node."""
         for role in self.roles:
@@ -51,4 +58,6 @@ class Caller:
         """Say it as the audit does: `user alice@demo`, `node n2@demo`, `local uid 0`, `anonymous`."""
         if self.kind in ("user", "node"):
             return f"{self.kind} {self.name}@{self.vo}"
+        if self.kind == "personal":
+            return f"personal node {self.name}@{self.vo}"
         return f"local uid {self.uid}" if self.kind == "local" else "anonymous"

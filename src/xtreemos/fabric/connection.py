@@ -54,6 +54,8 @@ class Settings:
     connect_s_max: float = 2.0
     ailment: str = ""
     """Where to ask why the fabric stores nothing (`subjects.AILMENT`)."""
+    member: str = ""
+    """The user whose personal nodes this connection may ask."""
     renew_s: float | None = None
     """How long a link is used before one with fresh credentials replaces it. A server cuts a link whose token ends, and its answers are lost."""
     idle_s: float | None = None
@@ -573,9 +575,10 @@ def _answer(message: Message) -> bytes:
     if wire is not None:
         try:
             decoded = json.loads(wire)
-        except ValueError:
-            decoded = {}
-        raise RemoteError(decoded if isinstance(decoded, dict) else {})
+            error = RemoteError(decoded if isinstance(decoded, dict) else {})
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            error = RemoteError({})
+        raise error
     return message.data
 
 

@@ -20,9 +20,11 @@ from typing import Any
 from urllib.parse import ParseResult
 
 from xtreemos.errors import PermissionRefused
+from xtreemos.fabric import gateway
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
 from xtreemos.fabric.roundtrip import UPLINK
+from xtreemos.fabric.rpcsockets import reached
 from xtreemos.foundation.importing import hidden
 
 with hidden("aiohttp"):  # nats-py would load it into every daemon, for WebSockets that the fabric does not use
@@ -74,8 +76,11 @@ class _TlsTransport(TcpTransport):
 
     async def connect(self, uri: ParseResult, buffer_size: int, connect_timeout: float) -> None:
         async with asyncio.timeout(connect_timeout):
+            to: dict[str, Any] = {"host": uri.hostname, "port": uri.port}
+            if gateway.configured() is not None:
+                to = {"sock": await reached(to["host"], to["port"], connect_timeout)}
             self._io_reader, self._io_writer = await asyncio.open_connection(
-                uri.hostname, uri.port, limit=max(buffer_size, INFO_BYTES_MAX), ssl=self._tls, server_hostname=self._tls_name
+                **to, limit=max(buffer_size, INFO_BYTES_MAX), ssl=self._tls, server_hostname=self._tls_name
             )
 
     async def connect_tls(self, *_: object) -> None:

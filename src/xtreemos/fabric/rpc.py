@@ -681,7 +681,7 @@ class Server:
         """TooManyConnections, unless the caller may have another connection."""
         if caller.kind == "local" and caller.uid in (0, os.getuid()):
             return
-        most = CONNECTIONS_NODE_MAX if caller.kind == "node" else CONNECTIONS_EACH_MAX
+        most = CONNECTIONS_NODE_MAX if caller.kind in ("node", "personal") else CONNECTIONS_EACH_MAX
         if len(self._kin.get(_who(caller), ())) >= most:
             raise TooManyConnections(f"{caller} has {most} connections here already", "end some")
         if caller.kind == "local" and len(self.peers) >= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2:

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Generic, Protocol, TypeVar, cast
 
 from xtreemos.errors import XosError
+from xtreemos.fabric import gateway
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
 from xtreemos.foundation import frames, platform
@@ -71,6 +72,20 @@ async def first_byte(sock: socket.socket) -> bytes:
 
 async def reached(host: str, port: int, within_s: float) -> socket.socket:
     """Connect by TCP alone, which the other kernel answers however busy its programs are. OSError, TimeoutError."""
+    return await reached_by(gateway.configured(), host, port, within_s)
+
+
+async def reached_by(way: gateway.Gateway | None, host: str, port: int, within_s: float) -> socket.socket:
+    """Connect through a gateway, or directly if there is none. OSError, TimeoutError."""
+    if way is None:
+        return await _connected(host, port, within_s)
+    async with asyncio.timeout(within_s):
+        sock = await _connected(way.host, way.port, within_s)
+        await gateway.ask(sock, way.key, host, port)
+    return sock
+
+
+async def _connected(host: str, port: int, within_s: float) -> socket.socket:
     loop = asyncio.get_running_loop()
     failure = OSError(f"{host} has no address")
     async with asyncio.timeout(within_s):

@@ -9,6 +9,8 @@ Inside a VO's account:
 | `jobs.nodes` | members, nodes | service (the manager) |
 | `cda.<kind>.<name>.<method>` | node and member, only as itself (`kind` is node, user or core) | service, queue group `cda` |
 | `beat.<node>` | that node | service |
+| `personalbeat.<node>` | that personal node | service; no manager of an earlier release |
+| `cda.user.<user>.query` | that member | the member's personal nodes |
 | `jobs.submit.<user>.<job>` | that member; captured by stream JOBSUB | service, from the stream |
 | `jobs.q.<user>.<method>` | that member | service (the manager) |
 | `jobs.manager` | a new manager, as it begins | who waits for an answer of the one before: members, nodes |
@@ -32,6 +34,7 @@ from typing import Any
 
 from xtreemos.fabric.errors import BadSubject
 from xtreemos.fabric.jwt import Permissions
+from xtreemos.names import member_of
 
 TLS_NAME = "fabric.xtreemos.internal"
 PUBLIC_BUCKET = "pub"
@@ -41,9 +44,11 @@ SUBMIT_FILTER = "jobs.submit.>"
 QUESTIONS_FILTER = "jobs.q.>"
 NEW_MANAGER = "jobs.manager"
 BEATS_FILTER = "beat.*"
+PERSONAL_BEATS_FILTER = "personalbeat.*"
 CDA_QUEUE = "cda"
 INBOX = "_INBOX."
 QUERY = "query"
+ORDERS = "jobs"
 MEMBER_SCATTER = (QUERY, "sample")
 SAMPLE = "nodes.sample"
 SAMPLE_QUEUE = "sample"
@@ -136,7 +141,12 @@ def snapshot(inbox: str) -> str:
 
 def beat(name: str) -> str:
     """Heartbeats of one node."""
-    return f"beat.{token(name)}"
+    return f"personalbeat.{token(name)}" if member_of(name) else f"beat.{token(name)}"
+
+
+def personal_query(member: str) -> str:
+    """A query to all personal nodes of a member. The accounts of all releases let only that member publish it."""
+    return cda("user", member, QUERY)
 
 
 def submit(user: str, job: str) -> str:
@@ -260,6 +270,15 @@ def _node() -> Permissions:
             f"$JS.API.STREAM.MSG.GET.{stream}",
         ),
         sub_allow=("_INBOX.node.{{name()}}.>", "node.{{name()}}.>", NODES_FILTER, NEW_MANAGER, f"{PUBLISHED}.{PUBLIC_BUCKET}.>"),
+    )
+
+
+def personal_permissions(name: str) -> Permissions:
+    """The rights of one personal node. They are no role, but stand in its token."""
+    return Permissions(
+        pub_allow=(beat(name), cda("node", name, AILMENT), cda("node", name, HEARTBEATS), f"{INBOX}user.>", f"{INBOX}core.>"),
+        sub_allow=(f"{node_inbox(name)}.>", node(name, ORDERS), personal_query(member_of(name)), NEW_MANAGER),
+        subscriptions_max=100,
     )
 
 

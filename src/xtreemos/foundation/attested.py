@@ -16,8 +16,8 @@ from xtreemos.errors import UsageError
 from xtreemos.foundation.attributes import tests
 from xtreemos.foundation.query import BadQuery, Not, Query, Test, parse
 
-NAMES: Final = ("site", "owner", "labels")
-DISK_NAMES: Final = ("node", "core", *NAMES)
+NAMES: Final = ("site", "owner", "labels", "cluster")
+DISK_NAMES: Final = ("node", "core", "site", "owner", "labels")
 ANY_DISK: Final = "any"
 """The value of `--disks` that allows every machine."""
 LABELS_MAX: Final = 16
@@ -30,21 +30,31 @@ class Attested(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     site: str = ""
     owner: str = ""
     labels: tuple[str, ...] = ()
+    cluster: str = ""
+    """See `vo.clusters`. An owner sets it, so it does not count as an administrator's word about the node."""
 
     def __bool__(self) -> bool:
         return bool(self.site or self.owner or self.labels)
 
     def facts(self) -> dict[str, Any]:
         """Return the attributes as a query sees them. A node with any attested value has a list of labels, even an empty one."""
+        cluster: dict[str, Any] = {"cluster": self.cluster} if self.cluster else {}
         if not self:
-            return {}
-        return {name: value for name, value in (("site", self.site), ("owner", self.owner)) if value} | {
-            "labels": list(self.labels)
-        }
+            return cluster
+        return (
+            cluster
+            | {name: value for name, value in (("site", self.site), ("owner", self.owner)) if value}
+            | {"labels": list(self.labels)}
+        )
+
+    def row(self) -> dict[str, Any]:
+        """Return the attributes as the CDA's answers have them."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if value or name != "cluster"}
 
     def __str__(self) -> str:
         parts = [f"{name} {value}" for name, value in (("site", self.site), ("owner", self.owner)) if value]
         parts += [f"labels {','.join(self.labels)}"] if self.labels else []
+        parts += [f"cluster {self.cluster}"] if self.cluster else []
         return ", ".join(parts) or "no site, owner or labels"
 
 

@@ -19,13 +19,15 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "node": "word", "cpus": "count", "memory": "bytes", "disk": "bytes", "arch": "word", "kernel": "word", "os": "word", "gpus": "count",
     "runtimes": "words", "tags": "words", "load": "count", "memory_free": "bytes", "disk_free": "bytes", "users": "words", "reachable": "switch",
     "clock_off": "count", "checkpoints": "switch", "trusts": "words", "busy": "count", "relayed": "switch",
-    "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "reservations": "words", "part_addresses": "word",
+    "parallel": "switch", "serves": "switch", "services": "words", "trees": "switch", "spreads": "switch", "reservations": "words", "part_addresses": "word",
     "file_scopes": "switch", "images": "switch", "software": "word",
     "gpu_cards": "words", "gpus_busy": "words",
     "temporary_vos": "switch", "isolation": "switch",
     "programs": "words",
+    "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
+    "group": "word", "pilot_time": "count", "time_left": "count",
     "wide_parallel": "switch",
-    "site": "word", "owner": "word", "labels": "words",
+    "site": "word", "owner": "word", "labels": "words", "cluster": "word",
 }  # fmt: skip
 OWN_PREFIX: Final = "attr."
 """The attributes that members set by `xos attr` are named `attr.USER.NAME`."""

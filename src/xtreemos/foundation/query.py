@@ -18,6 +18,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from xtreemos.errors import UsageError
+from xtreemos.names import login_node_of
 
 QUERY_CHARS_MAX = 4096
 DEPTH_MAX = 50
@@ -76,6 +77,8 @@ class Test:
         have = facts.get(self.name)
         if have is None:
             return self.op == "!="
+        if self.name == "node" and isinstance(have, str) and (login := login_node_of(have)):
+            have = [have, login]
         if isinstance(have, list):
             found = any(_compare(item, "==" if self.op == "!=" else self.op, self.value) for item in have)
             return not found if self.op == "!=" else found

@@ -76,7 +76,7 @@ def terms(
     needs = ["images"] if is_foreign or image == "mine" else ["runtimes==python3"] if python == "python3" else []
     conditions = [*needs, *([f"arch=={os.uname().machine}"] if image == "mine" else []), *([f"({where})"] if where else [])]
     command = (_command(), *(["--vo", vo] if vo else []))
-    return Terms(command, options, " and ".join(conditions), python, _folder(), _code(worker.__name__), _setup(initializer, initargs))
+    return Terms(command, options, " and ".join(conditions), python, working_folder(), _code(worker.__name__), _setup(initializer, initargs))
 
 
 def worker_request(cpus: float | None, memory_bytes: int | None, gpus: int = 0) -> Request:
@@ -137,7 +137,7 @@ def _is_captured_or_shared(path: Path) -> bool:
     return any(path.is_relative_to(same) for same in ("/usr", Path.home(), GRID_FILES))
 
 
-def _folder() -> str:
+def working_folder() -> str:
     """Tell where workers start: in the working folder if nodes have it, too."""
     here = Path.cwd()
     return str(here if any(here.is_relative_to(same) for same in (Path.home(), GRID_FILES)) else Path.home())

@@ -4,7 +4,7 @@ We enter the node's namespaces, fork the command (the fork is what enters the PI
 its relay. If stdin and stdout are a terminal, the command gets a new one of the node's own devpts, so that job control, `tty`
 and `ps` are right inside; otherwise it gets our descriptors as they are. `--user alice` becomes the node's Unix user
 of that member of VO demo, in a session keyring of its own, logged in (by the password in users.json) if her agent is not there yet.
-On the laptop every command runs as its local account, which `--user alice` logs in as alice; only `--user root` is root there.
+On the laptop and the Slurm cluster every command runs as the local account, which `--user alice` logs in as alice; only `--user root` is root there.
 
 Kept free of heavy imports: start-up is most of what a user waits for. Knows nodes from outside and only the commands of `xos`.
 """
@@ -30,7 +30,7 @@ from xtreemos.foundation import portable
 from xtreemos.foundation.paths import SEATS
 from xtreemos.lab import groups, linux, store, terminal
 from xtreemos.lab.launch import is_alive
-from xtreemos.lab.model import DEFAULT_NAME, LAPTOP, LAPTOP_ACCOUNT, VO, WrongState
+from xtreemos.lab.model import DEFAULT_NAME, LAPTOP_ACCOUNT, VO, WITH_ACCOUNT, WrongState
 from xtreemos.lab.view import search_path
 from xtreemos.names import check_user, unix_name
 
@@ -124,7 +124,7 @@ def _open_door(request: Request) -> _Door:
         raise WrongState(f"{node.name} is off", f"`xos lab start {node.name}` switches it on")
     if groups.is_frozen(lab.name, node.name):
         raise WrongState(f"{node.name} is frozen", f"`xos lab {'wake' if node.is_laptop else 'thaw'} {node.name}` wakes it")
-    if request.user is not None and (request.node, request.user) != (LAPTOP, "root"):
+    if request.user is not None and not (request.node in WITH_ACCOUNT and request.user == "root"):
         check_user(request.user)
     joined = tuple(groups.open_groups(lab.name, node.name))
     return _Door(portable.pidfd_open(node.init.pid), joined, store.load_users(lab.name))
@@ -180,7 +180,7 @@ def _root_env() -> dict[str, str]:
 
 def _account(request: Request) -> pwd.struct_passwd | None:
     """Look the user up as any program in the machine would; None for root. Raise NotFound."""
-    if request.node == LAPTOP:
+    if request.node in WITH_ACCOUNT:
         return None if request.user == "root" else pwd.getpwnam(LAPTOP_ACCOUNT)
     if request.user is None:
         return None

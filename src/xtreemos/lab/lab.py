@@ -21,7 +21,7 @@ from typing import Any
 from xtreemos.errors import UsageError
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.foundation.tools import modules
-from xtreemos.lab import disks, gpus, groups, linux, netns, product, software, store
+from xtreemos.lab import disks, gpus, groups, linux, netns, product, slurm, software, store
 from xtreemos.lab.enter import require_root
 from xtreemos.lab.launch import is_alive
 from xtreemos.lab.model import (
@@ -31,6 +31,9 @@ from xtreemos.lab.model import (
     GPUS,
     LAPTOP,
     NEW_LAPTOP,
+    SLURM,
+    SLURM_LOGIN,
+    SLURM_MACHINES,
     VO,
     Lab,
     LabError,
@@ -43,6 +46,7 @@ from xtreemos.lab.model import (
     next_node,
     plan,
     site_links,
+    slurm_uid,
     user_names,
 )
 from xtreemos.lab.node import PLACES, Machine, power_on
@@ -73,6 +77,8 @@ def up(
     headed, links = heads_by_site(lab, heads), site_links(lab, site_delay_ms)
     if headed and bare:
         raise UsageError("--heads does not go with --bare")
+    if SLURM in lab.unkind:
+        slurm.check_installed()
     if any(map(lab.has_other_software, lab.nodes)) and not software.layer().exists():
         say(f"lab {name}: fetching another release's C library and Python into {software.layer()}")
         software.fetch()
@@ -90,6 +96,7 @@ def up(
                 lab = replace(store.load(name), links=links)
                 netns.shape(lab)
                 store.save(lab)
+            lab = _add_slurm(store.load(name)) if SLURM in lab.unkind else lab
             lab = _add_laptop(store.load(name)) if laptop else lab
         except BaseException:
             say(f"lab {name} is unfinished, and its machines stay on for inspection; `xos lab down --name {name}` removes it")
@@ -136,14 +143,16 @@ def _remove(name: str) -> None:
     groups.kill_and_remove(name)  # takes the namespaces along, and with them every network and mount of the nodes
     _wait_reaped(pids)
     if states := list(store.lab_dir(name).glob("nodes/*/state")):
-        _forget_sessions(name, states)
+        _forget_sessions(laptop_uid(name), states)
+    if (store.lab_dir(name) / "nodes" / SLURM_LOGIN.name).exists():
+        _forget_sessions(slurm_uid(name))
     _unmount_below(store.lab_dir(name))
     store.remove(name)
 
 
-def _forget_sessions(name: str, states: Iterable[Path] = ()) -> None:
-    """Take the sessions of the laptop, and of the nodes with these folders, out of the kernel's keyring."""
-    words = [sys.executable, "-m", "xtreemos.lab.keys", str(laptop_uid(name)), *map(str, states)]
+def _forget_sessions(uid: int, states: Iterable[Path] = ()) -> None:
+    """Take the sessions of a local account, and of the nodes with these folders, out of the kernel's keyring."""
+    words = [sys.executable, "-m", "xtreemos.lab.keys", str(uid), *map(str, states)]
     subprocess.run(words, env={**os.environ, "PYTHONPATH": str(modules())}, check=True)
 
 
@@ -205,7 +214,9 @@ def start(name: str, node_name: str) -> str:
         if is_alive(node.init):
             raise WrongState(f"{node.name} is on already")
         now = _switch_on(lab, node)
-        if not now.bare and not node.is_laptop:
+        if node.is_of_slurm:
+            slurm.boot(now, node)
+        elif not now.bare and not node.is_laptop:
             product.boot(now, now.node(node_name))
     return f"{node.name}: on again"
 
@@ -236,6 +247,16 @@ def _add_laptop(lab: Lab) -> Lab:
     lab = _switch_on(lab, NEW_LAPTOP)
     if not lab.bare:
         product.introduce(lab, _speaker(lab), lab.node(LAPTOP))
+    return lab
+
+
+def _add_slurm(lab: Lab) -> Lab:
+    for node in SLURM_MACHINES:
+        lab = _switch_on(lab, node)
+        slurm.boot(lab, node)
+    if not lab.bare:
+        product.introduce(lab, _speaker(lab), SLURM_LOGIN)
+    slurm.wait_ready(lab)
     return lab
 
 
@@ -368,7 +389,7 @@ def _switch_off(lab: Lab, node: Node) -> None:
     netns.unplug(lab, node)
     store.save(lab.with_node(replace(node, init=None)))
     if node.is_laptop:
-        _forget_sessions(lab.name)
+        _forget_sessions(laptop_uid(lab.name))
 
 
 def _switch_on(lab: Lab, node: Node) -> Lab:
@@ -486,5 +507,6 @@ def _closing_lines(lab: Lab) -> list[str]:
         f"  open it in your browser: xos lab console{option}",
         f"  log in as alice: xos lab exec{option} n1 --user alice -- bash",
         *([f"  or work on the laptop: xos lab exec{option} {LAPTOP} --user alice -- bash"] if lab.laptop else []),
+        *([f"  or on Slurm's login node: xos lab exec{option} {SLURM_LOGIN.name} --user alice -- bash"] if lab.slurm else []),
         f"  then run a program in the grid: xos run -- hostname; take the lab down with: xos lab down{option}",
     ]

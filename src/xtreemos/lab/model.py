@@ -29,10 +29,15 @@ ROUTERS = "routers"
 """From n3 on, each machine that is no core node is behind a router of its own, at the same private address. Every other router is symmetric."""
 GPUS = "gpus"
 """Each machine has two stand-ins for GPUs."""
+SLURM = "slurm"
+"""Beside the nodes there is a Slurm cluster, whose machines have the laptop's account and one /home."""
+_SLURM_NAMES = {NODES_MAX + 1: "login", NODES_MAX + 2: "c1", NODES_MAX + 3: "c2"}
 PRIVATE_ADDRESS = "192.168.1.2"
 LAPTOP = "laptop"
 """The name of the one machine that is no node."""
 LAPTOP_ACCOUNT = "me"
+WITH_ACCOUNT = (LAPTOP, *_SLURM_NAMES.values())
+"""The machines that are used by that account."""
 EVERY_OTHER = "all"
 DELAY_MS_MAX = 60_000
 _LAPTOP_HOSTS = range(220, 250)  # the last bytes of its addresses, above those of nodes
@@ -93,9 +98,14 @@ class Node:
         return self.index == 0
 
     @property
+    def is_of_slurm(self) -> bool:
+        """Whether this machine belongs to the Slurm cluster."""
+        return self.index in _SLURM_NAMES
+
+    @property
     def name(self) -> str:
         """`n1`, `n2`, ...: host name, and name of its port on the switch."""
-        return LAPTOP if self.is_laptop else f"n{self.index}"
+        return LAPTOP if self.is_laptop else _SLURM_NAMES.get(self.index, f"n{self.index}")
 
     @property
     def address(self) -> str:
@@ -105,6 +115,8 @@ class Node:
 
 
 NEW_LAPTOP = Node(0, 1, core=False)
+SLURM_MACHINES = tuple(Node(index, 1, core=False) for index in _SLURM_NAMES)
+SLURM_LOGIN = SLURM_MACHINES[0]
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,11 +147,12 @@ class Lab:
     """Which of UNKIND its machines have."""
     laptop: Node | None = None
     links: tuple[Link, ...] = ()
+    slurm: tuple[Node, ...] = ()
 
     @property
     def machines(self) -> tuple[Node, ...]:
-        """The nodes and the laptop."""
-        return (*self.nodes, self.laptop) if self.laptop else self.nodes
+        """The nodes, the Slurm cluster and the laptop."""
+        return (*self.nodes, *self.slurm, *([self.laptop] if self.laptop else []))
 
     def node(self, name: str) -> Node:
         """Return the node called `name`; raise NoSuchNode."""
@@ -152,7 +165,7 @@ class Lab:
 
     def has_router(self, node: Node) -> bool:
         """Tell whether a machine can only call out."""
-        return ROUTERS in self.unkind and not node.core and node.index > 2
+        return ROUTERS in self.unkind and not node.core and 2 < node.index <= NODES_MAX
 
     def has_other_software(self, node: Node) -> bool:
         """Tell whether a machine's /usr differs from the host's."""
@@ -162,6 +175,8 @@ class Lab:
         """Return the lab with `node` in place of its namesake, or added."""
         if node.is_laptop:
             return replace(self, laptop=node)
+        if node.is_of_slurm:
+            return replace(self, slurm=tuple({one.index: one for one in (*self.slurm, node)}.values()))
         others = [other for other in self.nodes if other.index != node.index]
         return replace(self, nodes=tuple(sorted([*others, node], key=lambda n: n.index)))
 
@@ -196,6 +211,7 @@ def lab_from_json(raw: dict[str, Any]) -> Lab:
         unkind=tuple(map(str, raw.get("unkind", ()))),
         laptop=_node(raw["laptop"]) if raw.get("laptop") else None,
         links=tuple(Link(**link) for link in raw.get("links", ())),
+        slurm=tuple(map(_node, raw.get("slurm", ()))),
     )
 
 
@@ -206,6 +222,11 @@ def _node(raw: dict[str, Any]) -> Node:
 def laptop_uid(lab_name: str) -> int:
     """The uid of the laptop's account. It differs between labs, because the kernel has one keyring for each uid."""
     return _LAPTOP_UIDS[zlib.crc32(lab_name.encode()) % len(_LAPTOP_UIDS)]
+
+
+def slurm_uid(lab_name: str) -> int:
+    """The uid of the account on the Slurm cluster."""
+    return laptop_uid(lab_name) - len(_LAPTOP_UIDS)
 
 
 def _running(raw: dict[str, Any] | None) -> Running | None:
@@ -220,11 +241,13 @@ def check_lab_name(text: str) -> str:
 
 
 def check_unkind(words: Iterable[str]) -> tuple[str, ...]:
-    """Return `words` if each is one of UNKIND, FORGETFUL, ROUTERS or GPUS."""
+    """Return `words` if each is one of UNKIND, FORGETFUL, ROUTERS, GPUS or SLURM."""
     wanted = tuple(words)
     for word in wanted:
-        if word not in (*UNKIND, FORGETFUL, ROUTERS, GPUS):
-            raise UsageError(f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}, {ROUTERS}, {GPUS}")
+        if word not in (*UNKIND, FORGETFUL, ROUTERS, GPUS, SLURM):
+            raise UsageError(
+                f"no lab has {word[:64]!r}", f"there are: {', '.join(UNKIND)}, {FORGETFUL}, {ROUTERS}, {GPUS}, {SLURM}"
+            )
     return wanted
 
 
@@ -284,7 +307,8 @@ def hosts_file(lab: Lab, me: Node) -> str:
     lines = ["127.0.0.1 localhost", "::1 localhost ip6-localhost ip6-loopback"]
     if me.is_laptop:  # it knows no node by name
         return "\n".join([*lines, f"127.0.1.1 {LAPTOP}"]) + "\n"
-    lines += [f"{node.address} {node.name}" for node in sorted({*lab.nodes, me}, key=lambda n: n.index)]
+    known = SLURM_MACHINES if me.is_of_slurm else {*lab.nodes, me}
+    lines += [f"{node.address} {node.name}" for node in sorted(known, key=lambda n: n.index)]
     return "\n".join(lines) + "\n"
 
 

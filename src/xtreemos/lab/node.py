@@ -23,7 +23,7 @@ from pathlib import Path
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.lab import gpus, groups, laptop, linux, software
 from xtreemos.lab.launch import launch
-from xtreemos.lab.model import FORGETFUL, GPUS, Lab, Node, Running, hosts_file, laptop_uid
+from xtreemos.lab.model import FORGETFUL, GPUS, SLURM_LOGIN, Lab, Node, Running, hosts_file, laptop_uid, slurm_uid
 from xtreemos.lab.view import search_path, visible_trees
 
 _PERSISTENT = {"state": "/var/lib/xtreemos", "log": "/var/log/xtreemos", "home": "/home", "root": "/root"}
@@ -60,6 +60,8 @@ def _prepare(machine: Machine) -> None:
 def build_root(machine: Machine) -> None:
     """Give the calling process, alone in its mount namespace, the node's view of the file system."""
     own = {target: _path_handle(machine.folder / part) for part, target in _PERSISTENT.items()}
+    if machine.node.is_of_slurm:
+        own["/home"] = _path_handle(machine.folder.with_name(SLURM_LOGIN.name) / "home")
     trees = {path: _path_handle(path) for path in visible_trees()}
     v1 = [tree for tree in groups.trees() if not tree.is_v2]
     machine_id = _machine_id(machine.folder)
@@ -93,6 +95,8 @@ def build_root(machine: Machine) -> None:
     _write_identity(machine, machine_id)
     if machine.node.is_laptop:
         laptop.furnish(laptop_uid(machine.lab.name))
+    if machine.node.is_of_slurm:
+        laptop.furnish(slurm_uid(machine.lab.name))
     if driver:
         gpus.install(machine.node.name, driver)
     if FORGETFUL in machine.lab.unkind:

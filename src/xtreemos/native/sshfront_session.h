@@ -125,7 +125,8 @@ static int connect_session(void)
 
 static void put_environment(struct buffer *body)
 {
-    static const char *const carried[] = {"TERM=", "LANG=", "LC_", "LANGUAGE=", "COLORTERM=", "TZ=", "DISPLAY=", "SSH_CONNECTION="};
+    static const char *const carried[] = {"TERM=", "LANG=", "LC_", "LANGUAGE=", "COLORTERM=", "TZ=", "DISPLAY=", "SSH_CONNECTION=",
+                                          "XOS_CLUSTER="};
     extern char **environ;
     struct buffer rows = {0};
     uint32_t count = 0;

@@ -26,6 +26,7 @@ from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.address.relay import Relay
 from xtreemos.node.availability import Availability
 from xtreemos.node.backup.schedule import Plan, Schedule
+from xtreemos.node.cluster.membership import Membership
 from xtreemos.node.component import Component
 from xtreemos.node.config import load_node, mistakes, usable_settings
 from xtreemos.node.console.service import Consoles
@@ -91,6 +92,7 @@ class Features(Protocol):
     ingress: Ingress
     ssh: SshDoors
     consoles: Consoles
+    cluster: Membership
 
 
 class Admin(Component):
@@ -103,7 +105,7 @@ class Admin(Component):
         self._outdated = Outdated()
 
     async def startup(self) -> None:
-        self.node.add_server(await rpc.serve_unix(self.node.paths.admin_socket, self._methods_of_root(), mode=0o600, allowed_uid=0))
+        self.node.add_server(await rpc.serve_unix(self.node.paths.admin_socket, self._methods_of_root(), mode=0o600, allowed_uid=os.geteuid()))
 
     def _methods_of_root(self) -> dict[str, Handler]:
         """Return the table of the socket that only uid 0 may use."""
@@ -113,6 +115,7 @@ class Admin(Component):
             "vo.joined": self._vo_joined,
             "leave": self._leave,
             "pause": self._pause,
+            **self._features.cluster.methods_of_root(),
             "trust": self._trust,
             "move_away": self._move_away,
             "audit.noted": self._audit_noted,
@@ -162,7 +165,7 @@ class Admin(Component):
             })  # fmt: skip
             if call.params.get("outdated"):
                 rows[-1]["outdated"] = await self._outdated.of(runtime)
-        unusable, warnings = features.policy.report(for_owner=call.caller.uid == 0)
+        unusable, warnings = features.policy.report(for_owner=call.caller.uid == os.geteuid())
         running = read_pids(str(node.paths.run))
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
         ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in node.vos.values() if runtime.fabric.state.connected))}
@@ -376,7 +379,8 @@ class Admin(Component):
         """Serve a VO no more: started again by the supervisor, without it."""
         self.node.gate.remove(vo)
         self._features.ssh.withdraw(vo)
-        unbind_all(vo)
+        if self.node.config.rootless is None:
+            unbind_all(vo)
         self._features.scratch.forget(vo)
         self.node.save_vos([name for name in self.node.config.vos if name != vo])
         self.node.start_anew()

@@ -16,6 +16,7 @@ from xtreemos.foundation.addresses import has_address
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import BadName, check_node
+from xtreemos.node.rootless.settings import Rootless
 from xtreemos.vo.founding import has_issuing_keys
 from xtreemos.vo.grid import NoGrid
 from xtreemos.vo.model import AWAY_S_MAX
@@ -112,6 +113,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The GPUs that guests get: all, none, auto (those without a display), or UUIDs with commas between them."""
     metrics: str = ""
     """`ADDRESS:PORT` at which Prometheus may read this node; "": nowhere."""
+    rootless: Rootless | None = None
+    """Only a node without root has this entry, which `xos join --user` writes."""
     created_at: float = 0.0
 
     def storage_for(self, vo: str) -> int:

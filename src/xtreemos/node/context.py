@@ -77,7 +77,8 @@ class Node:
     async def listen(self, methods: Mapping[str, Handler], protocols: Protocols) -> None:
         """Open the node's TLS port."""
         gate = self.gate
-        self._tls = await rpc.serve_tls("0.0.0.0", RPC_PORT, gate.context, methods, gate.identify, gate.failed, protocols)
+        host, port = ("127.0.0.1", 0) if self.config.rootless else ("0.0.0.0", RPC_PORT)  # without root, all come by a relay
+        self._tls = await rpc.serve_tls(host, port, gate.context, methods, gate.identify, gate.failed, protocols)
         self.add_server(self._tls)
 
     def take_tls(self, sock: socket.socket, address: str) -> None:
@@ -102,7 +103,8 @@ class Node:
         """Store the list of this node's VOs, and update the supervisor's services to match."""
         self.config = with_vos(load_node(self.paths), vos)
         save_node(self.paths, self.config)
-        start.refresh_services(self.paths, self.config)
+        if self.config.rootless is None:  # else the command that leaves the only VO stops the node
+            start.refresh_services(self.paths, self.config)
 
     def remember(self, entry: VoEntry) -> None:
         """Keep where a VO is to be found, and that this node serves it."""

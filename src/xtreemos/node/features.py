@@ -18,6 +18,9 @@ from xtreemos.node.address.reachability import Reachability
 from xtreemos.node.address.relay import Relay
 from xtreemos.node.admin import Admin, GuestSocket
 from xtreemos.node.availability import Availability
+from xtreemos.node.cluster.logins import ClusterLogins
+from xtreemos.node.cluster.membership import Membership
+from xtreemos.node.cluster.processes import ClusterProcesses
 from xtreemos.node.component import Background, Component, PerVo
 from xtreemos.node.console.service import Consoles
 from xtreemos.node.context import Node, Protocols
@@ -83,6 +86,8 @@ from xtreemos.node.services.reaching import Reaching
 from xtreemos.node.services.serving import Serving
 from xtreemos.node.sites.service import Sites
 from xtreemos.node.tree.service import Trees
+from xtreemos.node.tree.shells import JobShells
+from xtreemos.node.tree.spreading import Spreading
 from xtreemos.node.usage.budgets import BudgetService
 from xtreemos.node.usage.metering import Metering
 from xtreemos.node.usage.service import UsageService
@@ -92,6 +97,7 @@ from xtreemos.node.vo.dissolving import Dissolving
 from xtreemos.node.vo.erasures import Erasures
 from xtreemos.node.vo.isolation import Isolating
 from xtreemos.node.vo.memberships import Memberships
+from xtreemos.node.vo.personal import PersonalService
 from xtreemos.node.vo.purged_groups import PurgedGroups
 from xtreemos.node.vo.revocations import Revocations
 from xtreemos.node.vo.temporary import TemporaryJobs
@@ -143,6 +149,7 @@ class Features:
             # Jobs.
             self.service,
             self.moves.keeping,  # adds a line to a job's output before the job's end is reported
+            *([Spreading(jobs)] if self._has_grid_files else []),  # removes a volume while the job's ticket holds
             SavedOutput(jobs, has_files=self._has_grid_files),  # may delay that report, which ends the node's access to the home
             self.detached,  # records the end of a job before other hooks act on it
             self.networks,
@@ -167,6 +174,7 @@ class Features:
             self.parts,
             self.trees,
             self.trees.beside,
+            JobShells(jobs, node.vos, self.cluster_logins.is_starting),
             self.moves,
             *self._services(),
         ]
@@ -177,10 +185,14 @@ class Features:
         return [
             self.file_service,
             GuestSocket(node, self.admin, self.deposits),
+            self.cluster,
+            self.cluster_logins,
+            ClusterProcesses(jobs, node.vos, membership=self.cluster, logins=self.cluster_logins, pool=self.moves.leaving.pool),
             self.logins,
             self.consoles,
             self.moving,
             self.relay,
+            PersonalService(node),
             self.ingress,
             Isolating(node, jobs=jobs, networks=self.networks, ssh=self.ssh, on_isolated=self.ingress.drop),
             self.own_ports,
@@ -232,10 +244,19 @@ class Features:
 
     # -- construction ----------------------------------------------------------------------------------------------------
 
+    def _accounts(self) -> Accounts:
+        return Accounts(self._node.paths.private / "accounts.sqlite")
+
+    def _cgroups(self) -> Cgroups:
+        return Cgroups.detect(self._node.config.name)
+
+    def _folder_homes(self) -> FolderHomes:
+        return FolderHomes(self.policy.check_home, self.jobs.accounts.uid_for)
+
     def _build_jobs(self) -> None:
         node, paths, config = self._node, self._node.paths, self._node.config
         store = NodeStore(paths.private / "jobs.sqlite", config.vos)
-        accounts = Accounts(paths.private / "accounts.sqlite")
+        accounts = self._accounts()
         addresses = addressing.begin(paths, config)
         self.machine = MachineFacts(node)
         self.policy = NodePolicy(paths.private, lambda: node.config, self.facts, node.vos)
@@ -252,7 +273,7 @@ class Features:
             commit=GroupCommit(store, ThreadPoolExecutor(1, "store")),
             accounts=accounts,
             guests=Guests(paths, accounts),
-            cgroups=Cgroups.detect(config.name),
+            cgroups=self._cgroups(),
             take_net=self.networks.take,
             give_net=self.networks.give_back,
             adopt_net=self.networks.adopt,
@@ -286,7 +307,7 @@ class Features:
         node, uid_for = self._node, self.jobs.accounts.uid_for
         self.files = Files(node.paths, node.config.name, uid_for)
         self.home_rule = HomeRule(self.files, self.policy, self.jobs)
-        self.homes = self.home_rule if self._has_grid_files else FolderHomes(self.policy.check_home, uid_for)
+        self.homes = self.home_rule if self._has_grid_files else self._folder_homes()
         self.file_service = FileService(
             node,
             files=self.files,
@@ -301,7 +322,9 @@ class Features:
         self.reservations = Reservations(
             jobs, allowed=self._may_reserve, is_void=self.policy.withdraws, changed=self._wake_detached
         )
-        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn)
+        self.cluster = Membership(node, jobs, self.policy.trouble, self._wake_detached)
+        self.cluster_logins = ClusterLogins(jobs, self.cluster.cluster_in)
+        self.trees = Trees(jobs, node.vos, self._wake_detached, node.spawn, self.cluster_logins.ticket)
         self.detached = Launcher(
             node,
             jobs=jobs,
@@ -356,6 +379,7 @@ class Features:
             home=self.homes.home,
             as_session=self.availability.ssh_session,
             within_budget=self.spending.ssh_session,
+            to_cluster=self.cluster_logins.bound,
         )
         self.logins = Logins(node, by_ssh, seats)
         self.consoles = Consoles(node, seats, jobs.accounts.uid_for, jobs.guests.gids)

@@ -28,7 +28,7 @@ from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobd.launch import command as jobd_command
 from xtreemos.foundation.paths import GRID_FILES, NATS_PORT, ROUTE_PORT, NodePaths
 from xtreemos.foundation.tools import modules
-from xtreemos.names import check_node, check_vo
+from xtreemos.names import check_full_node, check_node, check_vo
 from xtreemos.node.config import NodeConfig, complaints, listens_at, load_node, save_node
 from xtreemos.node.console import switch as console
 from xtreemos.node.core.certificate import renew_server_certificate
@@ -67,7 +67,7 @@ def is_node(paths: NodePaths) -> bool:
 
 def found(paths: NodePaths, name: str, address: str, grid_name: str) -> None:
     """Make this machine the first core node of a new grid."""
-    check_node(name)
+    check_full_node(name)
     check_vo(grid_name)
     grid = found_grid(grid_name, int(time.time()))
     save(paths.private, grid)
@@ -198,6 +198,8 @@ def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
 
     refuse_newer(paths)
     config = load_node(paths)
+    if config.rootless is not None:
+        raise UsageError(f"node {config.name} runs without root", "its user starts it: xos up --user")
     for line in complaints(paths, config):
         say(line)
     if supervise.read_pids(str(paths.run)).get(supervise.SELF, {}).get("stopping"):
@@ -317,7 +319,7 @@ def guess_address() -> str:
 def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gives: Gives = _NOTHING) -> dict[str, Any]:
     """Make this machine a resource of the VO that a token names; starts the node if need be. Returns its status and `joined`."""
     token = parse_token(text)
-    check_node(name)
+    (check_node if token.member else check_full_node)(name)
     _refuse_link(token)
     if token.kind != "join":
         raise UsageError("this token invites a person", f"accept it with: xos vo accept {'TOKEN'}")
@@ -345,6 +347,12 @@ def join(paths: NodePaths, text: str, *, name: str, address: str, core: bool, gi
     return {**status, "core": status["core"] or grows, "joined": token.vo}
 
 
+def enrol(paths: NodePaths, token: Token, config: NodeConfig) -> None:
+    """Enter a VO as a plain resource with these settings, and start nothing."""
+    trust, _answer = asyncio.run(fetch_trust(token))
+    asyncio.run(_join(paths, token, trust, config, _NOTHING, core=False))
+
+
 def _refuse_link(token: Token) -> None:
     if token.kind == "apply":
         raise UsageError("this is a link for applications", "apply with: xos vo apply LINK")
@@ -367,9 +375,10 @@ async def _join(paths: NodePaths, token: Token, trust: Trust, config: NodeConfig
     paths.private.mkdir(parents=True, exist_ok=True, mode=0o700)
     config = with_gives(paths, config, gives)
     owner = owner_key(paths)
+    ending = {"ends_at": config.rootless.ends_at} if config.rootless and config.rootless.ends_at else {}
     issued, answer = await client.join(
         token, node=config.name, addresses=[config.address], consent=lambda agreed: sign_consent(agreed, owner), core=core,
-        extra={"server": config.server_name if config.routes else ""},
+        extra={"server": config.server_name if config.routes else "", **ending},
     )  # fmt: skip
     told = answer["extra"]
     entry = _entry(trust, told)

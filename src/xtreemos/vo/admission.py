@@ -32,6 +32,8 @@ class Admission:
     revoked: RevocationSet
     audit: Audit
     clock: Callable[[], float]
+    member: str = ""
+    """On a personal node: the only user who is admitted. No node is."""
     refuse: Refusals = field(init=False)
     """Audits what a listener refuses for reasons of its own."""
 
@@ -86,6 +88,8 @@ class Admission:
             caller, issued_at = check(now)
             if self.revoked.covers(caller, issued_at):
                 raise Revoked(f"the credential of {caller} was revoked")
+            if self.member and (caller.kind, caller.name) != ("user", self.member):
+                raise BadCredential("personal node", f"it serves only {self.member}", hint="use another node")
         except BadCredential as error:
             if dialect == "x509":  # thousands a second; who comes by ssh costs sshd a process each time
                 self.refuse(str(caller), "admit.x509", error.message, address[:ADDRESS_MAX], reason=error.reason)

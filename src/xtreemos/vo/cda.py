@@ -22,6 +22,7 @@ from xtreemos.vo import (
     applying,
     budgets,
     closing,
+    clusters,
     end_dates,
     erasing,
     heads,
@@ -29,6 +30,7 @@ from xtreemos.vo import (
     isolation,
     machines,
     members,
+    personal,
     reminders,
     robots,
     rule_versions,
@@ -55,7 +57,9 @@ Handler = Callable[[Caller, Any], Awaitable[Any]]
 REFUSALS_PER_S_MAX: Final = 50
 """Refusals of strangers that are written one by one; a flood beyond it is counted, so that it cannot fill the disk."""
 
-GROWING: Final = frozenset({"add_form", "apply", "approve", "resource_invite", "join_node", "create_temporary_vo"})
+GROWING: Final = frozenset(
+    {"add_form", "apply", "approve", "resource_invite", "join_node", "personal_invite", "personal_join", "create_temporary_vo"}
+)
 """Methods that a closing VO refuses. `Members` refuses new members itself, because a present one may need a new invitation."""
 
 WORDS_MAX: Final = 64
@@ -112,7 +116,10 @@ class Cda:
         self.audit = audit
         self._refusals = (0, 0)
         self.providers = providers.Providers(self.desk, audit)
-        self._table: dict[str, Method] = {
+        self._table = self._rows(node_extra)
+
+    def _rows(self, node_extra: machines.NodeExtra | None) -> dict[str, Method]:
+        return {
             **sessions.table(self.desk),
             **second_factor.table(self.desk),
             **providers.table(self.providers),
@@ -126,6 +133,8 @@ class Cda:
             **home_sites.table(self.desk),
             **reminders.table(self.desk),
             **machines.table(self.desk, node_extra),
+            **personal.table(self.desk, node_extra),
+            **clusters.table(self.desk),
             **heads.table(self.desk),
             **accepting.table(self.desk),
             **ruling.table(self.desk),
@@ -181,7 +190,7 @@ class Cda:
     def _admit(self, method: Method, caller: Caller) -> None:
         if caller.kind not in method.kinds and "anonymous" not in method.kinds:
             raise NotAllowed(f"{caller} may not ask for this", "log in first: `xos login USER@VO`")
-        if caller.kind in ("user", "node") and caller.vo != self.desk.vo:
+        if caller.kind in ("user", "node", "personal") and caller.vo != self.desk.vo:
             raise NotAllowed(f"{caller} is not of VO {self.desk.vo}")
         if caller.kind == "local" and caller.uid != 0:
             raise NotAllowed("only root of this machine may ask for this")

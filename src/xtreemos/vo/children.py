@@ -20,7 +20,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.fabric.caller import JOB_ROLE, Caller
-from xtreemos.names import DEPTH_MAX
+from xtreemos.names import DEPTH_MAX, serves
 from xtreemos.vo.client import Issued
 from xtreemos.vo.credentials import SessionKeys, check_proofs
 from xtreemos.vo.desk import Desk, add_issue
@@ -119,6 +119,8 @@ async def issue(desk: Desk, word: Word, keys: PublicKeys, proofs: Proofs) -> Cre
         Revoked: the user, or what the job descends from. TooManyAttempts: its node asks in a loop.
     """
     check_proofs(keys, proofs, vo=desk.vo, sid=_NO_SID, challenge=f"{word.job}@{word.node}")
+    if not serves(word.node, word.signer.name):
+        raise BadCredential("personal node", f"it does not serve {word.signer.name}", hint="")
     user, login, registry = word.signer.name, _login_of(word.signer), desk.registry
     outlives = word.detached or word.signer.has_role(OUTLIVES)
     line = _other(login, _DETACHED if outlives else _FOREGROUND)

@@ -19,6 +19,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.clocks import moment
+from xtreemos.names import member_of
 from xtreemos.vo import lapsed, obituary
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.document import Trust, open_document
@@ -61,7 +62,8 @@ class Issued:
     def due_s(self, now: float) -> float:
         """Return in how many seconds it is time to renew the credentials; none are left if that is past."""
         made = self.credentials
-        return 0.0 if self.is_void(now) else max(0.0, made.issued_at + (made.expires_at - made.issued_at) * RENEW_AT - now)
+        part = 1.0 if made.roles == ("personal",) and made.expires_at == made.ends_at else RENEW_AT  # no later ones exist
+        return 0.0 if self.is_void(now) else max(0.0, made.issued_at + (made.expires_at - made.issued_at) * part - now)
 
     async def wait_renewal(self) -> None:
         """Wait until it is time to renew the credentials, a second at least. Sleeps stand still while the machine does, so each is short."""
@@ -241,7 +243,8 @@ class CdaClient:
             keys, params = await self._prove(peer, "readmit", node)
             agreed = Consent(vo=self.trust.vo, node=node, core=core, at=int(time.time()), x509_public=params["keys"]["x509"])
             params |= {"node": node, "consent": consent(agreed)}
-            return self._issued(keys, await peer.call("cda.readmit_node", params, timeout_s=CALL_S))
+            method = "cda.personal_renew" if member_of(node) else "cda.readmit_node"
+            return self._issued(keys, await peer.call(method, params, timeout_s=CALL_S))
         finally:
             peer.close()
 
@@ -262,7 +265,7 @@ class CdaClient:
             agreed = Consent(vo=self.trust.vo, node=node, core=core, at=int(time.time()), x509_public=params["keys"]["x509"])
             params |= {"id": token.id, "secret": token.secret, "node": node, "addresses": addresses}
             params |= {"consent": consent(agreed), "extra": dict(extra)}
-            answer = await peer.call("cda.join_node", params, timeout_s=CALL_S)
+            answer = await peer.call("cda.personal_join" if token.member else "cda.join_node", params, timeout_s=CALL_S)
             return self._issued(keys, answer), dict(answer)
         finally:
             peer.close()

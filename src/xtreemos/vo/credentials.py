@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
 from xtreemos import names
-from xtreemos.fabric import jwt
+from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.errors import BadKey
 from xtreemos.fabric.nkeys import KeyKind, KeyPair, decode_public
 from xtreemos.foundation.attested import Attested
@@ -24,7 +24,7 @@ from xtreemos.vo import ssh
 from xtreemos.vo import x509 as certificates
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.founding import IssuingKeys
-from xtreemos.vo.model import NODE_CREDENTIAL_S, SKEW_S, Credentials, Node, Proofs, PublicKeys, Session
+from xtreemos.vo.model import NODE_CREDENTIAL_S, SKEW_S, Credentials, Issue, Node, Proofs, PublicKeys, Session
 from xtreemos.vo.pop import check_ed25519, check_p256, proof_text
 
 
@@ -141,6 +141,7 @@ class Issuer:
             ssh.load_public(keys.ssh),
             vo=self.vo,
             node=node.name,
+            cluster=node.attested.cluster,
             serial=serial,
             valid_after=after,
             valid_before=before,
@@ -162,6 +163,29 @@ class Issuer:
             ssh=line,
             nats=self._nats(node.name, keys.nats, seed, node.sid, before, now, role),
             x509=leaf,
+        )
+
+    def issue_personal(self, node: str, keys: PublicKeys, issue: Issue, *, sid: str, now: int, ends_at: int) -> Credentials:
+        """Certify a personal node's keys. It gets no host certificate, which every member's ssh would trust.
+
+        The account's own key signs its NATS token, so existing VOs need no further role.
+        """
+        account, before = KeyPair.from_seed(self._keys.secrets.nats_account, KeyKind.ACCOUNT), issue.expires_at
+        rights, alternatives = subjects.personal_permissions(node), certificates.personal_alternatives(self.vo, node)
+        return Credentials(
+            vo=self.vo,
+            name=node,
+            sid=sid,
+            serial=issue.serial,
+            issued_at=now,
+            expires_at=before,
+            ends_at=ends_at,
+            roles=("personal",),
+            ssh="",
+            nats=jwt.mint_user(
+                account, account=account.public, user=keys.nats, name=node, now=now, expires_at=before, permissions=rights
+            ),
+            x509=self._leaf(f"{node} of {self.vo}", keys, alternatives, issue.serial, now - SKEW_S, before, (), server=True),
         )
 
     def _nats(self, name: str, public: str, seed: str, sid: str, before: int, now: int, role: str) -> str:

@@ -33,6 +33,12 @@ class LoginRefused(PermissionRefused):
     code = "login-refused"
 
 
+class PersonalLimit(TryLater):
+    """The member has as many personal nodes and unused tokens as the VO allows; no token was made."""
+
+    code = "personal-limit"
+
+
 class TooManyAttempts(TryLater):
     """Too many failed log-ins of this user or from this place; nothing was checked."""
 

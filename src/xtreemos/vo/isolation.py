@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.fabric.caller import Caller
+from xtreemos.vo import personal_grants
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NotAllowed
 from xtreemos.vo.model import Isolation, Rules
@@ -62,10 +63,12 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{isolated}`."""
         return {"isolated": await desk.registry.is_isolated()}
 
-    async def set_isolation(_caller: Caller, params: IsolationParams) -> dict[str, Any]:
+    async def set_isolation(caller: Caller, params: IsolationParams) -> dict[str, Any]:
         """Isolate the VO, or let it share again; answers as `isolation`. A call that has failed is completed by repeating it."""
         await desk.registry.isolation.put("vo", Isolation(isolated=params.isolated))
         await settle_guard(desk)
+        if params.isolated:
+            await personal_grants.end_all(desk, str(caller))
         await desk.publish_account()
         return {"isolated": params.isolated}
 

@@ -132,7 +132,7 @@ class Machines:
     async def join_node(self, _caller: Caller, params: JoinParams) -> dict[str, Any]:
         """Make a machine a node; answers `{credentials, document, core, extra}`."""
         desk, now = self.desk, self.desk.now()
-        name, addresses = names.check_node(params.node), check_addresses(params.addresses)
+        name, addresses = names.check_full_node(params.node), check_addresses(params.addresses)
         token = await desk.registry.tokens.get(check_token_id(params.id))
         if token is None or not holds(token.record, kind="join", secret=params.secret, now=now):
             raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one")
@@ -140,8 +140,10 @@ class Machines:
             params.challenge, desk.keys.secrets.challenge_key, purpose="join", vo=desk.vo, subject=name, now=now
         )
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
-        owner = self._check_consent(params, core=token.record.core, now=now)
+        owner = check_consent(desk.vo, params, core=token.record.core, now=now)
         held = await desk.registry.nodes.get(name)
+        if await desk.registry.clusters.get(name):
+            raise AlreadyThere(f"VO {desk.vo} has a cluster named {name}", "join under another name: --name")
         if held and held.record.owner != owner:
             raise AlreadyThere(
                 f"VO {desk.vo} has another machine named {name}",
@@ -163,6 +165,7 @@ class Machines:
             raise BadToken(_BAD_TOKEN, "ask an administrator of the VO for a new one") from error
         serial, now = desk.serial(), await desk.registry.first_valid("node", name, now)
         issue = Issue(serial=serial, nats_key=params.keys.nats, expires_at=now + NODE_CREDENTIAL_S)
+        before = held.record.attested if held else Attested()
         node = Node(
             name=name,
             sid=challenge.sid,
@@ -173,11 +176,11 @@ class Machines:
             joined_at=now,
             expires_at=issue.expires_at,
             issues=(issue,),
-            attested=token.record.attested or (held.record.attested if held else Attested()),
+            attested=msgspec.structs.replace(token.record.attested or before, cluster=before.cluster),
         )
         await self._enter(node, held)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
-        await self._tell(node.name, params.keys.ssh)
+        await self.publish(node.name, params.keys.ssh)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core, "extra": extra}
 
     async def _extra(self, name: str, addresses: tuple[str, ...], params: JoinParams, *, core: bool) -> dict[str, Any]:
@@ -200,11 +203,14 @@ class Machines:
             await (shelf.replace(node.name, held, node) if held else shelf.create(node.name, node))
         except (KeyExists, RevisionMismatch) as error:
             raise AlreadyThere(f"another machine joined as {node.name} just now", "join under another name: --name") from error
+        if not held and await self.desk.registry.clusters.get(node.name):
+            await shelf.delete(node.name)
+            raise AlreadyThere(f"a cluster {node.name} was founded just now", "join under another name: --name")
         if held:
             await self.desk.revoke(f"revoked.sid.{held.record.sid}", held.record.issues, f"node {node.name} joined again")
             await self.desk.publish_account()
 
-    async def _tell(self, name: str, ssh_host_key: str | None = None) -> None:
+    async def publish(self, name: str, ssh_host_key: str | None = None) -> None:
         """Make a node's public record agree with its private one; without `ssh_host_key` the published key stays.
 
         The private record is read again after each write, so that a slow renewal cannot bring back values that were changed meanwhile.
@@ -245,20 +251,8 @@ class Machines:
             return msgspec.structs.replace(node, attested=checked(msgspec.structs.replace(node.attested, **changes)))
 
         node = await self.desk.registry.nodes.change(name, decide)
-        await self._tell(name)
-        return {"node": name, **msgspec.structs.asdict(node.attested)}
-
-    def _check_consent(self, params: JoinParams | ReadmitParams, *, core: bool, now: int) -> str:
-        """The owner agreed to this VO, this name, these keys, now; returns the owner's key."""
-        consent, owner = open_consent(params.consent)
-        agreed = Consent(vo=self.desk.vo, node=params.node, core=consent.core, at=consent.at, x509_public=params.keys.x509)
-        if consent != agreed or abs(now - consent.at) > CONSENT_S_MAX:
-            raise BadCredential("consent is for something else", hint="run `xos join` on the machine itself")
-        if core and not consent.core:
-            raise NotAllowed(
-                "the machine's owner did not agree that it becomes a core node", "join with --core, or use another token"
-            )
-        return owner
+        await self.publish(name)
+        return {"node": name, **node.attested.row()}
 
     async def renew_node(self, caller: Caller, params: RenewParams) -> dict[str, Any]:
         """Give a node new credentials on new keys; answers `{credentials, document, core}`."""
@@ -283,7 +277,7 @@ class Machines:
             await desk.registry.nodes.replace(node.name, held, node)
         except RevisionMismatch as error:
             raise Replayed("the node's record changed meanwhile", hint="try again") from error
-        await self._tell(node.name, params.keys.ssh)
+        await self.publish(node.name, params.keys.ssh)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
@@ -297,7 +291,7 @@ class Machines:
             await registry.nodes.replace(caller.name, held, msgspec.structs.replace(held.record, addresses=addresses))
         except RevisionMismatch as error:
             raise Replayed("the node's record changed meanwhile", hint="try again") from error
-        await self._tell(caller.name)
+        await self.publish(caller.name)
         return {}
 
     async def readmit_node(self, _caller: Caller, params: ReadmitParams) -> dict[str, Any]:
@@ -306,11 +300,11 @@ class Machines:
         It proves itself by its owner's key, which the VO knows from its joining and which never leaves the machine. A node that was removed has no record.
         """
         desk, now = self.desk, self.desk.now()
-        name, key = names.check_node(params.node), desk.keys.secrets.challenge_key
+        name, key = names.check_full_node(params.node), desk.keys.secrets.challenge_key
         challenge = pop.open_challenge(params.challenge, key, purpose="readmit", vo=desk.vo, subject=name, now=now)
         check_proofs(params.keys, params.proofs, vo=desk.vo, sid=challenge.sid, challenge=params.challenge)
         held = await desk.registry.nodes.get(name)
-        if held is None or self._check_consent(params, core=held.record.core, now=now) != held.record.owner:
+        if held is None or check_consent(desk.vo, params, core=held.record.core, now=now) != held.record.owner:
             raise Revoked("this machine is no node of the VO (any more)", hint="join again with a new token")
         if held.record.sid == challenge.sid:
             raise Replayed("challenge was used before", hint="try again")
@@ -320,7 +314,7 @@ class Machines:
             held.record, sid=challenge.sid, consent=params.consent, generation=0, expires_at=issue.expires_at, issues=(issue,)
         )
         await self._enter(node, held)
-        await self._tell(node.name, params.keys.ssh)
+        await self.publish(node.name, params.keys.ssh)
         credentials = desk.issuer.issue_node(node, params.keys, serial=serial, now=now)
         return {"credentials": credentials.to_bytes(), "document": desk.keys.secrets.document, "core": node.core}
 
@@ -331,7 +325,8 @@ class Machines:
             raise NotAllowed(f"{caller} may only leave by itself")
         held = await desk.registry.nodes.get(name)
         if held is None:
-            raise NoSuchMember(f"VO {desk.vo} has no node {name}", "see `xos nodes`")
+            hint = f"for a personal node: xos vo personal remove {name}" if names.member_of(name) else "see `xos nodes`"
+            raise NoSuchMember(f"VO {desk.vo} has no node {name}", hint)
         core = held.record.core
         if core and not params.force:
             await self._check_spared(name)
@@ -410,6 +405,17 @@ class Machines:
         return {"secrets": self.desk.keys.secrets.to_bytes()}
 
 
+def check_consent(vo: str, params: JoinParams | ReadmitParams, *, core: bool, now: int) -> str:
+    """Check that the owner agreed to this VO, this name, these keys, now; returns the owner's key."""
+    consent, owner = open_consent(params.consent)
+    agreed = Consent(vo=vo, node=params.node, core=consent.core, at=consent.at, x509_public=params.keys.x509)
+    if consent != agreed or abs(now - consent.at) > CONSENT_S_MAX:
+        raise BadCredential("consent is for something else", hint="run `xos join` on the machine itself")
+    if core and not consent.core:
+        raise NotAllowed("the machine's owner did not agree that it becomes a core node", "join with --core, or use another token")
+    return owner
+
+
 def node_row(node: PublicNode) -> dict[str, Any]:
     """Return a row of `node_list`."""
     return {
@@ -418,7 +424,7 @@ def node_row(node: PublicNode) -> dict[str, Any]:
         "core": node.core,
         "joined_at": node.joined_at,
         "ssh_host_key": node.ssh_host_key,
-        **msgspec.structs.asdict(node.attested),
+        **node.attested.row(),
     }
 
 

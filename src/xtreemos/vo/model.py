@@ -420,6 +420,25 @@ class PublicNode(Record, frozen=True, kw_only=True):
     attested: Attested = Attested()
     owner_key: str = ""
     """`Node.owner`; empty if a core node of an earlier version wrote this record."""
+    ends_at: int = 0
+    """When a personal node ends, whose key is `personal.NAME`; 0: never."""
+
+
+class Cluster(Record, frozen=True, kw_only=True):
+    """Key `cluster.NAME` in bucket `pub`. `founder` is a `Node.owner`; only the cluster's machines can open the `sealed` settings."""
+
+    name: str
+    founder: str
+    sealed: bytes
+    version: int = 1
+    token_sha256: bytes = b""
+    token_expires_at: int = 0
+
+
+class ClusterNames(Record, frozen=True, kw_only=True):
+    """The names of all clusters, key `clusters.vo` in bucket `pub`. Agents need them for every `--node`."""
+
+    names: tuple[str, ...] = ()
 
 
 class TokenRecord(Record, frozen=True, kw_only=True):

@@ -22,6 +22,8 @@ from xtreemos.vo.model import (
     AuditHead,
     Budget,
     Closing,
+    Cluster,
+    ClusterNames,
     EndDates,
     Erased,
     Form,
@@ -127,7 +129,9 @@ class Shelf(Generic[R]):
         """Remove; with `held` only if unchanged since (RevisionMismatch otherwise)."""
         await self._bucket.delete(f"{self._prefix}.{name}", held.revision if held else None)
 
-    async def change(self, name: str, decide: Callable[[R | None], R], ttl_s: float | Callable[[R], float] | None = None) -> R:
+    async def change(
+        self, name: str, decide: Callable[[R | None], R], ttl_s: float | Callable[[R], float | None] | None = None
+    ) -> R:
         """Read, decide, write, again until nobody came between.
 
         Args:
@@ -227,6 +231,9 @@ class Registry:
         self.public_users = Shelf(pub, "user", PublicUser)
         self.accepted = Shelf(pub, "accepted", Accepted)
         self.public_nodes = Shelf(pub, "node", PublicNode)
+        self.personal_nodes = Shelf(pub, "personal", PublicNode)
+        self.clusters = Shelf(pub, "cluster", Cluster)
+        self.cluster_names = Shelf(pub, "clusters", ClusterNames)
         self.sites = Shelf(pub, "site", Site)
         self.public_standing_on = Shelf(pub, "standing", StandingOn)
         self.rules = Shelf(pub, "rules", Rules)
@@ -350,8 +357,10 @@ class Registry:
 
     async def is_revoked(self, sid: str, user: str, issued_at: int) -> bool:
         """Ask the registry itself (not a watch), for renewals."""
-        if await self.is_session_revoked(sid):
-            return True
+        return await self.is_session_revoked(sid) or await self.is_user_revoked(user, issued_at)
+
+    async def is_user_revoked(self, user: str, issued_at: int) -> bool:
+        """Tell whether everything is void that was issued to a user at that time."""
         epoch = await self._epoch("user", user)
         return epoch is not None and (epoch.standing or issued_at <= epoch.at)
 
@@ -359,6 +368,10 @@ class Registry:
         """Tell whether everything of a user is void, whenever it is issued."""
         epoch = await self._epoch("user", user)
         return epoch is not None and epoch.standing
+
+    async def has_had_node(self, name: str) -> bool:
+        """Tell whether the VO has a node of this name, or still keeps the revocation of one."""
+        return await self.nodes.get(name) is not None or await self._epoch("node", name) is not None
 
     async def first_valid(self, kind: SubjectKind, name: str, now: int) -> int:
         """Return the date for what is issued to a user or node from now on: behind the last revocation, which may have been in this very second."""

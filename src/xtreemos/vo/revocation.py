@@ -77,7 +77,9 @@ class RevocationSet:
 
     def covers(self, caller: Caller, issued_at: int) -> bool:
         """Tell whether the credential by which `caller` was admitted has been withdrawn."""
-        kind: SubjectKind = "node" if caller.kind == "node" else "user"
+        if caller.kind == "personal" and self.is_revoked("", caller.member, issued_at):
+            return True
+        kind: SubjectKind = "node" if caller.kind in ("node", "personal") else "user"
         return caller.serial in self._serials or self.is_revoked(caller.sid, caller.name, issued_at, kind)
 
     def is_revoked(self, sid: str, name: str, issued_at: int, kind: SubjectKind = "user") -> bool:

@@ -18,7 +18,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
-from xtreemos.vo import children, lapsed, overdue, pop, proving
+from xtreemos.vo import children, lapsed, overdue, personal_grants, pop, proving
 from xtreemos.vo.credentials import check_proofs
 from xtreemos.vo.desk import Desk, Method, add_issue, kinds
 from xtreemos.vo.errors import LoginRefused, NoSuchMember, NotAllowed, Replayed, Revoked
@@ -240,6 +240,8 @@ class Sessions:
                 continue
             break
         await children.end(self.desk, user, sid, who, jobs=jobs)
+        if jobs:
+            await personal_grants.end(self.desk, user, who, lambda grant: grant.login == sid)
 
     async def end_all(self, user: str, who: str, *, but: str = "") -> int:
         """End a member's sessions, except the one with the id `but`, and return their number. Detached jobs continue."""
@@ -268,6 +270,7 @@ class Sessions:
         for sid in await desk.registry.sessions(user).names():
             await self.end(user, sid, who)
         await children.end_all(desk, user, who)
+        await personal_grants.end(desk, user, who)
         await desk.registry.void_topics(desk.now())  # nodes have tokens for this user, by keys of their own
         await desk.publish_account()
 

@@ -97,10 +97,12 @@ def issue_host(
     serial: int,
     valid_after: int,
     valid_before: int,
+    cluster: str = "",
 ) -> str:
-    """Issue a node's host certificate; principals are the node's name and `NODE.VO`."""
-    key_id = f"xos-node:{names.check_vo(vo)}:{names.check_node(node)}"
-    return _issue(ca, public, SSHCertificateType.HOST, serial, key_id, [node, f"{node}.{vo}"], (valid_after, valid_before), {})
+    """Issue a node's host certificate; principals are the node's name, `NODE.VO`, and last `CLUSTER.VO` if it is in a cluster."""
+    principals = [node, f"{node}.{vo}", *([f"{cluster}.{vo}"] if cluster else [])]
+    key_id = f"xos-node:{names.check_vo(vo)}:{names.check_full_node(node)}"
+    return _issue(ca, public, SSHCertificateType.HOST, serial, key_id, principals, (valid_after, valid_before), {})
 
 
 def _issue(

@@ -57,12 +57,17 @@ def table(desk: Desk) -> dict[str, Method]:
         """Answer `{where}`, the caller's own standing `--on`; empty if there is none. Jobs may ask, too.
 
         If the VO has a default image, `image` names it. `closing` is true in a closing VO, and `spent` describes a spent budget of the
-        caller. Every submission needs all of these.
+        caller. `clusters` names the VO's clusters. Every submission needs all of these.
         """
-        held, images, closing, spent = await asyncio.gather(
-            shelf.get(caller.name), desk.registry.images.get("vo"), desk.registry.closing.get("vo"), _spent(desk, caller.name)
+        held, images, closing, spent, clusters = await asyncio.gather(
+            shelf.get(caller.name),
+            desk.registry.images.get("vo"),
+            desk.registry.closing.get("vo"),
+            _spent(desk, caller.name),
+            desk.registry.cluster_names.get("vo"),
         )
-        answer = {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
+        answer: dict[str, Any] = {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
+        answer |= {"clusters": list(clusters.record.names)} if clusters else {}
         return answer | ({"closing": True} if closing else {}) | ({"spent": spent} if spent else {})
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:

@@ -20,9 +20,10 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import platform, portable
+from xtreemos.names import member_of
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.document import Trust
-from xtreemos.vo.x509 import attested_in, cda_dns, verify_node_x509, vo_dns
+from xtreemos.vo.x509 import attested_in, cda_dns, verify_node_x509, verify_personal_x509, vo_dns
 
 log = logging.getLogger(__name__)
 
@@ -168,13 +169,17 @@ class Gate:
 
 
 def identify_node(
-    trust: Trust, now: Callable[[], float], expected: str | None
+    trust: Trust, now: Callable[[], float], expected: str | None, member: str = ""
 ) -> Callable[[ssl.SSLObject | ssl.SSLSocket, str], Caller]:
-    """Return the client's check of a server: it must be node `expected` of the VO (any node if None)."""
+    """Return the client's check of a server: it must be node `expected` of the VO (any full node if None).
+
+    A personal node passes only if it is expected, and the client acts for its `member`.
+    """
+    verify = verify_personal_x509 if member and member == member_of(expected or "") else verify_node_x509
 
     def identify(connection: ssl.SSLObject | ssl.SSLSocket, address: str) -> Caller:
         der = connection.getpeercert(binary_form=True)
-        caller, _issued_at = verify_node_x509([der or b""], trust, int(now()))
+        caller, _issued_at = verify([der or b""], trust, int(now()))
         if expected is not None and caller.name != expected:
             raise NotServed(f"{address} is node {caller.name}, not {expected}")
         return replace(caller, address=address, attested=attested_in(der or b""))

@@ -27,7 +27,7 @@ TEXT_MAX: Final = 4096
 _CONSENT_CONTEXT: Final = b"xos-consent-v1|"
 
 
-class Token(msgspec.Struct, frozen=True, kw_only=True):
+class Token(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A token as its holder has it."""
 
     kind: Literal["invite", "join", "apply"] = msgspec.field(name="k")
@@ -36,6 +36,8 @@ class Token(msgspec.Struct, frozen=True, kw_only=True):
     secret: bytes
     endpoints: tuple[str, ...]
     ca: bytes
+    member: str = ""
+    """The member whose personal node joins by it."""
 
     def __repr__(self) -> str:
         return f"Token({self.kind}, {self.vo}, {self.id})"
@@ -62,6 +64,8 @@ def parse_token(text: str) -> Token:
         raw = base64.b64decode(body + "=" * (-len(body) % 4), altchars=b"-_", validate=True)
         token = msgspec.msgpack.decode(raw, type=Token)
         names.check_vo(token.vo)
+        if token.member:
+            names.check_user(token.member)
         bytes.fromhex(token.id)
     except (ValueError, binascii.Error, msgspec.MsgspecError, names.BadName) as error:
         raise BadTokenText("that is not a token", "copy the whole word that starts with xos1.") from error

@@ -156,7 +156,7 @@ def make_leaf(
     if roles:
         encoded = json.dumps(sorted(roles)).encode()
         builder = builder.add_extension(x509.UnrecognizedExtension(ROLES_OID, encoded), critical=False)
-    if attested:
+    if attested not in (None, Attested()):
         builder = builder.add_extension(x509.UnrecognizedExtension(ATTESTED_OID, msgspec.json.encode(attested)), critical=False)
     return builder.sign(issuer[1], hashes.SHA256())
 
@@ -174,8 +174,17 @@ def attested_in(leaf_der: bytes) -> Attested:
 
 def node_alternatives(vo: str, node: str, *, core: bool) -> list[x509.GeneralName]:
     """SANs of a node: its URI, its name, the VO's name, and for a core node the CDA's name."""
-    dns = [names.check_node(node), vo_dns(vo), *([cda_dns(vo)] if core else [])]
+    dns = [names.check_full_node(node), vo_dns(vo), *([cda_dns(vo)] if core else [])]
     return [x509.UniformResourceIdentifier(names.node_uri(vo, node)), *(x509.DNSName(name) for name in dns)]
+
+
+def _personal_prefix(vo: str) -> str:
+    return f"spiffe://{vo}/personal/"
+
+
+def personal_alternatives(vo: str, node: str) -> list[x509.GeneralName]:
+    """SANs of a personal node. No release takes this URI for a full node's or a user's."""
+    return [x509.UniformResourceIdentifier(_personal_prefix(vo) + node), x509.DNSName(vo_dns(vo))]
 
 
 def load_p256(spki_der: bytes) -> ec.EllipticCurvePublicKey:
@@ -248,10 +257,32 @@ def verify_node_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Ca
     return caller, _seconds(leaf.not_valid_before_utc) + SKEW_S
 
 
+def verify_personal_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
+    """Check a personal node's certificate; arguments, result and errors as `verify_user_x509`. It gives no roles."""
+    usages = {ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH}
+    leaf, uri = _verify_leaf(chain, trust, now, usages=usages, life_s_max=CREDENTIAL_S_MAX)
+    node = uri.rpartition("/")[2]
+    try:
+        names.check_user(names.member_of(names.check_node(node)))
+    except names.BadName as error:
+        raise BadCredential("bad name", "not a personal node's URI") from error
+    if _alternatives(leaf) != personal_alternatives(trust.vo, node):
+        raise BadCredential("bad name", "not the names of a personal node of this VO")
+    return Caller("personal", vo=trust.vo, name=node, serial=leaf.serial_number), _seconds(leaf.not_valid_before_utc) + SKEW_S
+
+
+def user_in(chain_pem: bytes) -> str:
+    """Return the user whom our own certificate names, without checking it; "" if it is a node's."""
+    match = _USER_URI.fullmatch(_alternatives(x509.load_pem_x509_certificate(chain_pem))[0].value)
+    return match[2] if match else ""
+
+
 def verify_x509(chain: Sequence[bytes], trust: Trust, now: int) -> tuple[Caller, int]:
-    """Check a certificate of either kind; which one is told by its URI."""
+    """Check a certificate of any kind; which one is told by its URI."""
     if not chain:
         raise BadCredential("no certificate")
+    if _personal_prefix(trust.vo).encode() in chain[0]:
+        return verify_personal_x509(chain, trust, now)
     if b"/node/" in chain[0] and b"/session/" not in chain[0]:
         return verify_node_x509(chain, trust, now)
     return verify_user_x509(chain, trust, now)

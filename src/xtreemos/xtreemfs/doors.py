@@ -50,7 +50,7 @@ class Withdrawn:
 
     def _hang_up(self, node: str) -> None:
         for peer in [peer for server in self._servers for peer in server.peers]:
-            if peer.caller.kind == "node" and peer.caller.name == node:
+            if peer.caller.kind in ("node", "personal") and peer.caller.name == node:
                 log.info("revoked: connection of %s ends", peer.caller)
                 peer.close()
 

@@ -291,6 +291,8 @@ class VolumePolicy(msgspec.Struct, frozen=True, kw_only=True):
     """A query that every machine with bytes of the volume must match (`xtreemfs.disks`). "": the VO's default for homes, else any."""
     site_replicas: bool = False
     """Each site that reads the volume gets a replica of its files, see `VolumeRecord.readers`."""
+    volatile: bool = False
+    """The volume is removed when its owner stops renewing its lease (`mrc.volatile`)."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.width <= WIDTH_MAX:

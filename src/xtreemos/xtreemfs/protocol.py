@@ -592,6 +592,8 @@ class VolumeStat(Message, frozen=True, array_like=True):
     who: Who
     name: str
     untold: Untold = {}
+    renews: bool = False
+    """The owner renews the lease of a volatile volume."""
 
 
 class QuotaRow(Message, frozen=True, array_like=True):

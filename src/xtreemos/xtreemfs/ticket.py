@@ -21,6 +21,7 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.foundation import filescope
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Claim
+from xtreemos.names import serves
 from xtreemos.vo.children import OUTLIVES
 from xtreemos.vo.document import Trust
 from xtreemos.vo.errors import BadCredential, Revoked
@@ -177,6 +178,8 @@ def verify_ticket(record: bytes, *, vo: str, node: str, now_s: float, verify_cha
         raise TicketRefused(f"job {caller.job} signed a ticket for volumes that it does not have")
     if ticket.vo != vo:
         raise TicketRefused(f"the ticket is not for VO {vo} but for {ticket.vo[:64]}")
+    if not serves(node, ticket.user):
+        raise TicketRefused(f"node {node} is a personal node, and does not serve {caller}")
     if ticket.node != node and not (ticket.node == ANY_NODE and ticket.job):
         raise TicketRefused(f"the ticket of {caller} is for node {ticket.node[:64]}, not {node}", "the user must log in there")
     if ticket.admin and (caller.job or ticket.job or ticket.volumes is None or len(ticket.volumes) > 1):

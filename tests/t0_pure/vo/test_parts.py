@@ -408,5 +408,5 @@ def test_credentials_are_renewed_at_half_of_their_life_also_where_the_machine_sl
 
     monkeypatch.setattr(client, "time", SimpleNamespace(time=lambda: wall[0]))
     monkeypatch.setattr(client, "asyncio", SimpleNamespace(sleep=sleep))
-    asyncio.run(client.Issued(None, SimpleNamespace(issued_at=0, expires_at=30 * day_s, x509=()), SimpleNamespace(chain_der=frozenset())).wait_renewal())
+    asyncio.run(client.Issued(None, SimpleNamespace(issued_at=0, expires_at=30 * day_s, x509=(), roles=()), SimpleNamespace(chain_der=frozenset())).wait_renewal())
     assert 15 * day_s <= wall[0] < 15 * day_s + 200

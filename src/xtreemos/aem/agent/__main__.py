@@ -46,6 +46,7 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
 from xtreemos.aem.agent.runs.local import LocalNode
 from xtreemos.aem.agent.runs.services import Services
+from xtreemos.aem.agent.ssh.clusters import ClusterDoor
 from xtreemos.aem.agent.ssh.sshagent import SshAgent
 from xtreemos.aem.agent.temporary import Holder
 from xtreemos.aem.discovery.asking import gather_on, has_sites, is_large
@@ -150,6 +151,7 @@ class Agent:
         self._ending = Ending(session, self.ghosts, is_cut=self._is_cut, say=self._say, leave=self._leave_vo, end=self._end)
         self._stop = asyncio.Event()
         self._beside = Tasks(self._failed)
+        self._clusters = ClusterDoor(session, self.pool, self.registry, self._beside)
 
     async def start(self) -> None:
         """Connect and listen."""
@@ -428,7 +430,8 @@ class Agent:
 
     async def ssh_config(self) -> str:
         """Return what `xos ssh-config` prints."""
-        return await self.ssh.configuration(self.pool, self.session.cda)
+        await self.registry.standing_on_to_show()  # the names of clusters come with it
+        return await self.ssh.configuration(self.pool, self.session.cda, self.registry.clusters)
 
     # -- the command line's socket ---------------------------------------------------------------------------------------
 
@@ -473,9 +476,12 @@ class Agent:
         return await self.tickets.ask_trusted(ask, lambda error: error.code == NoFilesHere.code)
 
     async def _ssh_door(self, call: ServerCall) -> Any:
-        """Answer a descriptor of a connection to the sshd of `{node}`, which can only call out."""
-        node = str(call.params.get("node"))
-        sock = await self.pool.door(node, "ssh")
+        """Answer a descriptor of a connection to the sshd of `{node}`, which can only call out, or of a machine of `{cluster, pid}`."""
+        if "cluster" in call.params:
+            node, sock = await self._clusters.connect(str(call.params["cluster"]), int(call.params["pid"]))
+        else:
+            node = str(call.params.get("node"))
+            sock = await self.pool.door(node, "ssh")
         self.ssh.note_relayed(sock, node)
         return rpc.Attached({}, fds=(sock.detach(),))
 

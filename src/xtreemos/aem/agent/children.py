@@ -14,7 +14,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 
@@ -53,6 +53,9 @@ from xtreemos.names import array_of
 from xtreemos.vo.client import Issued
 from xtreemos.vo.grid import VoEntry
 from xtreemos.vo.limits import bounds_of
+
+if TYPE_CHECKING:
+    from xtreemos.aem.shell.injob import Ghosts, JobDesk
 
 log = logging.getLogger(__name__)
 
@@ -230,6 +233,7 @@ class JobAgent:
         self._parent = parent
         self._session = session
         self._fabric = fabric
+        self._shell: JobDesk | None = None
         kin = Kin(parent)
         self._registry = RegistryView(session.cda, keeps_connection=False, session=session, is_large=lambda: is_large(fabric))
         self.pool = NodePool(
@@ -304,12 +308,32 @@ class JobAgent:
         """Carry out a command line that `check` has let pass."""
         return await dispatch.launch(self._api, hello)
 
+    @property
+    def has_shell(self) -> bool:
+        """Whether it serves a grid shell, whose `ps` may ask at any time."""
+        return self._shell is not None and self._shell.is_alive
+
+    async def shell(self, hello: Hello, ghosts: Ghosts) -> tuple[JobDesk, list[str] | None]:
+        """Return the job's grid shell and, if this call has opened it, the notes for its user. Raises TryLater."""
+        from xtreemos.aem.shell.injob import JobDesk  # here: few jobs need it
+
+        if self._shell is not None:
+            return self._shell, None
+        try:
+            self._shell = JobDesk(self._core, self.launch, self._parent, ghosts, hello.pid)
+            return self._shell, (await self._shell.open(hello.environment))["notes"]
+        except OSError as error:
+            raise TryLater(f"the grid shell cannot be opened: {error.strerror}") from error
+
     async def resume(self, token: str, hello: Hello) -> Run:
         """Take up a child whose ghost has outlived an agent."""
         return await self._api.resume(token, hello)
 
     async def close(self) -> None:
         """End its connections. The credentials end by their time."""
+        if self._shell is not None:
+            self._shell.close()
+            self._shell = None
         await self._beside.close()
         await self.pool.close()
         self._registry.close()

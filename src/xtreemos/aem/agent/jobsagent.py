@@ -13,6 +13,7 @@ import resource
 import socket
 import sys
 import time
+from collections.abc import Awaitable
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,7 +24,7 @@ from xtreemos.aem.agent.children import JobAgent, JobSession
 from xtreemos.aem.agent.commands import dispatch
 from xtreemos.aem.agent.commands.invocation import error_output
 from xtreemos.aem.agent.ghost.ghosts import GHOSTS_MAX, GhostServer
-from xtreemos.aem.agent.ghost.ports import Done, Hello, Run
+from xtreemos.aem.agent.ghost.ports import Done, GoTo, Hello, NotMine, Run
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.errors import TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc
@@ -60,7 +61,7 @@ class Calling:
     def __init__(self, parent: Parent, process: JobsAgent) -> None:
         self._parent = parent
         self._process = process
-        self.ghosts = GhostServer(chooser=lambda hello: dispatch.choose(hello.words, parent.spec.vo), resumer=self._resume)
+        self.ghosts = GhostServer(chooser=self._choose, resumer=self._resume)
         self._opening: asyncio.Task[JobAgent] | None = None
         self._needed_s = time.monotonic()
         self._has_ended = False
@@ -102,8 +103,33 @@ class Calling:
     async def _credentials(self) -> Issued:
         return await self._process.credentials(self._parent)
 
+    def _is_of_shell(self, hello: Hello) -> bool:
+        return bool(self._parent.shell) and hello.argv[1:2] in ((b"caught",), (b"far",))
+
+    def _choose(self, hello: Hello) -> GoTo | NotMine | Awaitable[NotMine | None] | None:
+        if not self._is_of_shell(hello):
+            return dispatch.choose(hello.words, self._parent.spec.vo)
+        return None if hello.argv[1] == b"far" else self._choose_caught(hello)
+
+    async def _choose_caught(self, hello: Hello) -> NotMine | None:
+        try:
+            desk, _notes = await (await self.agent()).shell(hello, self.ghosts.pids)
+        except XosError as error:
+            log.info("a program of %s runs near: %s", self._parent.key, error)
+            return NotMine()
+        choice = desk.choose(hello)
+        return await choice if isinstance(choice, Awaitable) else choice
+
+    async def _launch_in_shell(self, hello: Hello) -> Run | Done:
+        desk, notes = await (await self.agent()).shell(hello, self.ghosts.pids)
+        if notes is not None and not hello.argv[2:]:
+            return Done(0, b"", "".join(f"xos: {note}\n" for note in notes).encode(errors="replace"))
+        return await desk.launch(hello)
+
     async def _launch(self, hello: Hello) -> Run | Done:
         try:
+            if self._is_of_shell(hello):
+                return await self._launch_in_shell(hello)
             children.check(hello)
             agent = await self.agent()
         except XosError as error:
@@ -116,6 +142,8 @@ class Calling:
     async def is_over(self, *, alone: bool) -> bool:
         """Let go of what has not been needed for a while; tell whether that is all. `alone`: xosd is away, so nobody would tell of the job's end."""
         if self.ghosts.ghosts or (self._opening is not None and not self._opening.done() and not self._has_ended):
+            self._needed_s = time.monotonic()
+        if self._parent.shell and (opened := self._opened()) is not None and opened.has_shell:
             self._needed_s = time.monotonic()
         quiet_s = time.monotonic() - self._needed_s
         if quiet_s > QUIET_S and (opened := self._opened()) is not None:

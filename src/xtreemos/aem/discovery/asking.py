@@ -7,6 +7,8 @@
 | larger | the nodes that the manager names from its table (`manager/directory.py`) |
 | larger, without a manager | a random sample; all nodes if that finds none, or if the list must be complete |
 
+If the answers say that the VO has personal nodes, a member also asks their own (`personal.py`).
+
 An asker learns the fabric's size with its first query, and from then on with every answer.
 """
 
@@ -27,11 +29,13 @@ from msgspec.structs import replace
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, PROGRAM_SET, SMALL_MAX, SOME, Need, Page, Question
 from xtreemos.aem.discovery.nodes import ALL_NODES, Gather, NodesSilent, gather, plausible
+from xtreemos.aem.discovery.personal import ask_own
 from xtreemos.errors import PermissionRefused, RemoteError, Unreachable
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import BadSubject, NoResponders
 from xtreemos.foundation import attributes, query
+from xtreemos.names import member_of
 
 log = logging.getLogger(__name__)
 
@@ -105,6 +109,18 @@ class _Asking:
 
     async def run(self, wanted: int, need: Need) -> Answers:
         """Return the candidates. Raises Unreachable."""
+        named = _named_node(self._asked)
+        if named is not None:
+            return await (self._ask_own(wanted, named) if member_of(named) else self._ask_full_nodes(wanted, need))
+        found = await self._ask_full_nodes(wanted, need)
+        return found + await self._ask_own(wanted) if self._attendance.has_personal and need.limit != 0 else found
+
+    async def _ask_own(self, wanted: int, named: str = "") -> Answers:
+        return await ask_own(
+            self._fabric, self._message, self._asked, wanted=wanted, wait_s=self._wait_s, attendance=self._attendance, named=named
+        )
+
+    async def _ask_full_nodes(self, wanted: int, need: Need) -> Answers:
         if wanted < ALL_NODES and (need.limit is None or wanted < need.limit):
             need = replace(need, limit=wanted)
         try:
@@ -196,6 +212,7 @@ class _Asking:
             log.info("the manager has refused the question for nodes: %s", error)
             return None
         known.members, known.is_direct, known.has_sites = page.members, not page.ask_all, page.has_sites
+        self._attendance.note_personal(page.has_personal)
         return page
 
     async def _take(self, page: Page) -> None:
@@ -238,5 +255,7 @@ class _Asking:
         if answer is not None and (node := answer.get("candidate", answer).get("node")):
             self._heard.add(node)
             self._known.has_sites |= bool(answer.get("sites"))
+            if answer.get("personal"):
+                self._attendance.note_personal(True)
             if "candidate" in answer:
                 self._found[node] = answer["candidate"]

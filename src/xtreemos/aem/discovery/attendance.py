@@ -39,6 +39,8 @@ class Attendance:
     """How many nodes there are, by the answers to the last query that went to all."""
     has_sites: bool = False
     """Whether these answers say that the VO has further sites."""
+    has_personal: bool = False
+    """Whether they say that it has personal nodes."""
     _has_gap: bool = False
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
@@ -60,6 +62,10 @@ class Attendance:
     def note_sites(self, has_sites: bool) -> None:
         """Note what the answers to a query say about sites."""
         self.has_sites = has_sites
+
+    def note_personal(self, has_personal: bool) -> None:
+        """Note what the answers to a query say about personal nodes."""
+        self.has_personal = has_personal
 
     def note_elsewhere(self, found: Collection[str], silent: Collection[str]) -> None:
         """Note the outcome at other sites. A named node that is found there was asked in vain at the own site."""

@@ -86,6 +86,7 @@ class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     members: int
     """How many nodes the fabric has."""
     has_sites: bool = False
+    has_personal: bool = False
     ask_all: bool = False
     """The fabric is small or has a node of an earlier release, or the query is very long. The fields below are empty."""
     is_early: bool = False

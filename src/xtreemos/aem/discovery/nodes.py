@@ -49,11 +49,11 @@ from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.query import Query, parse
-from xtreemos.names import check_node
+from xtreemos.names import check_node, member_of
 from xtreemos.vo import relayed
 from xtreemos.vo.document import Trust
 from xtreemos.vo.tls import Identity, client_context, identify_node
-from xtreemos.vo.x509 import vo_dns
+from xtreemos.vo.x509 import user_in, vo_dns
 
 log = logging.getLogger(__name__)
 
@@ -229,6 +229,7 @@ async def gather(
     if not found:
         raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
     if attendance is not None:
+        attendance.note_personal(any(one.get("personal") for one in found))
         attendance.note_sites(any(one.get("sites") for one in found))
         attendance.note_query([one.get("candidate", one).get("node") for one in found], max(one["members"] for one in found))
     return [one["candidate"] for one in found if "candidate" in one]
@@ -610,7 +611,7 @@ class NodePool:
             one.port,
             client_context(self._trust, identity),
             vo_dns(self._trust.vo),
-            identify=identify_node(self._trust, time.time, one.node),
+            identify=identify_node(self._trust, time.time, one.node, user_in(identity.chain_pem) if member_of(one.node) else ""),
             timeout_s=CONNECT_S,
             who=f"node {one.node}",
         )

@@ -18,6 +18,7 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import msgspec
 
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
@@ -155,6 +156,8 @@ class RegistryView:
         self._standing = Cached(self._fetch_standing, clock_s)
         self._images = Cached(self._fetch_images, clock_s)
         self._default_image = ""
+        self.clusters: Collection[str] = ()
+        """The names of the VO's clusters, which came with the last standing `--on`."""
         self._is_closing, self._spent_budget = False, ""
         self._has_rules = Cached(self._fetch_has_rules, clock_s)
 
@@ -316,6 +319,7 @@ class RegistryView:
             return self._standing.last or ""
         self._default_image = str(answer.get("image", self._default_image))  # a core node of an earlier version says nothing
         self._is_closing, self._spent_budget = bool(answer.get("closing")), str(answer.get("spent", ""))
+        self.clusters = frozenset(answer.get("clusters", ()))
         return str(answer["where"])
 
     async def _fetch_images(self) -> Mapping[str, OfferedImage]:
@@ -387,7 +391,19 @@ async def narrowed(registry: RegistryView | None, where: str | None) -> str | No
     return query.narrowed(where, await registry.standing_on()) if registry else where
 
 
+async def within_cluster(registry: RegistryView | None, spec: JobSpec) -> JobSpec:
+    """Return a job whose `--node` names a cluster as one for any of its machines. Raises NoConnection."""
+    if spec.node is None or registry is None:
+        return spec
+    await registry.standing_on()
+    return groups.resolved(spec, registry.clusters)
+
+
 async def within_standing(registry: RegistryView | None, spec: JobSpec) -> JobSpec:
     """Return a job with its user's standing `--on` in its own, which its children, moves and retries keep."""
-    where = await narrowed(registry, spec.where)
+    if registry is None:
+        return spec
+    standing = await registry.standing_on()
+    spec = groups.resolved(spec, registry.clusters) if spec.node else spec
+    where = query.narrowed(spec.where, standing)
     return spec if where == spec.where else msgspec.structs.replace(spec, where=where)

@@ -162,6 +162,7 @@ class _Leader:
             tasks.create_task(self._watch_lease())
             tasks.create_task(self._read_submissions(self.machine.seq + 1))
             tasks.create_task(self._hear(subjects.BEATS_FILTER, self._reported))
+            tasks.create_task(self._hear(subjects.PERSONAL_BEATS_FILTER, self._reported))
             tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, lambda incoming: self._routed(incoming, tasks)))
             tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
             tasks.create_task(self._name_nodes(self.machine))
@@ -346,7 +347,7 @@ class _Leader:
                 incoming = await listening.next()
                 try:
                     page = machine.directory.answer(decode(incoming.data, Question), self._owner.clock_s())
-                    data = encode(msgspec.structs.replace(page, has_sites=self._owner.has_sites()))
+                    data = encode(msgspec.structs.replace(page, has_sites=self._owner.has_sites(), has_personal=self._owner.has_personal()))
                 except XosError as error:
                     data = encode(QueryReply(error=error.to_wire()))
                 await _answer(incoming, data)
@@ -444,7 +445,7 @@ class _Leader:
         try:
             raw = await self._port.request(orders_subject(effect.node), encode(effect.orders), ORDERS_S_MAX)
             reply: OrdersReply | None = decode(raw, OrdersReply)
-        except (Unreachable, RemoteError, model.BadMessage) as error:
+        except (Unreachable, RemoteError, TooLarge, model.BadMessage) as error:  # a node can list any number of jobs to kill
             logger.info("orders to %s: %s", effect.node, error)
             reply = None
         self._push(Answered(effect.node, reply))
@@ -515,6 +516,7 @@ class ManagerDriver:
         erased: Collection[str] = (),
         members: Callable[[], Collection[str]] = tuple,
         has_sites: Callable[[], bool] = bool,
+        has_personal: Callable[[], bool] = bool,
         audit: Callable[[AuditKill], Awaitable[None]] = _log_kill,
         peers: Peers = NO_PEERS,
         clock_s: Callable[[], float],
@@ -538,11 +540,13 @@ class ManagerDriver:
             erased: the users whose ended jobs are forgotten at once; it only grows.
             members: the nodes that the registry has for this fabric.
             has_sites: whether the VO has other fabrics.
+            has_personal: whether the VO has personal nodes.
             audit: records that an administrator has signalled another user's job.
             peers: the VO's other sites.
             clock_s: monotonic seconds, the same clock that the lease runs on; must go on while the machine sleeps.
             wall_at: seconds since 1970.
         """
+        self.has_personal = has_personal
         self.port = port
         self._make_lease = make_lease
         self.verify = verify

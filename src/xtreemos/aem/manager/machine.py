@@ -10,7 +10,7 @@ the job elsewhere LEASE_S + LEASE_MARGIN_S after the last report we received; a 
 the one before could answer until its own lease ended. Starts are void LEASE_S after the node's report that they answer to.
 A job without `retry` is never started twice: it is `away` until its node comes back, or for as long as its user set (GONE_S if he did
 not). Then it counts as lost, and if it still runs when the node is back it is killed there (`_compare_live`). A node that was taken
-out of the VO does not come back, and its reports are not answered.
+out of the VO does not come back, and its reports are not answered. Only a job whose pilot has ended starts again without `retry`.
 
 A job moves without us, up to the last step. Its node has a frozen copy made on another one, kills the original and reports that as the attempt's end.
 The copy runs only as the next attempt, on our order: so the row in the log is the one word that says who has the job.
@@ -80,6 +80,7 @@ from xtreemos.aem.manager.model import (
 )
 from xtreemos.aem.manager.outboxes import Outboxes
 from xtreemos.aem.manager.patience import Patience
+from xtreemos.aem.manager.personal import PersonalNodes
 from xtreemos.aem.manager.placement import Job, Matches, NodeView, choose, demand_on, why_not_executed, why_nowhere
 from xtreemos.aem.manager.shortlist import Shortlist, shortlist
 from xtreemos.aem.manager.sites.desk import Desk, ticket_of
@@ -101,7 +102,7 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
-from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, task_index
+from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, login_node_of, member_of, task_index
 
 HOLD_S: Final = 5.0
 """A question that waits for submissions still to arrive is answered with an error after this."""
@@ -112,6 +113,7 @@ WAITERS_MAX: Final = 10_000
 WAIT_JOBS_MAX: Final = 5000
 AGAIN_MAX: Final = 1000
 """Of so many latest submissions those that failed are kept, so that their user may run them once more."""
+ID_CHARS_MAX: Final = 256
 FORMER_S: Final = 60.0
 SPARED_LOOKS: Final = 500
 """So many ended jobs that others had named are looked at again at a time."""
@@ -189,8 +191,8 @@ class Machine:
         self._revocations, self._revocations_seen = revocations, 0
         self._now_s, self._now_at = now_s, now_at
         self._jobs: dict[str, Job] = {}
-        self._nodes: dict[str, NodeView] = {}
-        self.table = NodeTable(self._nodes)
+        self._nodes, self._shared = dict[str, NodeView](), dict[str, NodeView]()  # with and without the personal nodes
+        self.table, self._personal = NodeTable(self._shared), PersonalNodes(self._is_live)
         self.directory = Directory(self.table, members, now_s)
         self._accounts = Accounts(now_s, share)
         self._usage_due_s: float | None = None  # None: no job has run since the usage was saved
@@ -417,7 +419,7 @@ class Machine:
             return f"the VO has {model.LIVE_JOBS_MAX} jobs that did not end"
         if spec is not None and (why := model.why_too_many(spec.count, self._room(spec.user))):
             return why
-        if spec is not None and self._waiting[spec.user] + self._accounts.held(spec.user).slots + spec.count > model.USER_JOBS_MAX:
+        if spec is not None and self._waiting[spec.user] + self._placed_count(spec.user) + spec.count > model.USER_JOBS_MAX:
             return f"a user may have {model.USER_JOBS_MAX} jobs that did not end"
         try:
             if spec is not None and spec.where is not None:
@@ -425,6 +427,9 @@ class Machine:
         except XosError as error:
             return error.line()
         return "" if spec else "the submission cannot be read"
+
+    def _placed_count(self, user: str) -> int:
+        return self._accounts.held(user).slots + self._personal.job_count(user)
 
     def _room(self, user: str) -> int:
         """Return how many more jobs of a user may wait."""
@@ -474,18 +479,25 @@ class Machine:
     def _node(self, name: str) -> NodeView:
         if name not in self._nodes:
             allows = functools.partial(self._allows, name)
-            self._nodes[name] = NodeView(name, last_s=self._now_s, matches=self._matches, allows=allows, accounts=self._accounts, touch=self.table.touch)
+            view = functools.partial(NodeView, name, last_s=self._now_s, matches=self._matches, allows=allows)
+            if member := member_of(name):
+                self._nodes[name] = view(member=member)
+                self._personal.add(self._nodes[name])
+            else:
+                self._nodes[name] = self._shared[name] = view(accounts=self._accounts, touch=self.table.touch)
         return self._nodes[name]
 
     def _on_reported(self, report: Report, reply: Any) -> None:
         if self._is_removed(report.node):
             return  # unanswered, it kills by itself what is started again elsewhere
+        if max(len(report.store), len(report.clock_id)) > ID_CHARS_MAX:
+            return  # they go into rows and orders, which must fit into a message
         node = self._node(report.node)
         if node.clock_id == report.clock_id and report.clock_s < node.clock_s:
             return  # overtaken by a later one: its sender no longer waits, and its lists are old
         if node.former.get(report.store, self._now_s) > self._now_s:
             return  # else what runs there by now would count as lost, and start a second time
-        self._take_report(node, report)
+        self._take_report(node, msgspec.structs.replace(report, book=None) if node.member else report)
         acks = [(end.job, end.attempt) for end in report.ended]
         for end in report.ended:
             self._on_attempt_ended(node, end)
@@ -508,7 +520,7 @@ class Machine:
     def _most_ahead_s(self) -> float | None:
         """Return by how much the clocks of most nodes are ahead of ours, looking once a second; None as long as too few have compared theirs."""
         if self._now_s - self._compared[0] >= model.BEAT_S:
-            fresh = [node.ahead_s for node in self._nodes.values() if node.is_fresh(self._now_s)]
+            fresh = [node.ahead_s for node in self._shared.values() if node.is_fresh(self._now_s)]
             known = [ahead_s for ahead_s in fresh if ahead_s is not None]
             self._compared = self._now_s, median(known) if 2 * len(known) > len(fresh) else None
         return self._compared[1]
@@ -529,7 +541,7 @@ class Machine:
         node.charge_foreground({user: held for user, held in report.capacity.foreground.items() if self._is_member(user)})
         node.ahead_s = report.ahead[1] if report.ahead is not None and report.ahead[0] == self.epoch else None
         self._dirty |= node.take_facts(report)
-        self.table.set_live(node, True)
+        self.table.set_live(node, not node.member)
 
     def _current(self, node: NodeView, job_id: str, attempt: int) -> Job | None:
         """Return the job if this attempt on this node is the one that counts."""
@@ -596,6 +608,9 @@ class Machine:
         if job.request.where is not None and not self._allows(to.node, job.request.where):
             self._lose(job, f"node {job.row.node} moved it to node {to.node}, which its --on excludes")
             return
+        if member_of(to.node) or member_of(job.row.node):
+            self._lose(job, f"node {job.row.node} moved it to node {to.node}, but no job moves to or from a personal node")
+            return
         row, site = job.row, self._sites.table.site_of(to.node)
         if site and row.guest is not None:  # its origin follows it
             self._end(job, Outcome.EXITED, "", {"moved": msgspec.to_builtins(to)})
@@ -622,10 +637,19 @@ class Machine:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
         elif job.always:
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
+        elif self._has_lost_its_pilot(row) and row.restarts < model.PILOT_RESTARTS_MAX:
+            job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)
+            self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, "its pilot ended"))
         elif row.losses >= row.retry:
             self._end(job, Outcome.LOST, reason)
         else:
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
+
+    def _has_lost_its_pilot(self, row: Row) -> bool:
+        """Tell whether a lost attempt was on a pilot and is over. On a pilot that is only silent, one without a lease may still run."""
+        if row.state is not State.PLACED or not login_node_of(row.node):
+            return False
+        return row.retry > 0 or self._is_removed(row.node) or self._node(row.node).is_fresh(self._now_s)
 
     def _start_again(self, job: Job, record: dict[str, Any]) -> None:
         """A job that is kept alive has ended; the sooner it does so again and again, the longer it rests."""
@@ -687,7 +711,7 @@ class Machine:
         asked, node.asked = node.asked, ()
         self._due[node.name] = None
         if event.reply is None or not event.reply.valid:
-            if event.reply is not None and event.reply.fence > self.epoch:
+            if event.reply is not None and event.reply.fence > self.epoch and not node.member:
                 self._send.append(StepDown(f"node {node.name} obeys a newer manager"))
             return
         for answer in event.reply.answers:
@@ -770,6 +794,10 @@ class Machine:
             self._queue.add(self._jobs[name])
         for job in self._spreading.to_restart(self._jobs.values(), self._live_nodes(), self._now_s):
             self._node(job.row.node).kills[job.row.job, job.row.attempt] = model.SIGTERM
+        for name in self._personal.take_ended(self._is_removed):
+            del self._nodes[name]
+            self._due.pop(name, None)
+        self._personal.set_long_jobs_apart(self._queue)
         self._end_those_without_folder()
         self._sites.look_at_clock()
         for job in self._withdrawn():
@@ -810,9 +838,9 @@ class Machine:
             job = self._jobs.get(name)
             if job is None or job.row.state is State.ENDED:
                 del self._without_folder[name]
-            elif job.request.unable and job in self._queue and (why := why_not_executed(job, nodes, verdicts)):
+            elif job.request.unable and job in self._queue and (why := why_not_executed(job, self._personal.beside(job, nodes), verdicts)):
                 self._sites.give_up(job, Outcome.EXITED, why, {"code": job.unable_code, "reason": why})
-            elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, nodes)):
+            elif job.row.state is State.QUEUED and job.has_refusals and (why := why_nowhere(job, self._personal.beside(job, nodes))):
                 self._sites.give_up(job, Outcome.REJECTED, why)
 
     def _patience_s(self, job: Job) -> float:
@@ -853,7 +881,10 @@ class Machine:
     def _live_nodes(self) -> dict[str, NodeView]:
         if self.table.is_large:
             return self.table.live  # as of the last look at the clock
-        return {name: node for name, node in self._nodes.items() if node.is_fresh(self._now_s) and not self._is_removed(name)}
+        return {name: node for name, node in self._shared.items() if self._is_live(node)}
+
+    def _is_live(self, node: NodeView) -> bool:
+        return node.is_fresh(self._now_s) and not self._is_removed(node.name)
 
     def _shortlist(self, job: Job, request: Request, nodes: Mapping[str, NodeView], held: Mapping[str, Job]) -> Shortlist:
         if not self.table.is_large:
@@ -867,16 +898,16 @@ class Machine:
         if job.parts is not None and (job.parts.memory_bytes or job.parts.gpus) and self._now_s < self._booking_until_s:
             return parallel.BOOKING
         few = self._shortlist(job, job.request, nodes, held)
-        found = choose(job, few.nodes, self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
+        found = choose(job, self._personal.beside(job, few.nodes), self._now_s, ahead=self._ahead.slots, held=held, full=few.full)
         if isinstance(found, Waiting) and self._patience.is_overdue(job):
             few = self._shortlist(job, job.request._replace(is_overdue=True), nodes, held)
-            return choose(job, few.nodes, self._now_s, held=held, is_overdue=True, full=few.full)
+            return choose(job, self._personal.beside(job, few.nodes), self._now_s, held=held, is_overdue=True, full=few.full)
         return found
 
     def _choose_in_turn(self, job: Job, nodes: Mapping[str, NodeView], blocked: list[Job]) -> tuple[NodeView, int] | Waiting:
         """Choose a node, unless it must first be held for one of the jobs that were `blocked` earlier in this pass."""
         found = self._choose(job, nodes)
-        while blocked and not isinstance(found, Waiting) and self._holding.protect(blocked, job, found[0], nodes, self._now_s):
+        while blocked and not isinstance(found, Waiting) and not found[0].member and self._holding.protect(blocked, job, found[0], nodes, self._now_s):
             found = self._choose(job, nodes)
         is_blocked = isinstance(found, Waiting) and job.is_large and found.is_for_room
         if is_blocked and sum(one.user == job.user for one in blocked) < CANDIDATES_MAX:
@@ -1072,7 +1103,7 @@ class Machine:
 
     def _moving(self, params: dict[str, Any], reply: Any) -> dict[str, Any] | None:
         """For the node of a job, which the driver names in `node`: the job is about to move to `target`, or ("") stays after all."""
-        job, target = self._jobs.get(str(params.get("job"))), self._nodes.get(str(params.get("target")))
+        job, target = self._jobs.get(str(params.get("job"))), self._shared.get(str(params.get("target")))
         if job is None or job.row.state is not State.PLACED or job.row.node != params.get("node"):
             raise model.JobUnknown(f"job {str(params.get('job'))[:20]!r} is not placed on this node")
         fits = target is not None and (job.request.where is None or target.is_match(job.request.where))
@@ -1306,4 +1337,6 @@ class Machine:
         silent = f"node {node.name} has not answered for {span(self._now_s - node.last_s)}"
         if job.row.cancelled:
             return f"{silent}; the job is killed as soon as it is back, or counts as killed after {left} more"
+        if login_node_of(node.name) and not job.row.retry:
+            return f"{silent}; the job starts again once Slurm has ended that pilot, or counts as lost after {left} more"
         return f"{silent}; " + ("the job starts elsewhere soon" if job.row.retry > job.row.losses else f"the job counts as lost after {left} more")

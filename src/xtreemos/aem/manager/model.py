@@ -77,6 +77,8 @@ KEEP_STEPS_MAX = 20_000
 """The same for the steps of flows, which count apart: a flow goes on from them."""
 REST_S_MAX = 60.0
 """A job that is kept alive starts again at once, then after 1 s, 2 s and so on up to this; anew when it has run for so long."""
+PILOT_RESTARTS_MAX = 10
+"""So often a job starts again because its pilot has ended. There is a bound because the job itself may be what kills the pilots."""
 BEFORE_MAX = 3
 BEFORE_CHARS_MAX = 80
 MESSAGE_BYTES_MAX = 900_000

@@ -53,6 +53,7 @@ from xtreemos.aem.scheduling.rank import (
 from xtreemos.aem.scheduling.tenants import WANTED_MAX, Wanted, clipped
 from xtreemos.aem.scheduling.wire import is_bounded, is_one_job
 from xtreemos.foundation.filescope import Scope
+from xtreemos.names import login_node_of, member_of
 
 Matches = Callable[[str, dict[str, Any]], bool]
 """(range query, facts of a node) -> whether it matches; raises XosError for a query that cannot be read."""
@@ -127,6 +128,8 @@ class Job:
     """Of the latest result of `choose`: see `Row.won_by`."""
     is_foreground: bool = False
     """It only stands in the queue for a foreground job, and its row is never written (`turns.py`)."""
+    is_too_long: bool = False
+    """A pilot has lacked the time for it, so it waits apart from shorter jobs."""
 
     @property
     def user(self) -> str:
@@ -177,6 +180,14 @@ class Job:
         """Take the request that names one more node which cannot execute the program."""
         self.request, self.unable_code = request, exit_code
 
+    def note_too_long(self) -> None:
+        """Give it another `line`. It must be outside the queue."""
+        self.is_too_long = True
+
+    def note_interrupted(self, ran_s: float) -> None:
+        """Learn from an attempt that ended with its pilot. Whole seconds keep the tasks of an array in few lines."""
+        self.request = self.request._replace(interrupted_s=max(self.request.interrupted_s, math.ceil(ran_s)))
+
     @property
     def has_refusals(self) -> bool:
         """Whether `why_nowhere` may find a reason."""
@@ -190,7 +201,7 @@ class Job:
         """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
         request = self.request
         if request.wall_s is not None or request.data is not None:
-            request = request._replace(wall_s=None, data=None)
+            request = request._replace(wall_s=request.wall_s if self.is_too_long else None, data=None)
         apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
         return self.row.user, request, self.parts, apart, self.is_foreground
 
@@ -224,6 +235,8 @@ class NodeView:
 
     name: str
     store: str = ""
+    member: str = ""
+    """The only user whom it serves, if it is a personal node."""
     former: dict[str, float] = field(default_factory=dict)
     """Stores that it had before it was set up anew, and until when a report of each counts as one that was long on its way."""
     clock_id: str = ""
@@ -450,6 +463,8 @@ class NodeView:
 
         `token` stands for both `request` and `extra` (see `state_with`).
         """
+        if self.member and request.user != self.member:
+            return Verdict(self.name, Refusal(Obstacle.NOT_MATCHING, "is a personal node"), [Obstacle.NOT_MATCHING])
         if request.where is not None and not self.allows(request.where):
             return Verdict(self.name, not_matching(request.where), [Obstacle.NOT_MATCHING])
         if request.service or token is None:
@@ -460,9 +475,11 @@ class NodeView:
 
 
 def _wanted(job: Job, nodes: Mapping[str, NodeView]) -> Iterable[NodeView]:
-    """Return all nodes, or only the one that the job names."""
+    """Return all nodes, or only the one that the job names, with its pilots."""
     if (name := job.request.node) is None:
         return nodes.values()
+    if member_of(name):
+        return [node for node in nodes.values() if name in (node.name, login_node_of(node.name))]
     return [nodes[name]] if name in nodes else []
 
 
@@ -553,6 +570,9 @@ def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, s
     """
     refused = {one.node: answers[one.node] for one in verdicts if one.node in answers}
     misfits = {one.node: one.refusal for one in verdicts if one.refusal is not None and one.node not in refused}
+    if request.node in misfits and member_of(request.node) and not refused:  # a login node speaks for its pilots
+        return f"waiting: node {request.node} {misfits[request.node].reason}"
+    misfits = dict(sorted(misfits.items(), key=lambda one: not member_of(one[0]) or bool(login_node_of(one[0]))))
     obstacles = [one.obstacle for one in misfits.values()]
     told = sorted((one for one in misfits.items() if one[1].obstacle is not Obstacle.NOT_MATCHING), key=lambda one: one[1].obstacle)
     reasons = explain([*refused.items(), *((node, f"it {refusal.reason}") for node, refusal in told)])
@@ -592,6 +612,7 @@ def why_nowhere(job: Job, nodes: Mapping[str, NodeView]) -> str:
     """Return why a job cannot start anywhere: every live node that fits, busy or not, lacks its working folder or its image, or cannot restore it; else ""."""
     verdicts = (node.verdict(job.request) for node in _wanted(job, nodes))
     fitting = {one.node for one in verdicts if one.refusal is None or not one.refusal.is_permanent}
+    fitting -= {login_node_of(node) for node in fitting if job.is_refused_for_good(node)}
     if not fitting or not fitting <= job.without_folder.keys() | job.cannot_restore.keys() | job.without_image.keys():
         return ""
     if refusing := fitting & job.without_image.keys():

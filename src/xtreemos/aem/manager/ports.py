@@ -16,7 +16,7 @@ from xtreemos.fabric import subjects
 LOG_STREAM = "JOBLOG"
 LOG_SUBJECT = "jobs.log"
 MANAGER_LEASE = "lease.jobs"
-ORDERS_METHOD = "jobs"
+ORDERS_METHOD = subjects.ORDERS
 
 
 def orders_subject(node: str) -> str:

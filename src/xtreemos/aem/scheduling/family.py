@@ -28,6 +28,8 @@ class Parent(msgspec.Struct, frozen=True):
     started_at: float
     again: bool = False
     node: str = ""
+    shell: str = ""
+    """The folder of its grid shell, if it has one."""
 
     @property
     def key(self) -> str:

@@ -22,6 +22,9 @@ from xtreemos.aem.scheduling.model import (
     memory_text,
     why_withheld,
 )
+from xtreemos.aem.scheduling.pilots import check_login_node, check_pilots_suit, check_time
+from xtreemos.aem.scheduling.rootless import check_rootless
+from xtreemos.names import login_node_of
 
 BESIDE_SPARE: Final = 4
 """Extra slots for programs beside a job: a full node is exactly when somebody wants to look into a job."""
@@ -33,7 +36,7 @@ _NO_SLOT: Final = Refusal(Obstacle.FULL, "has no free job slot")
 
 
 def _check_wanted(request: Request, node: NodeState) -> Refusal | None:
-    if request.node is not None and request.node != node.name:
+    if request.node is not None and request.node not in (node.name, login_node_of(node.name) or None):
         return Refusal(Obstacle.NOT_MATCHING, f"is not {request.node}")
     if request.where and not node.matches(request.where):
         return not_matching(request.where)
@@ -142,11 +145,15 @@ def _check_reservations(request: Request, node: NodeState) -> Refusal | None:
 
 CHECKS: Final[tuple[Check, ...]] = (
     _check_wanted,
+    check_pilots_suit,
     _check_size,
     check_has_cards,
     _check_program,
+    check_rootless,
     *(attribute.check for attribute in ATTRIBUTES if attribute.check is not None),
+    check_time,
     _check_open,
+    check_login_node,
     check_free_cards,
     _check_ledger,
     _check_expected,

@@ -99,6 +99,8 @@ class Request(NamedTuple):
     """What each of its GPUs must match."""
     unable: tuple[tuple[str, str], ...] = ()
     """Rows of (node, reason): the nodes that have said that they cannot execute the job's program."""
+    interrupted_s: float = 0.0
+    """The longest time that the job has run before a pilot ended under it (`pilots.py`)."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:

@@ -9,11 +9,11 @@ import errno
 import logging
 import os
 import posixpath
-import shutil
 import signal
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from xtreemos.aem import options
 from xtreemos.aem.agent.commands import listings
@@ -22,6 +22,7 @@ from xtreemos.aem.agent.runs import explaining
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.remote import RemoteRun
 from xtreemos.aem.shell import procfiles, rules, ties
+from xtreemos.aem.shell.files import OWN, Files
 from xtreemos.aem.shell.folder import Folder
 from xtreemos.aem.shell.learning import Learning, Survey
 from xtreemos.aem.shell.view import View, replace
@@ -47,7 +48,8 @@ CRASHES = frozenset({signal.SIGSEGV, signal.SIGILL, signal.SIGBUS, signal.SIGABR
 class Desk:
     """Of one log-in. `is_up` tells whether the VO can be reached."""
 
-    def __init__(self, core: AgentCore, launch: Launcher, folder: Folder, learning: Learning, view: View, survey: Survey, is_up: Callable[[], bool]) -> None:
+    def __init__(self, core: AgentCore, launch: Launcher, folder: Folder, learning: Learning, view: View, survey: Survey, is_up: Callable[[], bool], *, files: Files = OWN) -> None:
+        self._files = files
         self._core = core
         self._launch = launch
         self._folder = folder
@@ -64,7 +66,7 @@ class Desk:
         """By PID, the verdicts of `choose` that `launch` has not taken yet."""
         self._beside = Tasks()
 
-    async def open(self, env: Mapping[str, str] | None = None) -> dict[str, object]:
+    async def open(self, env: Mapping[str, str] | None = None) -> dict[str, Any]:
         """Get ready for one more shell, which has the variables `env`; return `{folder, notes}`, with lines for its user."""
         async with self._opening:
             if self._server is None:
@@ -124,11 +126,15 @@ class Desk:
                 del self._sent[next(iter(self._sent))]
             return None
         if (script := rules.script_of(command)) and self._learning.known.is_shared(script):
+            pid = self._pid_in_shell(pid)
             self._scripts.pop(pid, None)
             self._scripts[pid] = rules.taught_as(command), boot_clock_s()
             if len(self._scripts) > SCRIPTS_MAX:
                 del self._scripts[next(iter(self._scripts))]
         return NotMine()
+
+    def _pid_in_shell(self, pid: int) -> int:
+        return pid
 
     async def _decide(self, command: rules.Command) -> rules.Near | rules.Far:
         known = self._learning.known
@@ -136,7 +142,7 @@ class Desk:
         if isinstance(verdict, rules.Near) or posixpath.dirname(command.path) == known.links:
             return verdict
         try:
-            why = await asyncio.wait_for(asyncio.to_thread(ties.tie, command, known.is_shared), FILES_S)
+            why = await asyncio.wait_for(asyncio.to_thread(ties.tie, command, known.is_shared, self._files), FILES_S)
         except TimeoutError:
             why = "its files do not answer"
         if why:
@@ -200,7 +206,9 @@ class Desk:
 
     def _judge(self, name: str, run: RemoteRun) -> None:
         """Take back what was taught of a program that was quick after all; one that fails there is quick, too."""
-        if run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S:
+        was_quick = run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S
+        self._learning.ran_far(name, was_quick=was_quick)
+        if was_quick:
             self._beside.start(self._learning.teach(name, goes=False), "take a lesson back")
 
     async def _far(self, words: list[str], hello: Hello) -> Run | Done:
@@ -219,7 +227,7 @@ class Desk:
 
     async def _why(self, argv: list[str], hello: Hello) -> Done:
         cwd = text_of(hello.cwd)
-        path = argv[0] if "/" in argv[0] else await asyncio.to_thread(shutil.which, argv[0], path=hello.environment.get("PATH"))
+        path = argv[0] if "/" in argv[0] else await asyncio.to_thread(self._files.which, argv[0], hello.environment.get("PATH"))
         if path is None:
             return Done(127, b"", bytes_of(f"xos: neither this machine nor a node has a program {argv[0]}\n"))
         command = rules.Command(posixpath.normpath(posixpath.join(cwd, path)), argv, cwd, hello.environment)

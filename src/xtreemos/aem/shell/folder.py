@@ -14,6 +14,8 @@ from xtreemos.foundation.tools import ToolMissing, native, xos_path
 
 PATH_BYTES_MAX = 99  # native/preload/shell.h
 ACCOUNT_S = 60.0
+INNER = "/run/xos/shell"
+"""Where a job sees the folder of its shell."""
 
 
 class Folder:
@@ -51,7 +53,7 @@ class Folder:
     def show(self, marked: Collection[str], linked: Collection[str]) -> None:
         """Have the agent asked about programs with these names; have those `linked` found along PATH."""
         keep_only(self.path / "marked", marked, Path.touch)
-        keep_only(self.links, {"near", "far", *linked}, lambda path: path.symlink_to("../xos"))
+        keep_only(self.path / "bin", {"near", "far", *linked}, lambda path: path.symlink_to("../xos"))
 
     def account(self, pid: int, user_s: float, system_s: float) -> None:
         """Leave what a ghost's program has used where the ghost's parent looks for it."""
@@ -65,6 +67,27 @@ class Folder:
                     path.unlink()
             except FileNotFoundError:
                 continue  # its parent came just now
+
+
+class JobFolder(Folder):
+    """Of one job. Its node makes and removes it, with the libraries and the VO's catalogue; the job can only read it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.links = Path(INNER, "bin")
+        self.proc = path / "proc"
+        self.of_vo = path / "catalogue-of-vo"
+
+    def make(self) -> None:
+        self.remove()
+        for name in ("marked", "bin", "cpu", "proc"):
+            (self.path / name).mkdir(exist_ok=True)
+
+    def remove(self) -> None:
+        shutil.rmtree(self.proc, ignore_errors=True)  # the node may be removing it, too
+
+    def account(self, pid: int, user_s: float, system_s: float) -> None:
+        """Leave nothing, because the ghost's parent could not remove it."""
 
 
 def keep_only(folder: Path, names: Collection[str], make: Callable[[Path], object]) -> None:

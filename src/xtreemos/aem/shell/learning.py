@@ -25,21 +25,25 @@ log = logging.getLogger(__name__)
 
 OWN_CATALOGUE = "~/.config/xtreemos/catalogue"
 TAUGHT_MAX = 1000
+QUICK_RUNS_MAX = 8
 LINKS_MAX = 20_000
 Survey = Callable[[str], Awaitable[list[Candidate]]]
 """Returns nodes with the one more fact that is named."""
 
 
 class Learning:
-    """Of one log-in. `settings` are the VO's."""
+    """Of one log-in. `settings` are the VO's. `own` is the folder of the user's catalogue. `spreads`: it is that of a job with `--spread`."""
 
-    def __init__(self, folder: Folder, user: str, vo: str, survey: Survey, settings: Callable[[], Awaitable[dict[str, Any]]]) -> None:
+    def __init__(self, folder: Folder, user: str, vo: str, survey: Survey, settings: Callable[[], Awaitable[dict[str, Any]]], *, own: Path | None = None, spreads: bool = False) -> None:
+        self._spreads = spreads
+        self._quick: dict[str, int] = {}
+        """In a job that spreads: how many far runs of a program in a row were not worth their way."""
         self._folder = folder
         self._user, self._vo = user, vo
         self.home = f"/home/{unix_name(user, vo)}"
         self._survey = survey
         self._settings = settings
-        self._own = Path.home() / ".config" / "xtreemos"
+        self._own = own or Path.home() / ".config" / "xtreemos"
         self._system = os_name(), platform.machine()
         self._usual = catalogue.parse(catalogue.USUAL, catalogue.USUAL_SOURCE)
         self._of_vo: dict[str, catalogue.Entry] = {}
@@ -59,7 +63,7 @@ class Learning:
     async def read(self) -> list[str]:
         """Read all sources anew; return what is wrong with them. What cannot be read stays as it was."""
         home = uppermost(self.home)
-        self.has_files = home is not None and home.kind == "fuse.xtreemfs"
+        self.has_files = self._spreads or (home is not None and home.kind == "fuse.xtreemfs")
         results = await asyncio.gather(self._read_own(), self._read_vo(), self._read_nodes(), return_exceptions=True)
         for result in results:
             if isinstance(result, BaseException) and not isinstance(result, XosError | OSError):
@@ -92,6 +96,7 @@ class Learning:
             str(self._folder.links),
             lambda path: self.has_files and is_everywhere(path, self._user, self._vo),
             lambda name: self._imaging > self._alike[name],
+            lambda name: self._spreads and self._quick.get(name, 0) < QUICK_RUNS_MAX,
         )
 
     def _show(self) -> None:
@@ -101,6 +106,12 @@ class Learning:
         in_images = {name for name, entry in self.known.catalogue.items() if entry.has_image}
         linked = self._lacking | (in_images and in_images.difference(programs.installed()))
         self._folder.show({name[: rules.NAME_BYTES] for name in (*far, *taught, *linked, *catalogue.INTERPRETERS)}, linked)
+
+    def ran_far(self, name: str, *, was_quick: bool) -> None:
+        """Count a far run of a program that no catalogue names."""
+        before = self._quick.pop(name, 0)
+        if was_quick and self._spreads and len(self._quick) < TAUGHT_MAX:
+            self._quick[name] = before + 1
 
     async def teach(self, name: str, *, goes: bool) -> None:
         """Remember, also for later log-ins, that a program is worth its way, or is not."""

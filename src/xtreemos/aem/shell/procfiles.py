@@ -16,6 +16,7 @@ FAR_PIDS = range(5_000_000, 10_000_000)  # as native/preload/shell.h has it
 FIELDS = 50  # of `stat`, behind the name
 STATE, PARENT, GROUP, SESSION, TERMINAL, FOREGROUND, THREADS, START, SIZE, RESIDENT = 0, 1, 2, 3, 4, 5, 17, 19, 20, 21
 SUMS = ("meminfo", "loadavg", "cpus")
+NOBODY = 65534
 TICKS_PER_S = 100  # USER_HZ
 _STATES = {"R": "running", "S": "sleeping", "D": "disk sleep", "T": "stopped", "t": "tracing stop", "Z": "zombie"}
 
@@ -28,6 +29,8 @@ class Here:
     gid: int
     up_s: float
     page_bytes: int
+    is_other: bool = False
+    """The process is not of the user who looks."""
 
 
 def files(process: Process, pid: int, parent: int, ghost: Sequence[bytes] | None, here: Here) -> dict[str, bytes]:
@@ -53,6 +56,7 @@ def files(process: Process, pid: int, parent: int, ghost: Sequence[bytes] | None
         "status": b"Name:\t%s\n%s" % (name, status.encode()),
         "comm": name + b"\n",
         "cmdline": process.words,
+        **({"owner": b"%d\n" % here.uid} if here.is_other else {}),  # for `stat` of the folder, see view.c
     }
 
 

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from xtreemos.aem.jobspec import carried_env
 from xtreemos.aem.shell.catalogue import INTERPRETERS, NAME, USUAL_SOURCE, Entry
+from xtreemos.aem.spread import SHM_LIBRARY
 from xtreemos.foundation import programs
 from xtreemos.images.model import FACT, NODE, VARIABLE
 
@@ -32,11 +33,12 @@ _OF_SESSION = re.compile(
     r"(XOS|XDG|SSH|GPG|GIT|SUDO|DBUS|GNOME|KDE|KONSOLE|GTK2?|GIO|QT|PULSE|VSCODE|KITTY|ALACRITTY|WEZTERM|NVM|LMOD|MAMBA|BASH|ZSH|MAKE)_.*"
     r"|(_|LESS|HIST|TERM|PROMPT|MODULE|WSL).*|.*(PAGER|EDITOR|ASKPASS|MAKEFLAGS|_CERT_FILE|_CERT_DIR|_CA_BUNDLE|_CA_CERTS)"
     r"|PWD|PS[0-4]|MFLAGS|MANPATH|INFOPATH|FPATH|CDPATH|ZSH|ZDOTDIR|ENV|INPUTRC|VISUAL|BROWSER|LS_COLORS|SESSION_MANAGER|ICEAUTHORITY"
-    r"|WAYLAND_DISPLAY|CONDA_EXE|CONDA_PYTHON_EXE",
+    r"|WAYLAND_DISPLAY|CONDA_EXE|CONDA_PYTHON_EXE|PARALLEL_(TMP|REMOTE_TMPDIR|HOME|SHELL)",
     re.DOTALL,
 )
 """Variables of terminals, desktops, shells and make. Nearly every session has local paths in some of them, and no result depends on those."""
 _URL = re.compile(r"\b(?!file:)[a-z][a-z0-9+]{1,15}://\S*")
+PRESUMED = "--spread sends your own programs, and those that xargs or parallel starts"
 SCRIPT = "script:"
 """With this begins the name under which a script is taught; its path follows, percent-encoded."""
 
@@ -64,6 +66,8 @@ class Knowledge:
     is_shared: Callable[[str], bool]
     mine_reaches_more: Callable[[str], bool] = lambda _name: False
     """Whether more nodes can run this machine's capture than have its system and a program of this name ("": of any name)."""
+    presumes: Callable[[str], bool] = lambda _name: False
+    """Whether a program or script (`taught_as`) goes before any run has taught that it should."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +132,7 @@ def tied_variable(env: Mapping[str, str], cwd: str, is_shared: Callable[[str], b
     for name, value in checked_variables(env).items():
         if why := tied_word([value], cwd, is_shared):
             return f"${name}: {why}"
-    is_preloaded = any(not one.endswith("/catch.so") for one in re.findall(r"[^\s:]+", env.get("LD_PRELOAD", "")))
+    is_preloaded = any(not one.endswith(("/catch.so", SHM_LIBRARY)) for one in re.findall(r"[^\s:]+", env.get("LD_PRELOAD", "")))
     return "$LD_PRELOAD does not reach other nodes" if is_preloaded and "LD_PRELOAD" not in env.get(IGNORED, "") else ""
 
 
@@ -171,11 +175,12 @@ def decide(command: Command, known: Knowledge, *, may_capture: bool = False) -> 
         return Far("this machine does not have it", name, FACT if in_image else having(name), options, catalogue=source)
     if entry is not None and not entry.is_far:
         return Near(f"{entry.source} says so")
-    if entry is None and taught_as(command) not in known.taught:
+    is_unknown = entry is None and taught_as(command) not in known.taught
+    if is_unknown and not (known.presumes(taught_as(command)) and (not script or known.is_shared(script))):
         return Near("no catalogue has it, and it has not computed for long")
     if why := binding(command, known.is_shared):
         return Near(why)
-    why = f"{entry.source} says so" if entry else "it has computed for long before"
+    why = f"{entry.source} says so" if entry else PRESUMED if is_unknown else "it has computed for long before"
     if in_image and not known.is_shared(command.path):
         return Far(why, name, FACT, options, catalogue=source)
     names_image = any(word.partition("=")[0] == "--image" for word in options) or command.env.get(VARIABLE) == NODE

@@ -11,10 +11,11 @@ import os
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from xtreemos.aem.discovery.nodes import ALL_NODES, NodePool
+from xtreemos.aem.discovery.nodes import ALL_NODES, Candidate, NodePool
 from xtreemos.aem.shell import procfiles
 from xtreemos.aem.shell.folder import keep_only
 from xtreemos.errors import XosError
@@ -69,10 +70,27 @@ class View:
         self._written: dict[int, dict[str, bytes]] = {}
         self._looking = asyncio.Lock()
 
+    # A view of other processes than a log-in's overrides the next five methods.
+
+    async def _nodes(self) -> list[Candidate]:
+        return await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S)
+
+    async def _processes(self, node: str) -> Any:
+        return await self._pool.call(node, "job.processes")
+
+    async def _signal(self, node: str, params: dict[str, Any]) -> None:
+        await self._pool.call(node, "job.signal_one", params)
+
+    def _ghost(self, pid: int) -> list[bytes] | None:
+        return _ghost_fields(pid)
+
+    def _owner(self, _job: tuple[str, str], here: procfiles.Here, /) -> procfiles.Here:
+        return here
+
     async def refresh(self) -> None:
         """Ask the nodes on which the user has jobs. Where one does not answer, its ghosts are shown as they are."""
         async with self._looking:
-            nodes = [one.node for one in await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S)]
+            nodes = [one.node for one in await self._nodes()]
             answers = await asyncio.gather(*map(self._ask, nodes))
             here = procfiles.Here(os.getuid(), os.getgid(), boot_clock_s(), os.sysconf("SC_PAGESIZE"))
             ghosts, before, self._pids = self._ghosts(), self._pids, {}
@@ -96,7 +114,7 @@ class View:
     async def _ask(self, node: str) -> dict[str, list[Process]]:
         try:
             async with asyncio.timeout(2 * ASK_S):
-                return msgspec.convert((await self._pool.call(node, "job.processes"))["jobs"], dict[str, list[Process]])
+                return msgspec.convert((await self._processes(node))["jobs"], dict[str, list[Process]])
         except (XosError, TimeoutError, msgspec.ValidationError) as error:
             log.info("the processes on node %s are not shown: %s", node, error)
             return {}
@@ -104,7 +122,7 @@ class View:
     def _files(
         self, job: tuple[str, str], processes: list[Process], ghost_pid: int, before: Mapping[Key, int], here: procfiles.Here
     ) -> Iterator[tuple[int, dict[str, bytes]]]:
-        ghost = _ghost_fields(ghost_pid) if ghost_pid else None
+        ghost, here = self._ghost(ghost_pid) if ghost_pid else None, self._owner(job, here)
         ours: dict[int, int] = {}
         for one in processes:
             key = (*job, one.pid, one.start)
@@ -125,7 +143,7 @@ class View:
         for name, data in files.items():
             if known is None:
                 (folder / name).write_bytes(data)
-            elif known[name] != data:
+            elif known.get(name) != data:
                 replace(folder / name, data)
         if known is None:
             folder.rename(self._folder / str(pid))
@@ -150,7 +168,7 @@ class View:
         for (node, job, far_pid, _start), shown in self._pids.items():
             if shown == pid:
                 try:
-                    await self._pool.call(node, "job.signal_one", {"job": job, "pid": far_pid, "signal": number})
+                    await self._signal(node, {"job": job, "pid": far_pid, "signal": number})
                 except XosError as error:
                     return errno.ESRCH if error.code == "job-not-here" else errno.EINVAL if error.fault == "caller" else errno.EHOSTUNREACH
                 return 0

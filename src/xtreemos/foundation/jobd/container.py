@@ -42,17 +42,27 @@ class Runtime:
 
     def argv(self, request: StartRequest, *, join: Sequence[str], console: str | None) -> list[str]:
         """Return the command line that starts the container of `request`. `join`: v1 group folders."""
-        folder = job_folder(request)
-        handed_on = 3 if request.stdio is Stdio.FDS else 1 if request.with_stderr_pipe or request.stdio is Stdio.TASKS else 0
-        launch = ["--keep", str(FDS_FROM - 1 + handed_on), *(word for group in join for word in ("--group", group))]
-        run = ["--detach", "--bundle", request.bundle, "--pid-file", str(folder / "pid")]
+        launch = ["--keep", str(FDS_FROM - 1 + _handed_on(request)), *(word for group in join for word in ("--group", group))]
+        return self._words(request, launch, ["run", *self.run_options(request, console)])
+
+    def run_options(self, request: StartRequest, console: str | None) -> list[str]:
+        """Return the options of `crun run`."""
+        run = ["--detach", "--bundle", request.bundle, "--pid-file", str(job_folder(request) / "pid")]
         if console:
             run += ["--console-socket", console]
         if request.restore is not None:
             run += ["--config", f"{request.bundle}/{RESTORE_CONFIG}"]
-        if handed_on:
+        if handed_on := _handed_on(request):
             run += ["--preserve-fds", str(handed_on)]
-        return self._words(request, launch, ["run", *run])
+        return run
+
+    def follow(self, request: StartRequest, init: int) -> int:  # noqa: ARG002  # a node without root needs it
+        """Return the child of jobd whose end is that of a container which has just started."""
+        return init
+
+    def program_fds(self) -> dict[int, int]:
+        """Return the descriptors that a command gets beside the job's, by their numbers there."""
+        return {PROGRAM_FD: self.crun.open()}
 
     def save_argv(self, request: StartRequest, images: str, uid: int, pid: int) -> list[str]:
         """Return the command line that saves the container of `request`, whose user is `uid` and init `pid`, and leaves it as it is."""
@@ -86,8 +96,9 @@ class Runtime:
         raised: list[int] = []
         before = os.umask(0o022 if is_new else 0o077)  # jobd has one thread
         try:
-            raised += [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, SAFE_FD) for fd in (*fds, self.crun.open())]
-            actions = [(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in zip((*range(len(fds)), PROGRAM_FD), raised, strict=True)]
+            given = dict(enumerate(fds)) | self.program_fds()
+            raised += [fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, SAFE_FD) for fd in given.values()]
+            actions = [(os.POSIX_SPAWN_DUP2, fd, number) for number, fd in zip(given, raised, strict=True)]
             return os.posix_spawn(argv[0], argv, env or {"PATH": CRUN_PATH}, file_actions=actions, setsid=False)
         except OSError as cause:
             raise StartFailed(f"cannot start {argv[0]}: {cause.strerror}", "see `xos doctor`") from cause
@@ -105,6 +116,10 @@ class Runtime:
         with os.scandir(self.state_dir) as entries:
             for entry in list(entries):
                 self.bury(entry.name)
+
+
+def _handed_on(request: StartRequest) -> int:
+    return 3 if request.stdio is Stdio.FDS else 1 if request.with_stderr_pipe or request.stdio is Stdio.TASKS else 0
 
 
 @contextlib.contextmanager

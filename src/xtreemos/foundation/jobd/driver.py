@@ -127,7 +127,7 @@ class Jobd:
 
     def _on_connect(self, _events: int) -> None:
         sock, _ = self._listener.accept()
-        if peer_ids(sock)[1] != 0 or len(self._connections) >= CONNECTIONS_MAX:
+        if peer_ids(sock)[1] != os.geteuid() or len(self._connections) >= CONNECTIONS_MAX:
             sock.close()
             return
         self._connections.add(Connection(self._loop, sock, self._on_call, self._connections.discard))

@@ -255,6 +255,7 @@ class Job:
                 why = (self._restorer and self._restorer.why) or complaint(outer[-1], status)  # a kill also ends the runtime
                 raise StartFailed(f"the container of {self.request.job} did not start: {why}")
             self.pid = read_pid(self.folder)
+            child = self._runtime.follow(self.request, self.pid)
             if console:
                 outer = [console.receive(), *outer]
                 console.close()
@@ -271,7 +272,7 @@ class Job:
         if self.tasks:
             self.tasks.listen()
         self._when_started = done
-        self._loop.on_child(self.pid, self._on_container_ended)
+        self._loop.on_child(child, self._on_container_ended)
 
     def _on_restored(self, why: str, outer: list[int], done: Callable[[XosError | None], None]) -> None:
         assert self.pid is not None

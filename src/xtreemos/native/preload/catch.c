@@ -22,7 +22,7 @@ static __typeof__(&posix_spawn) next_spawn;
 static __typeof__(&wait4) next_wait4;
 static __typeof__(&getrusage) next_getrusage;
 static const char *loader = "";
-static int is_shell;
+static int teaches, spreads, is_launcher;
 
 static int is_among(const char *name, const char *const *names)
 {
@@ -42,7 +42,15 @@ __attribute__((constructor)) static void begin(void)
     next_execvpe = NEXT(execvpe), next_spawn = NEXT(posix_spawn), next_wait4 = NEXT(wait4), next_getrusage = NEXT(getrusage);
     if (dladdr((void *)getauxval(AT_BASE), &found))
         loader = found.dli_fname;
-    is_shell = is_among(program_invocation_short_name + (*program_invocation_short_name == '-'), shells);
+    char mark[OWN_PATH_BYTES];
+    int before = errno;
+    snprintf(mark, sizeof mark, "%s/spread", folder);
+    spreads = !access(mark, F_OK);
+    errno = before;
+    is_launcher = !strcmp(program_invocation_short_name, "xargs");
+    for (char **one = environ; spreads && one && *one; one++)
+        is_launcher |= !strncmp(*one, "PARALLEL_SEQ=", 13); /* GNU parallel starts each command by a shell */
+    teaches = spreads || is_among(program_invocation_short_name + (*program_invocation_short_name == '-'), shells);
 }
 
 /* ---- starts ---- */
@@ -99,6 +107,25 @@ static int is_marked(const char *path, const char *name)
     return *name && !access(mark, F_OK) && !access(path, X_OK);
 }
 
+/* A job with --spread also asks about the user's own compiled programs, and about the commands of xargs and GNU parallel. */
+static int is_work(const char *path)
+{
+    struct stat st;
+    if (!spreads || !strncmp(path, "/proc/", 6) || !strncmp(path, "/dev/", 5)) /* these would mean the ghost's own */
+        return 0;
+    if (stat(path, &st) || !S_ISREG(st.st_mode) || access(path, X_OK))
+        return 0;
+    if (takes_library(path))
+        return is_launcher;
+    char magic[SELFMAG];
+    int fd = st.st_uid ? open(path, O_RDONLY | O_CLOEXEC) : -1;
+    if (fd < 0)
+        return 0;
+    int is_compiled = read(fd, magic, SELFMAG) == SELFMAG && !memcmp(magic, ELFMAG, SELFMAG);
+    close(fd);
+    return is_compiled;
+}
+
 static int start_path(const struct start *start, const char *path, char *const argv[], char *const envp[])
 {
     begin();
@@ -117,7 +144,7 @@ static int start_path(const struct start *start, const char *path, char *const a
     snprintf(preload, sizeof preload, PRELOAD "%s%s%s", library, *theirs ? ":" : "", theirs);
     env[n] = preload, env[n + 1] = NULL;
     char *const *given = !strstr(theirs, folder) && takes_library(path) ? env : envp;
-    return (is_marked(path, name) ? through_ghost : carry_out)(start, path, argv, given);
+    return (is_marked(path, name) || is_work(path) ? through_ghost : carry_out)(start, path, argv, given);
 }
 
 /* Find a name along PATH; NULL if it is not there, and the C library shall say why. */
@@ -292,7 +319,7 @@ pid_t wait4(pid_t pid, int *status, int options, struct rusage *usage)
 {
     int own, before = errno;
     begin();
-    if (is_shell && pid == -1) {
+    if (teaches && pid == -1) {
         siginfo_t first = {0};
         struct rusage used;
         if (syscall(SYS_waitid, P_ALL, 0, &first, options | WEXITED | WNOWAIT, &used) && errno == EINTR)

@@ -2,6 +2,7 @@
  *
  * `xos fs volatile --shm` puts it into a volume and names it in LD_PRELOAD. So programs on several machines that open the same name
  * map the same file, which the grid keeps coherent. Names and errors are those of shm_open(3).
+ * In a job with --spread the library is the node's own, and XOS_SPREAD_SHM names the folder.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -9,8 +10,10 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 static const char here; /* dladdr finds the library by it */
@@ -25,7 +28,17 @@ static int path_of(const char *name, char path[PATH_MAX])
 		errno = EINVAL;
 		return -1;
 	}
-	if (snprintf(path, PATH_MAX, "%.*s/shm/%s", (int)(slash - library.dli_fname), library.dli_fname, name) >= PATH_MAX) {
+	const char *of_job = getenv("XOS_SPREAD_SHM");
+	struct stat folder;
+	if (of_job && stat(of_job, &folder))
+		return -1;
+	if (of_job && folder.st_uid != geteuid()) { /* another member has taken the volume's name */
+		errno = EACCES;
+		return -1;
+	}
+	int length = of_job ? snprintf(path, PATH_MAX, "%s/%s", of_job, name)
+			    : snprintf(path, PATH_MAX, "%.*s/shm/%s", (int)(slash - library.dli_fname), library.dli_fname, name);
+	if (length >= PATH_MAX) {
 		errno = ENAMETOOLONG;
 		return -1;
 	}

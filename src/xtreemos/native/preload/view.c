@@ -96,8 +96,23 @@ OPEN(openat64, at, int at, const char *path)
     }
 COVERED(FILE *, fopen, mode, const char *mode)
 COVERED(FILE *, fopen64, mode, const char *mode)
-COVERED(int, stat, st, struct stat *st)
-COVERED(int, stat64, st, struct stat64 *st)
+
+/* `ps` takes the owner of a folder for the user of the process. All of ours are the viewer's, so another user's have a file `owner`. */
+int stat(const char *path, struct stat *st)
+{
+    char room[ROOM + sizeof "/owner"], number[16] = "";
+    const char *covered = cover(AT_FDCWD, path, room);
+    int result = fstatat(AT_FDCWD, covered, st, 0), before = errno;
+    int fd = result || covered != room ? -1 : (int)syscall(SYS_openat, AT_FDCWD, strcat(room, "/owner"), O_RDONLY | O_CLOEXEC);
+    if (fd >= 0 && read(fd, number, sizeof number - 1) > 0)
+        st->st_uid = st->st_gid = (uid_t)atol(number);
+    if (fd >= 0)
+        close(fd);
+    errno = before;
+    return result;
+}
+
+int stat64(const char *path, struct stat64 *st) { return stat(path, (struct stat *)st); }
 
 DIR *opendir(const char *path)
 {

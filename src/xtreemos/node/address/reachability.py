@@ -31,7 +31,11 @@ class Reachability(Component):
         node.spawn(reaching.look_for_ever(runtime, calling), f"reach {vo}")
 
     def methods(self) -> dict[str, Handler]:
-        return {"node.reach": guarded(frozenset({"node"}), lambda call: reaching.try_back(self._node.vos[call.caller.vo], call))}
+        return {
+            "node.reach": guarded(
+                frozenset({"node", "personal"}), lambda call: reaching.try_back(self._node.vos[call.caller.vo], call)
+            )
+        }
 
     def facts(self, vo: str) -> dict[str, Any]:
         return {"reachable": not self.is_shut(vo), "relayed": bool(self.relays(vo))}

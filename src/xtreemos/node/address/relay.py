@@ -20,8 +20,9 @@ from xtreemos.fabric.meeting import JOINED, MEET_S, TICKET_BYTES, read_ticket
 from xtreemos.fabric.rpc import Handler, NoConnection, ServerCall
 from xtreemos.fabric.rpcsockets import keep_alive
 from xtreemos.foundation.cancelling import Tasks
+from xtreemos.names import serves
 from xtreemos.node.component import Component
-from xtreemos.node.jobs.service import guarded
+from xtreemos.node.jobs.service import NotForYou, guarded
 
 log = logging.getLogger(__name__)
 
@@ -65,14 +66,14 @@ class Relay(Component):
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener."""
         return {
-            "relay.line": guarded(frozenset({"node"}), self._line),
-            "relay.open": guarded(frozenset({"user", "node"}), self._open),
+            "relay.line": guarded(frozenset({"node", "personal"}), self._line),
+            "relay.open": guarded(frozenset({"user", "node", "personal"}), self._open),
             "relay.list": guarded(frozenset({"user"}), self._list),
         }
 
     async def _list(self, call: ServerCall) -> Any:
         """`relay.list` of a user: `{nodes}`, rows `{node, connections, bytes, bytes_per_s_max}` of what this relay carries for his VO."""
-        return {"nodes": self.statistics(call.caller.vo)}
+        return {"nodes": [row for row in self.statistics(call.caller.vo) if serves(row["node"], call.caller.name)]}
 
     def statistics(self, vo: str) -> list[dict[str, Any]]:
         """Return a row for each node of a VO that has a line here."""
@@ -102,7 +103,9 @@ class Relay(Component):
         """`relay.open {node, door}` of a user or node of the same VO: `{ticket}`, good once and for 5 s, for the node's `rpc` or `ssh`; for nodes also `osd`."""
         node, door, who = str(call.params.get("node")), call.params.get("door"), str(call.caller)
         line = self._lines.get((call.caller.vo, node))
-        if door not in ("rpc", "ssh") and (door, call.caller.kind) != ("osd", "node"):
+        if not serves(node, call.caller.member) or (call.caller.kind == "personal" and door != "osd"):
+            raise NotForYou(f"{who} may not reach this door of node {node[:64]}")
+        if door not in ("rpc", "ssh") and (door != "osd" or call.caller.kind == "user"):
             raise UsageError("a node has the doors rpc and ssh, and for other nodes osd")
         if line is None:
             raise NoConnection(f"node {node[:64]} has no line to this relay")

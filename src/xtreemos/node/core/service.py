@@ -41,7 +41,7 @@ CDA_METHODS = (
     "challenge", "login", "renew", "logout", "whoami", "sessions", "revoke_session", "invite", "accept", "set_password", "members",
     "suspend", "restore", "remove", "set_roles", "resource_invite", "join_node", "renew_node", "remove_node", "node_list", "trust",
     "issuing_keys", "readmit_node", "audit_note", "audit_heads", "set_groups", "accept_share", "rules", "set_rules", "settings",
-    "set_settings", "topics", "move_node", "share_topics", "accept_topics", "topic_shares",
+    "set_settings", "topics", "move_node", "cluster_found", "cluster_invite", "cluster_join", "cluster_settings", "cluster_remove", "cluster_dissolve", "share_topics", "accept_topics", "topic_shares",
     "renew_lapsed",
     "begin_login", "finish_login", "add_provider", "remove_provider", "providers", "check_identity", "set_totp",
     "add_robot", "add_robot_token", "revoke_robot_token", "robots", "trust_vo", "login_by_vo", "vouch", "confirm_member",
@@ -55,6 +55,7 @@ CDA_METHODS = (
     "standing_on_of", "rule_versions", "rule_version", "set_budget",
     "storage", "set_storage", "home_site", "shares", "set_share",
     "create_site", "replace_head", "remove_site", "site_list", "site", "own_site",
+    "personal_invite", "personal_join", "personal_renew", "personal_remove", "personal_list", "set_personal_limit",
 )  # fmt: skip
 
 
@@ -89,7 +90,7 @@ class CoreService(Component):
 
     def methods(self) -> dict[str, Handler]:
         """Return the table for the TLS listener; `cda.*` checks callers by itself."""
-        anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node"})
+        anybody: frozenset[CallerKind] = frozenset({"anonymous", "user", "node", "personal"})
         return {
             **{f"cda.{name}": functools.partial(self._call_cda, name) for name in CDA_METHODS},
             "ping": guarded(anybody, _ping),

@@ -29,7 +29,13 @@ def ensure_home(user: str, vo: str, uid: int) -> Path:
 class FolderHomes(JobHook):
     """Stands in for `HomeRule`. `check_home(user, vo)` raises OwnerRefuses if the rules allow the user no home here."""
 
-    def __init__(self, check_home: Callable[[str, str], None], uid_for: Callable[[str, str], int]) -> None:
+    def __init__(
+        self,
+        check_home: Callable[[str, str], None],
+        uid_for: Callable[[str, str], int],
+        make: Callable[[str, str, int], Path] | None = None,
+    ) -> None:
+        self._make = make or ensure_home
         self._check_home = check_home
         self._uid_for = uid_for
 
@@ -40,12 +46,12 @@ class FolderHomes(JobHook):
 
     async def home(self, user: str, vo: str, uid: int) -> Path:
         """Create the home for a program or an ssh login that was admitted."""
-        return ensure_home(user, vo, uid)
+        return self._make(user, vo, uid)
 
     async def delegate(self, call: ServerCall) -> Any:
         """As `Files.delegate`, except that no mount process needs the ticket."""
         user, vo = call.caller.name, call.caller.vo
         if call.params.get("home"):
             self._check_home(user, vo)
-            ensure_home(user, vo, self._uid_for(user, vo))
+            self._make(user, vo, self._uid_for(user, vo))
         return {}

@@ -63,7 +63,8 @@ class Advertising(Component):
             message.data,
             self._jobs.facts(vo),
             self._me(vo),
-            members=runtime.site_size,
+            members=len(runtime.personal) if runtime.member else runtime.site_size,
+            has_personal=bool(runtime.personal),
             is_reserved=is_reserved,
             has_sites=bool(runtime.sites),
         )

@@ -43,6 +43,10 @@ class Processes(Component):
         """`job.processes` of a user: `{jobs}`, the processes of each of the caller's jobs here (`foundation.processes`), the oldest first; 2,000 at most."""
         whose = call.caller.vo, call.caller.name
         theirs = [one for one in self._jobs.live.values() if (one.vo, one.user) == whose and one.state in ("running", "stopped")]
+        return {"jobs": await self.of(theirs)}
+
+    async def of(self, theirs: list[Running]) -> dict[str, list[Process]]:
+        """Return the processes of these attempts by job, as many as fit into an answer."""
 
         def look() -> dict[str, list[Process]]:
             found, count, size = {}, 0, 0
@@ -52,14 +56,16 @@ class Processes(Component):
                     count, size = count + len(found[one.job]), size + sum(len(process.words) for process in found[one.job])
             return found
 
-        return {"jobs": await asyncio.to_thread(look)}
+        return await asyncio.to_thread(look)
 
     async def _signal(self, call: ServerCall) -> Any:
         """`job.signal_one {job, pid, signal}` of a user: sends a signal to one process of the caller's job; 0 only asks whether it is there."""
-        pid, number = call.params.get("pid"), call.params.get("signal")
-        if not isinstance(pid, int) or not isinstance(number, int) or not 0 <= number <= signal.SIGRTMAX or not 0 < pid < 1 << 31:
-            raise UsageError("a process and a signal are due")
-        running = self._jobs.find(str(call.params.get("job", "")), call.caller.vo, call.caller.name)
+        pid, number = pid_and_signal(call)
+        self.signal(self._jobs.find(str(call.params.get("job", "")), call.caller.vo, call.caller.name), pid, number)
+        return {}
+
+    def signal(self, running: Running, pid: int, number: int) -> None:
+        """Send a signal to one process of an attempt. Raises NoSuchJob."""
         gone = NoSuchJob(f"job {running.job} has no process {pid}")
         try:
             handle = portable.pidfd_open(pid)  # first: the number may become another's while we look
@@ -73,4 +79,11 @@ class Processes(Component):
             raise gone from error
         finally:
             os.close(handle)
-        return {}
+
+
+def pid_and_signal(call: ServerCall) -> tuple[int, int]:
+    """Return these two parameters of a call. Raises UsageError."""
+    pid, number = call.params.get("pid"), call.params.get("signal")
+    if not isinstance(pid, int) or not isinstance(number, int) or not 0 <= number <= signal.SIGRTMAX or not 0 < pid < 1 << 31:
+        raise UsageError("a process and a signal are due")
+    return pid, number

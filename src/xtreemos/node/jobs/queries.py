@@ -12,13 +12,17 @@ from xtreemos.aem.scheduling import holds
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric, Handler
 from xtreemos.foundation import attested, attributes, programs, query
+from xtreemos.names import member_of
 
 MORE: dict[str, Callable[[], object]] = {"programs": programs.installed, "loads": os.getloadavg}
 """Facts that are told only if they are asked for."""
 
 
 async def serve(fabric: Fabric, node: str, handler: Handler) -> None:
-    """Take the queries to this node, to a sample of nodes, and to all nodes."""
+    """Take the queries to this node, to a sample of nodes, and to all nodes. A personal node takes only its member's."""
+    if member := member_of(node):
+        await fabric.subscribe(subjects.personal_query(member), handler, concurrency=4)
+        return
     await fabric.subscribe(subjects.node(node, subjects.QUERY), handler)
     await fabric.subscribe(subjects.SAMPLE, handler, queue=subjects.SAMPLE_QUEUE)
     await fabric.subscribe(subjects.nodes(subjects.QUERY), handler, concurrency=4)
@@ -31,13 +35,16 @@ def matches(where: str | None, facts: Mapping[str, Any], has: Callable[[str], bo
     return attested.judge(asked, {**facts, "programs": list(filter(has, wanted))} if wanted else facts)
 
 
-def answer(question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False, has_sites: bool = False) -> bytes | None:
+def answer(
+    question: bytes, facts: Mapping[str, Any], me: Mapping[str, Any], *, members: int, is_reserved: bool = False, has_sites: bool = False,
+    has_personal: bool = False,
+) -> bytes | None:
     """Return the answer of a node that says `me` of itself, in a VO of so many nodes; None if it does not match.
 
     A question with `all` is answered also then, with the node's name in place of a candidate. `more` names facts of MORE. A node that `is_reserved` has room only for who asks for a reservation.
     """
     asked = msgspec.msgpack.decode(question)
-    found: dict[str, Any] = {"members": max(1, members)} | ({"sites": True} if has_sites else {})
+    found: dict[str, Any] = {"members": max(1, members)} | ({"sites": True} if has_sites else {}) | ({"personal": True} if has_personal else {})
     try:
         is_match = matches(asked.get("where"), facts)
     except query.BadQuery:

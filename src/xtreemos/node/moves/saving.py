@@ -38,6 +38,7 @@ from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.moments import Moments
 from xtreemos.node.moves.volume import Whose
 from xtreemos.node.parts import layout, packets
+from xtreemos.node.tree.shells import shell_of
 
 TMP_NAME = "tmp.tar"
 AGENT_SOCKET = "ghost.sock"
@@ -95,6 +96,10 @@ class Saver:
         """Find out whether this machine can save jobs."""
         self._trouble = await asyncio.to_thread(fitness.trouble) if has_files else "it has no files of the grid"
         await self.captures.refresh()
+
+    def disable(self, reason: str) -> None:
+        """Save no job, in place of `look_at_tools`."""
+        self._trouble = reason
 
     @property
     def trouble(self) -> str:
@@ -161,6 +166,8 @@ class Saver:
             return Obstacle(Kind.OTHER, f"runs beside job {running.into}")
         if running.own_streams:
             return Obstacle(Kind.SHARED, "reads and writes its caller's own descriptors")
+        if shell_of(self.jobs.paths, running.key).exists():
+            return Obstacle(Kind.OTHER, "runs in a grid shell")
         if not look:
             return None
         with contextlib.suppress(OSError):  # the job is just starting or ending; a restore checks again

@@ -77,9 +77,11 @@ class SshLogins:
         home: Callable[[str, str, int], Awaitable[object]],
         as_session: Callable[[str], AbstractContextManager[None]],
         within_budget: Callable[[JobSpec], AbstractContextManager[JobSpec]],
+        to_cluster: Callable[[JobSpec, str], JobSpec | None] = lambda _spec, _sid: None,
     ) -> None:
         """`allowed(action, user, vo, address)` raises OwnerRefuses, and audits that, for what the owner's policy forbids."""
         self._jobs = jobs
+        self._to_cluster = to_cluster
         self._as_session = as_session
         self._within_budget = within_budget
         self._allowed = allowed
@@ -220,7 +222,8 @@ class SshLogins:
             raise UsageError("an ssh session comes with its streams and its network")
         network = self._network(call.fds[-1])
         spec = _spec(call, account, Winsize(_size(call, "rows"), _size(call, "cols")) if terminal else None)
-        sits = self._seats.is_open
+        bound = self._to_cluster(spec, caller.sid)
+        spec, sits = bound or spec, self._seats.is_open and bound is None
         what: dict[str, str | int | bool] = {"address": address, "job": "" if sits else spec.job, "tty": terminal}
         await vo.audit.write(
             AuditRecord(at=int(time.time()), vo=account.vo, who=str(caller), what="ssh.open", allowed=True, detail=what)

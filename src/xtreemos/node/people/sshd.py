@@ -108,7 +108,7 @@ def configuration(folder: Path, front: Path, user: str) -> str:
         "X11Forwarding": "yes",
         "X11UseLocalhost": "yes",
         "Subsystem": f"sftp {SFTP_SERVER}",
-        "AcceptEnv": "LANG LC_* LANGUAGE COLORTERM TZ",
+        "AcceptEnv": "LANG LC_* LANGUAGE COLORTERM TZ XOS_CLUSTER",
         "LoginGraceTime": LOGIN_S,
         "MaxAuthTries": 6,
         "MaxSessions": 64,

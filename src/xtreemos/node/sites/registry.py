@@ -10,7 +10,7 @@ import msgspec
 
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import budgets, isolation, machines, sites
-from xtreemos.vo.model import Budget, R, Service, StandingOn, VoImages
+from xtreemos.vo.model import Budget, ClusterNames, R, Service, StandingOn, VoImages
 
 
 def _record(runtime: VoRuntime, key: str, kind: type[R]) -> R | None:
@@ -26,7 +26,9 @@ def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
     standing, now = _record(runtime, f"standing.{user}", StandingOn), int(time.time())
     holders = (user, *(runtime.users[user].groups if user in runtime.users else ()))
     held = filter(None, (_record(runtime, f"budget.{holder}", Budget) for holder in holders))
+    clusters = _record(runtime, "clusters.vo", ClusterNames)
     return {
+        **({"clusters": list(clusters.names)} if clusters else {}),
         "where": standing.where if standing else "",
         "image": _images(runtime).default,
         "closing": runtime.closing is not None,

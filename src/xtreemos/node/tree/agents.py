@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import os
 import socket
 import subprocess
 import sys
@@ -74,13 +75,17 @@ class Agents:
             listener.bind(str(path))
             listener.listen()
             agent = [sys.executable, "-s", "-m", "xtreemos.aem.agent.jobsagent", str(self._paths.dir), account.vo, self._node]
-            scope = member_scope(f"agent of the jobs of {account.unix_name}")
+            scope, become = member_scope(f"agent of the jobs of {account.unix_name}"), as_user(account.uid)
+            folders = [str(modules())]
+            if account.uid == os.geteuid():  # a node without root
+                scope, become = [], ["/usr/bin/setpriv", "--ambient-caps=-all", "--"]
+                folders += filter(None, sys.path)  # `pip install --user` puts the dependencies where -s does not look
             subprocess.run(
-                ["setsid", "--fork", *scope, str(init_path()), "--launch", "--", *as_user(account.uid), *agent],  # root makes the keyring: the user's room may be full
+                ["setsid", "--fork", *scope, str(init_path()), "--launch", "--", *become, *agent],  # root makes the keyring: the user's room may be full
                 stdin=listener.fileno(),
                 stdout=written,
                 stderr=written,
-                env={"PATH": SYSTEM_PATH, "PYTHONPATH": str(modules()), "LANG": "C.UTF-8"},
+                env={"PATH": SYSTEM_PATH, "PYTHONPATH": ":".join(folders), "LANG": "C.UTF-8"},
                 cwd="/",
                 check=True,
             )

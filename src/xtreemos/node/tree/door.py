@@ -14,6 +14,7 @@ from xtreemos.errors import EXIT_UNREACHABLE
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.grouppaths import path_of_process
 from xtreemos.foundation.reaping import stat_fields
+from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.tools import modules, native
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
@@ -65,10 +66,9 @@ def listen(folder: Path) -> socket.socket:
 def job_of(jobs: LocalJobs, vo: str, pid: int, uid: int) -> Running | None:
     """Return the job that a process is in, by the kernel's word: its control group, and among the tasks of an array its keeper. None: it is in none."""
     try:
-        found = path_of_process(pid)
-        if found is None or found.tag != jobs.cgroups.tag:
+        if (container := _container_of(jobs, pid)) is None:
             return None
-        running = next((one for one in jobs.live.values() if one.container == found.job and one.exit is None), None)
+        running = next((one for one in jobs.live.values() if one.container == container and one.exit is None), None)
         if running is not None and running.attempt == SANDBOX:
             tasks = {one.keeper: one for one in jobs.live.values() if one.array == running.job}
             running = next((tasks[above] for above in _above(pid) if above in tasks), None)
@@ -77,6 +77,13 @@ def job_of(jobs: LocalJobs, vo: str, pid: int, uid: int) -> Running | None:
     if running is None or running.exit is not None or running.vo != vo or jobs.accounts.find(running.user, vo) != uid:
         return None
     return running
+
+
+def _container_of(jobs: LocalJobs, pid: int) -> str | None:
+    if isinstance(jobs.cgroups, ProcessTrees):
+        return jobs.cgroups.job_among(set(_above(pid)))
+    found = path_of_process(pid)
+    return found.job if found is not None and found.tag == jobs.cgroups.tag else None
 
 
 def _above(pid: int) -> Iterator[int]:

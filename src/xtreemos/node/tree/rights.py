@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
 import msgspec
@@ -37,7 +37,12 @@ ABOUT_ONE: Final = frozenset({"run.void", "job.attach", "job.signal", "job.wait"
 """Methods for jobs: those that anybody may use, and those about one job, which must be a descendant. Beside them there are `run.start` and `move.expect`, for children."""
 ABOUT_CHECKPOINT: Final = frozenset({"part.save", "checkpoint.read", "checkpoint.remove"})
 """A job may use these only for the checkpoints of its own parts (`keep.checkpoints_of`)."""
+OF_SESSIONS: Final = frozenset({"cluster.processes", "cluster.signal"})
+"""Their handlers admit no job but a session of `ssh CLUSTER`."""
 TRIES_EACH: Final = 4
+
+SessionTicket = Callable[[Running], Awaitable[bytes] | None]
+"""See `ClusterLogins.ticket`."""
 
 
 class NoChildren(PermissionRefused):
@@ -59,7 +64,8 @@ class Asked(msgspec.Struct, frozen=True):
 class Rights:
     """Of one node."""
 
-    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime]) -> None:
+    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], of_session: SessionTicket | None = None) -> None:
+        self._of_session = of_session
         self._jobs = jobs
         self._vos = vos
         self._tickets: dict[str, asyncio.Future[bytes]] = {}
@@ -88,6 +94,8 @@ class Rights:
 
     async def _ticket(self, running: Running) -> bytes:
         """Ask the agent that follows a foreground job for its word."""
+        if self._of_session and (ticket := self._of_session(running)):
+            return await ticket
         follower = running.follower
         if running.attached and (follower is None or follower.caller.kind != "user"):
             raise NoChildren(
@@ -149,7 +157,7 @@ class Rights:
         """Return `handler` behind a check of what jobs may ask for. The agent of an honest node never fails it."""
 
         async def checked(call: ServerCall) -> Any:
-            if call.caller.job and call.method not in OPEN | OWN_TEMPORARY:
+            if call.caller.job and call.method not in OPEN | OWN_TEMPORARY | OF_SESSIONS:
                 await self._jobs.wait_life()
                 if why := self._why_not(call):
                     self._vos[call.caller.vo].admission.refuse(str(call.caller), call.method, why, call.caller.address)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
+from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost import ghostwire
 from xtreemos.aem.scheduling.family import Parent
 from xtreemos.errors import TryLater, Unreachable, XosError
@@ -30,7 +31,8 @@ from xtreemos.node.jobs.topic_door import folder_of
 from xtreemos.node.tree import door
 from xtreemos.node.tree.agents import Agents
 from xtreemos.node.tree.beside import Beside
-from xtreemos.node.tree.rights import NoChildren, Rights
+from xtreemos.node.tree.rights import NoChildren, Rights, SessionTicket
+from xtreemos.node.tree.shells import shell_of
 from xtreemos.node.vo.runtime import VoRuntime
 
 log = logging.getLogger(__name__)
@@ -50,11 +52,18 @@ MARK: Final = "driver"
 class Trees(Component):
     """Of one node. `wake`: there may be room for detached jobs that there was not."""
 
-    def __init__(self, jobs: LocalJobs, vos: Mapping[str, VoRuntime], wake: Callable[[], None], spawn: Spawn) -> None:
+    def __init__(
+        self,
+        jobs: LocalJobs,
+        vos: Mapping[str, VoRuntime],
+        wake: Callable[[], None],
+        spawn: Spawn,
+        of_session: SessionTicket | None = None,
+    ) -> None:
         self._spawn = spawn
         self._jobs = jobs
         self._wake = wake
-        self._rights = Rights(jobs, vos)
+        self._rights = Rights(jobs, vos, of_session)
         self._agents = Agents(jobs.paths, jobs.node, self._rights.credentials)
         self.beside = Beside(jobs)
         self._drivers: dict[str, Running] = {}
@@ -68,7 +77,7 @@ class Trees(Component):
     def methods(self) -> dict[str, Handler]:
         return {
             "job.vouch": guarded(frozenset({"user"}), self._rights.vouch),
-            "job.credentials": guarded(frozenset({"node"}), self._rights.issue),
+            "job.credentials": guarded(frozenset({"node", "personal"}), self._rights.issue),
         }
 
     def restrict(self, methods: Mapping[str, Handler]) -> dict[str, Handler]:
@@ -141,7 +150,9 @@ class Trees(Component):
     def _parent(self, running: Running) -> bytes:
         """Return what the agent has to know of a job: its limits and ancestors."""
         spec = msgspec.structs.replace(self._jobs.spec_of(running), argv=[running.name or "-"], env={}, input=None, files=b"")
-        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node))
+        spec = msgspec.structs.replace(spec, where=spread.scope_of(spec))
+        shell = str(folder) if (folder := shell_of(self._jobs.paths, running.key)).exists() else ""
+        return msgspec.msgpack.encode(Parent(spec, running.attempt, running.started_at, running.again, self._jobs.node, shell))
 
     def _account(self, running: Running) -> Account:
         return Account(running.user, running.vo, self._jobs.accounts.uid_for(running.user, running.vo))

@@ -21,6 +21,7 @@ from xtreemos.fabric.rpc import ConnectionLost
 from xtreemos.fabric.sysaccount import SystemAccount
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.paths import NodePaths
+from xtreemos.names import member_of
 from xtreemos.node.config import NodeConfig, node_of
 from xtreemos.node.core.replacing import Place
 from xtreemos.node.vo.owner_key import owner_key
@@ -143,13 +144,14 @@ def core_parcel(grid: GridSecrets, node: str, addresses: tuple[str, ...], place:
 async def leave(runtime: VoRuntime, node: str) -> None:
     """Tell the VO that this node is gone. TryLater: it may not have heard it."""
     client = CdaClient(runtime.issued.trust, runtime.entry.endpoints, lambda: runtime.issued.identity)
+    method = "personal_remove" if member_of(node) else "remove_node"
     try:
         try:
-            await client.call("remove_node", {"node": node})
+            await client.call(method, {"node": node})
         except (
             ConnectionLost
         ):  # with this node's credentials its connections end, at times before the answer is sent: then this is refused
-            await client.call("remove_node", {"node": node})
+            await client.call(method, {"node": node})
     except XosError as error:
         if error.code == Revoked.code:
             return  # it is out already, by the call before or by an administrator

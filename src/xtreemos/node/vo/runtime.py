@@ -14,7 +14,7 @@ import logging
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +30,7 @@ from xtreemos.aem.manager.ports import MANAGER_LEASE
 from xtreemos.aem.manager.role import roles_shown
 from xtreemos.aem.manager.signed import Submission, peek_chain, peek_spec, verify_submission
 from xtreemos.aem.scheduling.fairshare import Share, share_of
-from xtreemos.errors import NotFound, RemoteError, TryLater, XosError
+from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
 from xtreemos.fabric import jwt, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric, Settings
@@ -47,6 +47,7 @@ from xtreemos.foundation.clocks import boot_clock_s
 from xtreemos.foundation.dayclock import DayClock
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT, NodePaths
+from xtreemos.names import member_of, serves
 from xtreemos.node.address.reach import Reach
 from xtreemos.node.backup.schedule import Schedule, run_in_process
 from xtreemos.node.config import NodeConfig
@@ -58,7 +59,7 @@ from xtreemos.node.vo.applications import serve_applications
 from xtreemos.node.vo.audit import note_for_ever
 from xtreemos.node.vo.managers import Managers
 from xtreemos.node.vo.owner_key import owner_key
-from xtreemos.vo import sites
+from xtreemos.vo import personal_view, sites
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit, AuditRecord
 from xtreemos.vo.cda import Cda
@@ -112,7 +113,7 @@ SERVED_S = 15.0  # who calls a core node that is just starting waits so long
 _CREDENTIAL_FILE = "node.secret"
 _ISOLATED_FILE = "isolated"
 _FORMER_FILE = "former-certificates"
-_RECORDS: dict[str, type[Record]] = {"user": PublicUser, "node": PublicNode, "site": Site}
+_RECORDS: dict[str, type[Record]] = {"user": PublicUser, "node": PublicNode, "site": Site, "personal": PublicNode}
 
 
 @functools.lru_cache(16)
@@ -157,6 +158,8 @@ class VoRuntime:
         self, *, node: str, entry: VoEntry, folder: Path, issued: Issued, fabric: Fabric, secrets: VoSecrets | None
     ) -> None:
         self.node = node
+        self.member = member_of(node)
+        """The one member whom a personal node serves; "" on a full node."""
         self.vo = entry.vo
         self.entry = entry
         self.folder = folder
@@ -175,11 +178,13 @@ class VoRuntime:
         self._chains = ChainCache()
         self.audit = Audit(folder / "audit.jsonl")
         self.programs = ProgramLog(folder, entry.vo, node)
-        self.admission = Admission(issued.trust, self.revoked, self.audit, time.time)
+        self.admission = Admission(issued.trust, self.revoked, self.audit, time.time, self.member)
         self.reach = Reach()
         self.clock = DayClock()
         self.users: dict[str, PublicUser] = {}
         self.nodes: dict[str, PublicNode] = {}
+        self.personal: dict[str, PublicNode] = {}
+        """The personal nodes, which are not among `nodes`. A personal node knows only those of its member."""
         self.sites: dict[str, Site] = {}
         """The sites that have heads of their own; `CORE_SITE` is not among them."""
         self.site = CORE_SITE
@@ -329,6 +334,7 @@ class VoRuntime:
             erased=self.erased,
             members=lambda: self.site_nodes,
             has_sites=lambda: bool(self.sites),
+            has_personal=lambda: bool(self.personal),
             audit=self._audit_kill,
             peers=self.managers,
             clock_s=boot_clock_s,
@@ -367,6 +373,8 @@ class VoRuntime:
         caller, issued_at = self._chains.verify(chain, self.issued.trust, int(at))
         if self.revoked.is_job_revoked(caller, issued_at):
             raise Revoked(f"{caller} or the session was revoked after the job was submitted", hint="submit it again")
+        if not serves(self.node, caller.name):
+            raise BadCredential("personal node", f"it serves only {self.member}", hint="use another node")
         return caller
 
     def _is_revoked(self, record: bytes, submitted_at: float) -> bool:
@@ -409,6 +417,8 @@ class VoRuntime:
 
     def is_removed(self, node: str) -> bool:
         """Tell whether a node was taken out of the VO and has not joined again."""
+        if member_of(node):
+            return personal_view.has_ended(self.personal.get(node), self.revoked, time.time())
         return node not in self.nodes and self.revoked.is_revoked("", node, 0, "node")
 
     def manage(self, spawn: Callable[[Coroutine[Any, Any, None], str], asyncio.Task[Any]]) -> None:
@@ -464,32 +474,41 @@ class VoRuntime:
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
         spawn(self._renew_for_ever(), f"renew {self.vo}")
-        spawn(note_for_ever(self.vo, self.audit, self.ask_cda), f"audit {self.vo}")
+        if not self.member:
+            spawn(note_for_ever(self.vo, self.audit, self.ask_cda), f"audit {self.vo}")
         spawn(self.programs.write_for_ever(), f"programs {self.vo}")
-        while True:
+        while not (self.member and self.is_out):
             try:
-                pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
-                if self.site != CORE_SITE:
-                    await copying.wait_complete(pub)
+                events = await self._watch_public()
                 async with asyncio.TaskGroup() as tasks:
                     revocations: asyncio.Queue[WatchEvent] = asyncio.Queue(REVOCATIONS_MAX)
                     tasks.create_task(follow(revocations.get, self.revoked, self._was_revoked))
-                    tasks.create_task(self._follow_public(pub, revocations))
+                    tasks.create_task(self._follow_public(events, revocations))
             except* XosError as group:
                 log.warning("VO %s: %s; again", self.vo, group.exceptions[0])
+                if self.member and any(isinstance(one, XosError) and one.code == Revoked.code for one in errors_in(group)):
+                    await self.turned_away()
                 await asyncio.sleep(random.uniform(0.5, 1.5))
+
+    async def _watch_public(self) -> AsyncIterator[WatchEvent]:
+        if self.member:
+            return personal_view.watch(self.core(), self.public)
+        pub = await open_bucket(self.fabric, subjects.PUBLIC_BUCKET, follow=not self.is_head)
+        if self.site != CORE_SITE:
+            await copying.wait_complete(pub)
+        return pub.watch_and_serve()
 
     async def _was_revoked(self, key: str, record: Revocation) -> None:
         if self._on_revoked is not None:
             await self._on_revoked(key, record)
 
-    async def _follow_public(self, pub: Bucket, revocations: asyncio.Queue[WatchEvent]) -> None:
+    async def _follow_public(self, events: AsyncIterator[WatchEvent], revocations: asyncio.Queue[WatchEvent]) -> None:
         """Keep users and nodes in memory; told on when the whole state was seen and after each change. Revocations are handed on.
 
         One watch for both: an idle one costs its server a message a second.
         """
         synced = False
-        async for event in pub.watch_and_serve():
+        async for event in events:
             if isinstance(event, Synced) or is_revocation(event.key):
                 await revocations.put(event)
             if isinstance(event, Synced):
@@ -536,11 +555,11 @@ class VoRuntime:
         kind, _dot, name = event.key.partition(".")
         if kind == "erased" and value is not None:
             self.erased.add(name)
-        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes, "site": self.sites}
+        tables: dict[str, dict[str, Any]] = {"user": self.users, "node": self.nodes, "site": self.sites, "personal": self.personal}
         table = tables.get(kind)
         if table is None:
             return
-        if kind != "user":
+        if kind in ("node", "site"):
             self._site_nodes = None
         if isinstance(event, Deleted):
             table.pop(name, None)
@@ -692,7 +711,7 @@ class VoRuntime:
         return self.secrets is not None and self.secrets.document == self.issued.trust.signed
 
     async def _renew_for_ever(self) -> None:
-        while True:
+        while not (self.member and self.is_out):
             await self._wait_due()
             try:
                 issued = await self._renewed()
@@ -735,7 +754,7 @@ class VoRuntime:
         if self._may_issue:
             cda, caller = await self.wait_cda(), Caller("node", vo=self.vo, name=self.node, roles=frozenset({"core", "node"}))
             return await OwnCda(self.issued.trust, lambda method, params: cda.call(method, caller, params)).renew_node(self.node)
-        if not self.issued.is_void(time.time()):
+        if not self.issued.is_void(time.time()) and not self.member:
             return await self.core().renew_node(self.node)
         owner = owner_key(NodePaths(self.folder.parents[2]))
         client = CdaClient(self.issued.trust, self.entry.endpoints)

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -50,7 +51,7 @@ class Control:
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
             "fs.unmount": self._unmount, "fs.part": self._part,
         }  # fmt: skip
-        self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=0)
+        self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
 
     async def close(self) -> None:
         """Listen no more."""

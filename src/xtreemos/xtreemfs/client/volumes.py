@@ -341,11 +341,11 @@ class VolumeService:
         return {}
 
     async def _volstat(self, call: ServerCall) -> Any:
-        """Use and limits of a volume {name}: rows as protocol.QuotaRow, the volume's own first. UsageError: {user} is nobody who could be in it."""
+        """Use and limits of a volume {name, renews}: rows as protocol.QuotaRow, the volume's own first. UsageError: {user} is nobody who could be in it."""
         record = self._record(str(call.params.get("name")))
-        untold = updates.untold_bytes(self._client.inodes, record.id)
+        untold, renews = updates.untold_bytes(self._client.inodes, record.id), bool(call.params.get("renews"))
         body = await self._ask(
-            record.mrc, "mrc.volstat", self._uid(call), lambda who: protocol.VolumeStat(who, record.name, untold)
+            record.mrc, "mrc.volstat", self._uid(call), lambda who: protocol.VolumeStat(who, record.name, untold, renews)
         )
         rows, user = calls.answer_of(body, protocol.Quotas).rows, str(call.params.get("user") or "")
         known = {*self._client.directory.state.members, *(row.user for row in rows)}  # members who have left may still have files

@@ -82,7 +82,7 @@ async def mount(
     options = options or MountOptions()
     # As the kernel will list it. In another name space links lead elsewhere than here.
     path = os.path.realpath(mountpoint) if namespace_pid is None else os.path.abspath(mountpoint)
-    if by_fusermount if by_fusermount is not None else os.geteuid() != 0:
+    if by_fusermount if by_fusermount is not None else not syscalls.may_mount():
         if namespace_pid is not None:
             raise MountFailed("fusermount3 mounts in its own mount name space only")
         fd = await asyncio.to_thread(syscalls.mount_by_fusermount, path, options)

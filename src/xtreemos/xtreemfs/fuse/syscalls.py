@@ -99,6 +99,12 @@ def fuse_data(options: MountOptions) -> list[str]:
     return words
 
 
+def may_mount() -> bool:
+    """Tell whether this process is root, or has inherited CAP_SYS_ADMIN as the daemons of a node without root do."""
+    is_ambient = map(ctypes.c_long, (47, 1, 21, 0, 0))  # PR_CAP_AMBIENT, PR_CAP_AMBIENT_IS_SET, CAP_SYS_ADMIN
+    return os.geteuid() == 0 or _libc.prctl(*is_ambient) == 1
+
+
 def mount_as_root(mountpoint: str, options: MountOptions, *, namespace_pid: int | None = None) -> int:
     """Mount with mount(2) and return the connection's descriptor (close-on-exec, non-blocking).
 
@@ -177,7 +183,7 @@ def unmount(mountpoint: str, *, lazy: bool = False, force: bool = False, namespa
     Raises:
         MountFailed: busy, not mounted, not allowed.
     """
-    if os.geteuid() != 0:
+    if not may_mount():
         command = ["fusermount3", "-u", *(["-z"] if lazy or force else []), "--", mountpoint]
         try:
             done = subprocess.run(command, capture_output=True, check=False, timeout=FUSERMOUNT_TIMEOUT_S)

@@ -18,6 +18,7 @@ from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.rpc import Method, Peer, Prompt, ServerCall
 from xtreemos.foundation.files import write_atomically
+from xtreemos.names import member_of
 from xtreemos.vo.audit import Audit, Refusals
 from xtreemos.xtreemfs.calls import parts_of
 from xtreemos.xtreemfs.capability import Signer
@@ -67,6 +68,8 @@ from xtreemos.xtreemfs.ticket import Holder, chain_judge, peek_ticket, verify_ti
 
 log = logging.getLogger(__name__)
 
+NOT_FOR_PERSONAL = frozenset({"mrc.follow", "mrc.struck", "mrc.repairs"})
+"""Methods that need no ticket, and that a mount does not need."""
 TELL_S: Final = 5.0  # between tries to tell the directory what it does not know yet
 KEYS_FILE: Final = "signing.key"
 
@@ -272,6 +275,8 @@ class Server:
 
     def _check_caller(self, call: ServerCall) -> None:
         caller = call.caller
+        if caller.kind == "personal" and caller.vo == self._directory.vo and call.method not in NOT_FOR_PERSONAL:
+            return
         if not ((caller.kind == "local" and caller.uid == 0) or (caller.kind == "node" and caller.vo == self._directory.vo)):
             self._refuse(str(caller), call.method, "only nodes of the VO are served")
             raise PermissionRefused("the metadata server serves nodes of the VO only")
@@ -309,7 +314,7 @@ class Server:
     # -- tickets, keys, connections --------------------------------------------------------------------------------------
 
     def _verify(self, ticket: bytes, node: str) -> Holder:
-        if peek_ticket(ticket).vo != self._directory.vo:
+        if peek_ticket(ticket).vo != self._directory.vo and not member_of(node):  # a guest may be a namesake
             return self.neighbours.verify(ticket, node)
         judge = chain_judge(lambda: self._doors.identity().trust, self._doors.revoked)
         return verify_ticket(ticket, vo=self._directory.vo, node=node, now_s=self._directory.now(), verify_chain=judge)
@@ -377,6 +382,7 @@ class Server:
             tasks.create_task(self.snapshots.run(), name="snapshots")
             tasks.create_task(self.accounts.run(), name="accounts")
             tasks.create_task(TemporaryVolumes(self.core, self.admin).run(), name="temporary volumes")
+            tasks.create_task(self.admin.expire_volatile(), name="volatile volumes")
             if self._options.site:
                 tasks.create_task(AssignedVolumes(self.core, self.admin).run(), name="assigned volumes")
             tasks.create_task(self.readers.run(), name="readers")

@@ -212,7 +212,7 @@ class Service:
         """Return the node that calls; root of this machine counts as this node. Raises CapabilityRefused for any other caller."""
         if caller.kind == "local" and caller.uid == 0:
             return self._directory.node
-        if caller.kind != "node":
+        if caller.kind not in ("node", "personal"):
             raise CapabilityRefused(f"{caller} is no node of this VO")
         return caller.name
 
@@ -551,6 +551,8 @@ class Service:
 
     async def _status(self, call: ServerCall) -> dict[str, Any]:
         message_of(call.params, OsdStatus)
+        if call.caller.kind == "personal":  # it only asks whether we are there
+            return {}
         return {
             **self._server_status(),
             "counters": dict(self.counters),

@@ -68,7 +68,7 @@ class Agent(core.AgentCore):
             return []
 
         registry = SimpleNamespace(
-            standing_on=standing, default_image=standing, standing_on_to_show=standing, attested_to_show=registered
+            clusters=(), standing_on=standing, default_image=standing, standing_on_to_show=standing, attested_to_show=registered
         )
         super().__init__(vo="demo", user="alice", grid=Path(), pool=NodePool(None, None, self._gather), registry=registry)
         self.live = {node: {} for node in sizes}
@@ -247,6 +247,7 @@ def test_each_need_names_who_said_so():
 def test_submitted_jobs_that_no_node_can_take_get_one_warning_with_the_reason(demands, standing, why):
     registry = SimpleNamespace(
         has_rules=lambda: asyncio.sleep(0, result=False),
+        clusters=(),
         standing_on_to_show=lambda: asyncio.sleep(0, standing),
         spent_budget=lambda: asyncio.sleep(0, ""),
     )

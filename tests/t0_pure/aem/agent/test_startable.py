@@ -20,6 +20,8 @@ class Vo:
     def __init__(self, standing="", **volumes):
         self.standing, self.volumes, self.calls = standing, volumes, 0
 
+    clusters = ()
+
     async def standing_on(self):
         self.calls += 1
         return self.standing

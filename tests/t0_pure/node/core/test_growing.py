@@ -264,7 +264,7 @@ def test_a_core_node_that_was_taken_out_serves_the_vo_no_more(monkeypatch, is_ou
         reservations=SimpleNamespace(is_taken=lambda _vo: False),
         ssh=ssh,
     )
-    demo = SimpleNamespace(vo="demo", secrets="keys", nodes={}, site_size=1, sites={}, is_out=is_out, stop_managing=lambda: ended.append("manager"))
+    demo = SimpleNamespace(vo="demo", secrets="keys", nodes={}, site_size=1, sites={}, member="", personal={}, is_out=is_out, stop_managing=lambda: ended.append("manager"))
     asked = SimpleNamespace(data=msgspec.msgpack.encode({"where": None}))
 
     async def work():

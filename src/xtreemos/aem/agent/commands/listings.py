@@ -7,9 +7,10 @@ import json
 import signal
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX
 from xtreemos.aem.scheduling.fit import names_text
 from xtreemos.aem.scheduling.model import why_withheld
@@ -263,7 +264,7 @@ def _attested_text(one: Candidate) -> str:
     )
 
 
-def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> str:
+def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), notes: Mapping[str, str] | None = None) -> str:
     """Return the listing of `xos nodes`: hints, then attested values if any node has some. `excluded`: nodes outside the user's standing `--on`."""
     tags = {one.node: ",".join(one.facts.get("tags", [])) for one in nodes}
     width = max([len("TAGS"), *map(len, tags.values())])
@@ -279,6 +280,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> s
             f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
             f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {booked:>8} "
             + (f"{tags[one.node]:<{width}} {_attested_text(one)}" if attested_of(one) else tags[one.node])
+            + (notes or {}).get(one.node, "")
             + ("  outside your standing --on" if one.node in excluded else "")
             + (
                 ""
@@ -293,6 +295,15 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> s
     return "\n".join(lines) + "\n"
 
 
+def folded_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> str:
+    """Return `nodes_table` with one row for all machines of a cluster."""
+    if not (machines := groups.by_group(nodes)):
+        return nodes_table(nodes, excluded)
+    outside = {name for name, own in machines.items() if all(one.node in excluded for one in own)}
+    notes = {name: groups.size_note(own) for name, own in machines.items()}
+    return nodes_table(groups.fold(nodes), (set(excluded) - machines.keys()) | outside, notes)
+
+
 def top_screen(
     jobs: Sequence[JobStatus], nodes: Sequence[Candidate], width: int | None, relayed: Sequence[RelayTraffic] = ()
 ) -> str:
@@ -305,4 +316,4 @@ def top_screen(
         f"{row['relay']} relays for {row['node']}: {row['connections']} connections, {size_text(row['bytes'])} so far, at most {size_text(row['bytes_per_s_max'])}/s\n"
         for row in relayed
     )
-    return head + nodes_table(nodes) + carried + "\n" + ps_table(busiest, width)
+    return head + folded_table(nodes) + carried + "\n" + ps_table(busiest, width)

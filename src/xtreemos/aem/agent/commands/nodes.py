@@ -30,6 +30,7 @@ def parser() -> options.Parser:
         metavar="EXPR",
         help="list only nodes that match, for example 'cpus>=2 and memory>=1G'; if repeated, all must hold",
     )
+    made.add_argument("--machines", action="store_true", help="list each machine of a cluster, as --json always does")
     return made
 
 
@@ -44,5 +45,5 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         rows = [listings.node_json(one) | {"excluded": one.node in excluded} for one in nodes]
         await call.write_json([*rows, *({"node": name, "silent": True} for name in absent.names if args.all)])
     else:
-        await call.write(listings.nodes_table(nodes, excluded))
+        await call.write((listings.nodes_table if args.machines else listings.folded_table)(nodes, excluded))
     return 0

@@ -293,7 +293,8 @@ def fabric_settings(entry: VoEntry, issued: Issued, inbox: str, name: str) -> Se
     tls.load_verify_locations(cadata=issued.trust.document.fabric_ca)
     kind = inbox.removeprefix(subjects.INBOX).partition(".")[0]
     ailment = subjects.cda(kind, issued.credentials.name, subjects.AILMENT)
-    return Settings(servers=tuple(entry.fabric), tls=tls, inbox=inbox, name=name, tls_name=fabric_dns(entry.grid), ailment=ailment)
+    member = issued.credentials.name if kind == "user" else ""
+    return Settings(tuple(entry.fabric), tls, inbox, name, tls_name=fabric_dns(entry.grid), ailment=ailment, member=member)
 
 
 def pack(issued: Issued) -> bytes:

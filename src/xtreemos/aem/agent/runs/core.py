@@ -26,7 +26,7 @@ from xtreemos.aem.agent.ghost.ports import Hello, Run
 from xtreemos.aem.agent.hints.learner import Learner
 from xtreemos.aem.agent.hints.locality import Locality
 from xtreemos.aem.agent.login.tickets import Need, Tickets
-from xtreemos.aem.agent.runs import beside, executing, exposed, startable, wide
+from xtreemos.aem.agent.runs import beside, executing, exposed, piloting, startable, wide
 from xtreemos.aem.agent.runs.away import Away
 from xtreemos.aem.agent.runs.description import describe, within_volumes
 from xtreemos.aem.agent.runs.display import Display, has_windows
@@ -452,6 +452,7 @@ class AgentCore:
             if placement is not None:
                 placing.note_start(placement.node, refusals)
                 return placement
+            refusals = piloting.without_hopeless(refusals)
             if any(error.code in FULL for _node, error in refusals):
                 self._on_full()
                 if not wait_for_room:
@@ -461,7 +462,7 @@ class AgentCore:
             if not patience.lasts(refusals, time.monotonic()):
                 raise _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
             placing.note_refusals(patience.refusals, place.why)
-            if line := patience.line(time.monotonic(), place.why):
+            if line := patience.line(time.monotonic(), place.why, piloting.news(found, refusals)):
                 say(line)
             if spec.pipes is not None:  # only now, because free cores on any node are better than shared ones
                 spec = msgspec.structs.replace(spec, pipes=msgspec.structs.replace(spec.pipes, may_share=True))

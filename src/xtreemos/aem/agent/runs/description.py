@@ -7,6 +7,7 @@ import time
 
 import msgspec
 
+from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.course import Course
 from xtreemos.aem.jobspec import RETRY_MAX, JobSpec, Pipes, Winsize, both, carried_env, carried_limits, volume_at
@@ -76,6 +77,7 @@ def describe(chosen: RunOptions, hello: Hello, vo: str, user: str, *, detached: 
         pipes=Pipes(*hello.pipes) if any(hello.pipes) and not detached else None,
         course=Course(at_once=chosen.at_once, begin_at=chosen.begin_at) if chosen.at_once or chosen.begin_at else None,
     )
+    spec = spread.described(spec, chosen)
     return spec if chosen.files is None else within_volumes(spec, filescope.parse(chosen.files, user))
 
 

@@ -21,6 +21,7 @@ from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING, SOME
 from xtreemos.aem.discovery.nodes import SCORERS, Candidate, NoNode
+from xtreemos.aem.discovery.registry import within_cluster
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager.model import REASON_CHARS_MAX
 from xtreemos.aem.options import RunOptions
@@ -75,7 +76,7 @@ def _needs(core: AgentCore, spec: JobSpec, options: RunOptions | None, standing:
 async def _objections(core: AgentCore, spec: JobSpec, survey: _Survey, standing: str) -> objecting.Answers:
     """Return who refuses a job on which node: its user by the standing `--on`, and the others as the nodes that could fit say."""
     verdicts = core.pool.verdicts(survey.matching, (), Request.of(spec))
-    possible = [one.node for one in verdicts if spec.node in (None, one.node) and not (one.refusal and one.refusal.is_permanent)]
+    possible = [one.node for one in verdicts if not (one.refusal and one.refusal.is_permanent)]
     answers = await objecting.ask_nodes(core.pool, spec, possible[:SOME])
     if len(answers.refused) == SOME < len(possible):  # else the job's node is among the best
         answers = await objecting.ask_nodes(core.pool, spec, possible)
@@ -106,6 +107,7 @@ async def _job_of(core: AgentCore, options: RunOptions, caller: Hello, would: st
         raise UsageError("--would does not go with a temporary VO", "its members can ask for themselves")
     if options.where:
         await core.pool.check_query(options.where)
+    spec = await within_cluster(core.registry, spec)
     return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing)), standing
 
 

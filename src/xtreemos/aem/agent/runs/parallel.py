@@ -26,6 +26,7 @@ from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, LOST_S, P
 from xtreemos.aem.agent.runs.wide import Announcer
 from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
+from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, WIDE_FACT, JobSpec, Part, both, parallel_fact
 from xtreemos.aem.manager.model import NoManager, PartsEnd
 from xtreemos.aem.options import RunOptions
@@ -385,9 +386,9 @@ class ParallelRun:
         """Return enough nodes for the parts, and some to spare; all nodes if these differ in their addresses. Raises Unreachable."""
         limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + tried_count
         wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
-        found = await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit))
+        found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit)))
         if len(of_one_range(found)) < limit <= len(found):
-            return await self._pool.ask(request.where, ALL_NODES, wait_s)
+            return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s))
         return found
 
     async def _start_parts(
@@ -566,7 +567,7 @@ async def _node_for_part(pool: NodePool, request: Request, where: str | None, fi
     while True:
         known = await pool.candidates(where, request.node)
         known = known + await pool.further(where, request, {one.node for one in known})
-        if not (found := [one for one in known if _range_of(one) == addresses]):
+        if not (found := [one for one in full_nodes(known) if _range_of(one) == addresses]):
             raise NoNode(f'no node that fits has the "{PARTS_FACT}" of node {first}', "see `xos nodes`")
         best = pool.ordered(found, frozenset(), request)[0]
         if (refusal := fits(request, best.state())) is None or not refusal.is_busy or _may_fit_unseen(request, best):

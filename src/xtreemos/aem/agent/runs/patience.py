@@ -43,6 +43,7 @@ class Patience:
         self._away_s = away_s
         self._away_since_s = now_s if self.refusals else None
         self._said = False
+        self._news = ""
         self._asked_for_folder = False
         self.only_lost_ones = False
         """Whether nobody matches but the nodes that had the program before."""
@@ -76,8 +77,14 @@ class Patience:
         self._asked_for_folder = True
         return True
 
-    def line(self, now_s: float, turn: str = "") -> str | None:
-        """Return what the user should read now: once, and not for a short wait. `turn`: see `queueing.Place.why`."""
+    def line(self, now_s: float, turn: str = "", news: str = "") -> str | None:
+        """Return what the user should read now: once, and not for a short wait. `turn`: see `queueing.Place.why`.
+
+        `news` of a Slurm cluster is told whenever it changes.
+        """
+        if news and news != self._news and now_s - self._begun_s > SAY_AFTER_S:
+            self._said, self._news = True, news
+            return f"xos: {news}; waiting (Ctrl-C gives up)"
         codes = {error.code for _node, error in self.refusals}
         if self._said or now_s - self._begun_s <= SAY_AFTER_S or (codes and codes <= NO_FOLDER):
             return None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import logging
 import os
 import time
@@ -12,14 +13,17 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING
 from xtreemos.aem.discovery.nodes import ALL_NODES, NodePool, NoNode
+from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
 from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
+from xtreemos.foundation import query
 from xtreemos.names import check_node, reservation_id
 
 log = logging.getLogger(__name__)
@@ -63,6 +67,7 @@ class Reserving:
 
     async def reserve(self, request: ReservationRequest) -> Reservation:
         """Choose nodes, and reserve on all of them or on none."""
+        request = await self._within_cluster(request)
         named = {check_node(node) for node in request.nodes}
         count = (len(named) or 1) if request.count is None else request.count
         if not 1 <= count <= (len(named) or NARROW_PARTS_MAX):
@@ -83,7 +88,7 @@ class Reserving:
         where = await narrowed(self._registry, request.where)
         found = [
             one
-            for one in await self._pool.ask(where, ALL_NODES, ASK_S, LISTING)
+            for one in full_nodes(await self._pool.ask(where, ALL_NODES, ASK_S, LISTING))
             if holds.FACT in one.facts and (not named or one.node in named)
         ]
         ranked = self._pool.ordered(found, frozenset(), wanted.request())  # a node that answers twice counts once
@@ -92,6 +97,14 @@ class Reserving:
                 f"the reservation wants {count} nodes, and {len(ranked)} answer that match and know reservations", "see `xos nodes`"
             )
         return Reservation(await self.make(wanted, [one.node for one in ranked], count, where))
+
+    async def _within_cluster(self, request: ReservationRequest) -> ReservationRequest:
+        if self._registry is None or len(request.nodes) != 1:
+            return request
+        await self._registry.standing_on()
+        if request.nodes[0] not in self._registry.clusters:
+            return request
+        return dataclasses.replace(request, nodes=(), where=query.narrowed(request.where, groups.query_of(request.nodes[0])))
 
     async def make(self, wanted: Hold, candidates: Sequence[str], count: int, where: str | None = None) -> Hold:
         """Reserve on the first `count` candidates that agree, or on none, also if this is cancelled. Raises why they do not."""

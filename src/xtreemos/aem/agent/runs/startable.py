@@ -15,6 +15,7 @@ import msgspec
 from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.agent.runs import objecting
 from xtreemos.aem.agent.runs.remote import ANSWER_S
+from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.need import LISTING, SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool, NoNode
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
@@ -23,6 +24,7 @@ from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
+from xtreemos.names import member_of, serves
 from xtreemos.vo.errors import VoClosing
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
@@ -40,6 +42,8 @@ async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
 
     A node that is not in the VO may still join, so its job may wait.
     """
+    if spec.node is not None and not serves(spec.node, spec.user):
+        raise NoNode(f"node {spec.node} would be a personal node of {member_of(spec.node)}", "see `xos nodes`")
     if spec.node is None or registry is None:
         return
     where = await narrowed(registry, spec.where)
@@ -170,7 +174,9 @@ async def _narrowed(spec: JobSpec, registry: RegistryView | None) -> JobSpec:
     """Return the job within its user's standing `--on`, as far as that is known."""
     if registry is None:
         return spec
-    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, await registry.standing_on_to_show()))
+    standing = await registry.standing_on_to_show()
+    spec = groups.resolved(spec, registry.clusters) if spec.node else spec
+    return msgspec.structs.replace(spec, where=query.narrowed(spec.where, standing))
 
 
 async def _matching(spec: JobSpec, pool: NodePool, need: Need) -> list[Candidate]:

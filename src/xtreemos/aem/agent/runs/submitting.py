@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from xtreemos.aem import jsdl, redirect
+from xtreemos.aem import jsdl, redirect, spread
 from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe, gpus_of, within_volumes
@@ -170,6 +170,8 @@ def with_new_limits(spec: JobSpec, asked: Mapping[str, Any]) -> JobSpec:
         asked = {**asked, "where": both(asked["where"], gpus.nodes_with(count, wanted))}
     if spec.image is not None and "where" in asked:
         asked = {**asked, "where": both(asked["where"], spec.image.query)}
+    if spec.spreads and "where" in asked:
+        asked = {**asked, "where": both(asked["where"], spread.FACT)}
     changed = msgspec.structs.replace(spec, **asked)
     if (place := _driver_words(spec)) is None:
         return msgspec.structs.replace(changed, gpus=count, gpu_query=wanted) if count else changed

@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 
 from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.ssh import sshclients, sshwire
+from xtreemos.aem.cluster_login import CLUSTER
 from xtreemos.aem.discovery.need import LISTING, Need
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.errors import XosError
@@ -27,7 +28,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import SSHD_PORT
 from xtreemos.foundation.peers import peer_ids
-from xtreemos.names import unix_name
+from xtreemos.names import check_full_node, unix_name
 from xtreemos.vo.errors import BadCredential
 from xtreemos.vo.ssh import key_blob, parse
 
@@ -151,7 +152,7 @@ class SshAgent:
         lines = [f"@cert-authority *.{vo} {line}\n" for line in document.ssh_host_ca]
         write_atomically(self.known_hosts, "".join(lines).encode())
 
-    async def configuration(self, pool: _Pool, cda: _Cda) -> str:
+    async def configuration(self, pool: _Pool, cda: _Cda, clusters: Collection[str] = ()) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
         found = await pool.ask("", ALL_NODES, ASK_S, LISTING)
         try:
@@ -160,7 +161,9 @@ class SshAgent:
             log.info("ssh-config: only the nodes that answer: %s", error)
             addresses = {one.node: [one.address] for one in found}
         relayed = {one.node for one in found if one.relays}
-        return snippet(self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed)
+        return snippet(
+            self.user, self._session.entry.vo, hosts(found, addresses), self.socket, self.known_hosts, relayed, clusters=clusters
+        )
 
 
 async def _addresses(cda: _Cda) -> dict[str, list[str]]:
@@ -174,10 +177,21 @@ def hosts(found: Iterable[Candidate], addresses: Mapping[str, Sequence[str]]) ->
 
 
 def snippet(
-    user: str, vo: str, nodes: dict[str, tuple[str, int]], agent: Path, known_hosts: Path, relayed: Collection[str] = ()
+    user: str,
+    vo: str,
+    nodes: dict[str, tuple[str, int]],
+    agent: Path,
+    known_hosts: Path,
+    relayed: Collection[str] = (),
+    *,
+    clusters: Collection[str] = (),
 ) -> str:
     """Return an ssh_config part. `nodes` maps a name to (address, port); the `relayed` ones can only call out. Pure."""
     lines = [f"# From `xos ssh-config` for {user}; print it again when machines were added or moved."]
+    proxy = f'    ProxyCommand "{sys.executable}" -I -m xtreemos.aem.agent.sshdoor "{agent.with_name(f"agent-{vo}.sock")}"'
+    for name in sorted(map(check_full_node, clusters)):
+        lines += [f"Host {name} {name}.{vo}", f"    HostKeyAlias {name}.{vo}", f"    SetEnv {CLUSTER}={name}"]
+        lines += [f"{proxy} {name} cluster", "    ProxyUseFdpass yes"]
     for node, (address, port) in sorted(nodes.items()):
         lines += [
             f"Host {node} {node}.{vo}",
@@ -186,13 +200,10 @@ def snippet(
             f"    HostKeyAlias {node}.{vo}",
         ]
         if node in relayed:
-            lines += [
-                f'    ProxyCommand "{sys.executable}" -I -m xtreemos.aem.agent.sshdoor "{agent.with_name(f"agent-{vo}.sock")}" {node}',
-                "    ProxyUseFdpass yes",
-            ]
+            lines += [f"{proxy} {node}", "    ProxyUseFdpass yes"]
     if nodes:
         lines += [
-            "Host " + " ".join(f"{node} {node}.{vo}" for node in sorted(nodes)),
+            "Host " + " ".join(f"{node} {node}.{vo}" for node in sorted({*nodes, *clusters})),
             f"    User {user}",
             f'    IdentityAgent "{agent}"',
             "    IdentityFile none",

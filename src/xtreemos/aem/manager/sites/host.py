@@ -28,6 +28,7 @@ from xtreemos.aem.manager.sites.wire import History, Order, Sync, SyncReply, Upd
 from xtreemos.aem.scheduling.model import Request
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation.clocks import span
+from xtreemos.names import member_of
 
 RELEASED_MAX: Final = 5000
 """So many rows are kept after their release, because a job that comes again must not reuse an attempt number."""
@@ -182,7 +183,7 @@ class Host:
             spec.task(job)
         except XosError as error:
             return error.message
-        if node and (self._table.site_of(node) or (spec.where and not self._table.allows(node, spec.where))):
+        if node and (member_of(node) or self._table.site_of(node) or (spec.where and not self._table.allows(node, spec.where))):
             return f"node {node[:64]} is not at this site, or the job's --on excludes it"
         return ""
 

@@ -160,7 +160,7 @@ class Shipping:
     async def follow(self, call: ServerCall) -> None:
         """`mrc.follow`: see `protocol_standby`. Stays open until one of the two ends it."""
         m = calls.message_of(call.params, Follow)
-        if call.caller.kind == "node" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
+        if call.caller.kind != "local" and not (self._may_follow(call.caller) and call.caller.name == m.place.node):
             raise PermissionRefused("only core nodes keep copies of names, or the heads of a site for its own volumes")
         is_upgraded = schema.FORMAT.decode() in (m.format, m.newest)
         if not is_upgraded and (m.format != schema.SHARED.decode() or self._store.is_newest):

@@ -148,7 +148,7 @@ class Core:
 
     def node_of(self, call: ServerCall) -> str:
         """Return the node that a call comes from: as TLS proved, or our own for local callers."""
-        return call.caller.name if call.caller.kind == "node" else self._here
+        return call.caller.name if call.caller.kind in ("node", "personal") else self._here
 
     def opened(self, call: ServerCall, kind: type[M]) -> tuple[M, str]:
         """Return (message, session) of a call; FsError(EINVAL), SessionOver."""

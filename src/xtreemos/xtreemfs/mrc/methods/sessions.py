@@ -15,6 +15,7 @@ import msgspec
 
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric.rpc import Handler, Peer, ServerCall
+from xtreemos.names import member_of
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
@@ -33,6 +34,7 @@ from xtreemos.xtreemfs.mrc.methods.core import Core
 from xtreemos.xtreemfs.protocol import Executing
 
 T = TypeVar("T")
+SESSIONS_PER_MEMBER_MAX: Final = 320  # of all personal nodes of one member, who may have 256
 CLAIMS_MAX: Final = 250_000  # what one client may say it has: more than LEASES_PER_CLIENT_MAX, for older ones have more
 ENDED_MAX: Final = 10_000  # in one record of the log
 ENDED_S: Final = 1.0
@@ -96,7 +98,7 @@ class Opening:
     async def session(self, call: ServerCall) -> None:
         """Stays open: `Welcome`, then recalls, until the connection ends or another one takes the session over."""
         node = self._core.node_of(call)
-        async with self._turns[node]:
+        async with self._turns[_party(node)]:
             client, ended, layouts = await self._open(call, node)
         try:
             await self._recall_moved(layouts)
@@ -111,7 +113,7 @@ class Opening:
             call.peer.lost.add_done_callback(lambda _lost, peer=call.peer: self._claimed.pop(peer, None))  # type: ignore[misc]  # no type for a default
         if m.first or call.peer not in self._claimed:
             self._claimed[call.peer] = _Claimed(node)
-        if sum(row.count for row in self._claimed.values() if row.node == node) > 2 * CLAIMS_MAX:
+        if sum(row.count for row in self._claimed.values() if _party(row.node) == _party(node)) > 2 * CLAIMS_MAX:
             raise FsError(errno.ENOBUFS, f"the mounts of node {node} claim too much at once")
         self._take_claims(self._claimed[call.peer], m.held)
 
@@ -216,8 +218,8 @@ class Opening:
 
     def _make_way(self, node: str) -> None:
         """Forget the sessions of a node that have expired, the oldest first, if it has too many for one more. FsError(EAGAIN): none has."""
-        theirs = [client for client, held_by in self.nodes.items() if held_by == node]
-        if len(theirs) < SESSIONS_PER_NODE_MAX:
+        theirs = [client for client, held_by in self.nodes.items() if _party(held_by) == _party(node)]
+        if len(theirs) < (SESSIONS_PER_MEMBER_MAX if member_of(node) else SESSIONS_PER_NODE_MAX):
             return
         self._core.leasing.tick()  # some may have expired just now
         spent = next(filter(self._core.leasing.table.is_spent, theirs), None)
@@ -500,6 +502,11 @@ class Opening:
         for at in range(0, len(rows), ENDED_MAX):
             self._core.execute(do.WritersDone(tuple(rows[at : at + ENDED_MAX])))
         self.ended.clear()
+
+
+def _party(node: str) -> str:
+    """Return whose sessions and claims count together. A member's pilots come and go under ever new names."""
+    return f"_{member}" if (member := member_of(node)) else node
 
 
 async def _in_steps(rows: Sequence[T]) -> AsyncIterator[Sequence[T]]:

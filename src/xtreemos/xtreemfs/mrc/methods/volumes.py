@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import logging
 import re
 import secrets
 import time
@@ -21,7 +23,7 @@ from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, Untold, VolumeLost, VolumeUnknown
 from xtreemos.xtreemfs.model import COPIES_OF_NEW, Account, Principal, Share, TopFolder, VolumePolicy, VolumeRecord
-from xtreemos.xtreemfs.mrc import allowances
+from xtreemos.xtreemfs.mrc import allowances, volatile
 from xtreemos.xtreemfs.mrc.actors import Actor, Audit
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.machine.model import HOME_PREFIX, VOLUME_ID_MAX, VOLUME_NAME, Usage, Volume, new_volume_record
@@ -30,6 +32,8 @@ from xtreemos.xtreemfs.mrc.methods.directory import Telling, not_removed, told_o
 from xtreemos.xtreemfs.mrc.methods.events import Events
 from xtreemos.xtreemfs.neighbours import Neighbours
 from xtreemos.xtreemfs.protocol_ahead import SetAhead
+
+log = logging.getLogger(__name__)
 
 NAMES_MAX: Final = 10_000  # numbers asked for in one call
 FOLLOW_FROM_NOW: Final = -1
@@ -49,6 +53,7 @@ class Admin:
         self._events = events
         self._audit = audit
         self._status = status
+        self._leases = volatile.VolatileLeases()
         self.telling = Telling(core, events)
         self.tell_all = self.telling.all
         for row in core.state.volumes():
@@ -194,6 +199,8 @@ class Admin:
     def _check_name(m: p.MakeVolume, name: str) -> None:
         if m.kind not in {"home", "shared"} or (m.kind == "home" and m.group):
             raise UsageError(f"{m.kind[:20]!r} is no kind of volume", "home or shared")
+        if m.policy.get("volatile") and not name.startswith("volatile-"):
+            raise UsageError("the name of a volatile volume begins with volatile-")
         if not _NAME.fullmatch(name) or (m.kind == "shared" and name.startswith(HOME_PREFIX)):
             raise UsageError(
                 f"{name[:64]!r} is no name for a volume", f"1 to 63 of a-z, 0-9, . _ -, not beginning with {HOME_PREFIX}"
@@ -233,6 +240,18 @@ class Admin:
         await self._core.leasing.ordered(None)
         async with told_or(Untold(f"volume {row.record.name} is removed")):
             await self.telling.change(row.record.id)
+
+    async def expire_volatile(self) -> None:
+        """Remove the volatile volumes whose leases have expired, for ever."""
+        while True:
+            await asyncio.sleep(volatile.LOOK_S)
+            for number in self._leases.look(self._core.directory.state.volumes.values()):
+                row = self._core.state.find_volume(number)
+                if row is not None and row.state == "live" and row.record.policy.volatile:
+                    try:
+                        await self.remove(row, force=True)
+                    except XosError as error:  # `Telling.all` repeats what the directory has missed
+                        log.warning("volatile volume %s: %s", row.record.name, error)
 
     def _lost(self, name: str) -> VolumeRecord | None:
         """Return the record of a volume that no metadata server has (any more): its own has left the VO, or it is us, with another disk, or its site never created it."""
@@ -298,6 +317,8 @@ class Admin:
         state, volume = self._core.state, row.record.id
         if actor.guest_of and self._core.actors.share(actor.guest_of, volume) is None:
             raise VolumeUnknown(f"volume {m.name[:64]!r} is not shared with VO {actor.guest_of}", "`xos fs shares` lists what is")
+        if m.renews and actor.user == row.record.owner and not actor.guest_of:
+            self._leases.renew(volume)
         limit, used = Usage(row.quota_bytes, row.quota_files), state.usage(volume, None).grown(m.untold, None)
         rows = [_quota_row("", used, limit)]
         mine = None if actor.user == row.record.owner or actor.is_admin or actor.root_of == volume else actor.cred.uid

@@ -1,0 +1,56 @@
+"""The manager's personal nodes. They are kept out of its table, so that their reports can affect only their member's jobs. Pure."""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Callable, Mapping
+from typing import cast
+
+from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.aem.scheduling import pilots
+from xtreemos.aem.scheduling.queue import FairQueue
+
+
+class PersonalNodes:
+    """By member. `is_live` tells whether a node may get jobs now."""
+
+    def __init__(self, is_live: Callable[[NodeView], bool]) -> None:
+        self._is_live = is_live
+        self._nodes: dict[str, dict[str, NodeView]] = {}
+
+    def add(self, node: NodeView) -> None:
+        """Enter a node that the manager has just heard of."""
+        self._nodes.setdefault(node.member, {})[node.name] = node
+
+    def beside(self, job: Job, shared: Mapping[str, NodeView]) -> Mapping[str, NodeView]:
+        """Return the `shared` nodes and the live personal nodes of a job's user. Services and parallel jobs need full nodes."""
+        if job.user not in self._nodes or job.parts is not None or job.request.service:
+            return shared
+        own = {name: node for name, node in self._nodes[job.user].items() if self._is_live(node)}
+        return ChainMap(own, cast("dict[str, NodeView]", shared))
+
+    def set_long_jobs_apart(self, queue: FairQueue[Job]) -> None:
+        """Keep a job that is too long for a pilot from blocking its line, in which only the first job is tried."""
+        for line in [line for line in queue.lines() if line[0].user in self._nodes] if self._nodes else ():
+            head, nodes = line[0], filter(self._is_live, self._nodes[line[0].user].values())
+            if head.is_too_long or not head.request.wall_s:
+                continue
+            short = [node.state() for node in nodes if pilots.check_time(head.request, node.state())]
+            for job in list(line) if short else ():
+                queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
+                if any(pilots.check_time(job.request, node) for node in short):
+                    job.note_too_long()
+                queue.add(job)
+
+    def job_count(self, user: str) -> int:
+        """Return how many jobs are placed on a member's nodes. They are not in the member's account."""
+        return sum(len(node.jobs) for node in self._nodes.get(user, {}).values())
+
+    def take_ended(self, is_removed: Callable[[str], bool]) -> list[str]:
+        """Forget the nodes that have ended and have no jobs left, and return their names."""
+        ended = [one for own in self._nodes.values() for one in own.values() if not one.jobs and is_removed(one.name)]
+        for node in ended:
+            del self._nodes[node.member][node.name]
+            if not self._nodes[node.member]:
+                del self._nodes[node.member]
+        return [node.name for node in ended]

@@ -1,0 +1,35 @@
+"""Keeps jobs off a node without root that would silently get less there than they expect. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from xtreemos.aem.scheduling.model import NodeState, Obstacle, Refusal, Request
+from xtreemos.foundation import query
+
+LEVEL: Final = "rootless"
+TAKES_LIMITS: Final = "takes_limits"
+GRID_HOME: Final = "grid_home"
+_CHOOSING: Final = ("node", "group", LEVEL)
+
+
+def _chooses(request: Request) -> bool:
+    """Tell whether a request that matches a node has asked for it, and has not merely excluded others."""
+    return request.node is not None or (bool(request.where) and _names_nodes(query.parse(request.where or "")))
+
+
+def _names_nodes(part: query.Query) -> bool:
+    if isinstance(part, query.Test):
+        return part.name in _CHOOSING and part.op != "!="
+    return not isinstance(part, query.Not) and any(map(_names_nodes, part.parts))
+
+
+def check_rootless(request: Request, node: NodeState) -> Refusal | None:
+    """Refuse limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
+    if LEVEL not in node.facts:
+        return None
+    if (request.resources.cpus or request.resources.memory_bytes) and not node.facts.get(TAKES_LIMITS):
+        return Refusal(Obstacle.UNSUITABLE, "runs without root, and cannot enforce --cpus or --memory")
+    if not node.facts.get(GRID_HOME) and not _chooses(request):
+        return Refusal(Obstacle.UNSUITABLE, "lacks the grid home, and takes only jobs that ask for it by --node")
+    return None

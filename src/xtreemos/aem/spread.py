@@ -1,0 +1,33 @@
+"""`xos sub --spread`: what agents and nodes agree on about a job that runs in a grid shell. Pure."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from xtreemos.aem.jobspec import JobSpec, both
+from xtreemos.aem.options import RunOptions, check_spread
+
+FACT: Final = "spreads"
+SCOPE: Final = "XOS_SPREAD"
+MAIN_PID: Final = "XOS_SPREAD_PID"
+SHM_FOLDER: Final = "XOS_SPREAD_SHM"
+SHM_LIBRARY: Final = "/run/xos/app/libxosshm.so"
+
+
+def described(spec: JobSpec, chosen: RunOptions) -> JobSpec:
+    """Return a job with what `--spread` adds to it."""
+    if not check_spread(chosen).spread:
+        return spec
+    return msgspec.structs.replace(spec, spreads=True, local_shm=chosen.local_shm, where=both(spec.where, FACT))
+
+
+def scope_of(spec: JobSpec) -> str | None:
+    """Return the query for the nodes of a job's children. Only a job that spreads hands its `--node` down."""
+    return both(spec.where, f"node=='{spec.node}'") if spec.spreads and spec.node else spec.where
+
+
+def volume_of(spec: JobSpec, attempt: int) -> str:
+    """Return the name of the volume for an attempt's shared memory; "" if it has none. `--again` uses a job's id again."""
+    return f"volatile-{spec.job}-{attempt}-{int(spec.submitted_at):x}" if spec.spreads and not spec.local_shm else ""

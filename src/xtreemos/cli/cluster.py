@@ -1,0 +1,102 @@
+"""`xos cluster`: several machines of one owner as one node."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Mapping
+from typing import Annotated, Any
+
+import typer
+
+from xtreemos.cli import context, owner
+from xtreemos.cli.fs_options import Json, Vo
+from xtreemos.cli.vo_members import ask
+
+app = typer.Typer(help="Make several of your machines appear as one node.", no_args_is_help=True)
+
+Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster.")]
+TOKEN_HELP = "From the first machine, or from `xos cluster invite`; - reads it from standard input."  # noqa: S105  # no secret
+OWNER_HELP = "A member who sees and signals everybody's processes after `ssh NAME`; may be given again. Replaces the earlier list."
+
+
+def _as_root(method: str, **params: object) -> Any:
+    context.guarded(context.need_root)
+    return context.run(context.admin_call(f"cluster.{method}", params, None))
+
+
+def _invitation(made: Mapping[str, Any]) -> str:
+    return f"on your other machines, within a day:\n  xos cluster join {made['cluster']} {made['token']}"
+
+
+def _warn(found: Mapping[str, Any]) -> None:
+    for path in found["replaced"]:
+        print(f"xos: the cluster's settings have replaced a file of this machine, which is kept as {path}", file=sys.stderr)
+    if found["trouble"]:
+        print(f"xos: this machine's settings are not shared: {found['trouble']}", file=sys.stderr)
+
+
+@app.command()
+def join(
+    name: Name,
+    token: Annotated[str | None, typer.Argument(metavar="[TOKEN]", help=TOKEN_HELP)] = None,
+    owners: Annotated[list[str] | None, typer.Option("--owner", metavar="MEMBER", help=OWNER_HELP)] = None,
+    vo: Vo = None,
+    as_json: Json = False,
+) -> None:
+    """As root: found a cluster, or with a token add this machine to it. The machine takes the cluster's rules and balancing policy."""
+    text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
+    found = _as_root("join", cluster=name, token=text, owners=owners, vo=vo or context.vo_option())
+    if token is None and found["machines"] == [found["node"]]:
+        found |= _as_root("invite")
+    _warn(found)
+    lines = [f"node {found['node']} is a machine of cluster {name}", *([_invitation(found)] if "token" in found else [])]
+    print(json.dumps(found, indent=1) if as_json else "\n".join(lines))
+
+
+@app.command()
+def invite(as_json: Json = False) -> None:
+    """As root: make a token by which further machines join this machine's cluster. The earlier token becomes void."""
+    made = _as_root("invite")
+    print(json.dumps(made, indent=1) if as_json else _invitation(made))
+
+
+@app.command()
+def show(as_json: Json = False) -> None:
+    """As root: show this machine's cluster. Members see the machines and their load with `xos nodes --machines`."""
+    found = _as_root("show")
+    _warn(found)
+    lines = [
+        f"cluster {found['cluster']} of VO {found['vo']}",
+        f"machines: {', '.join(found['machines'])}",
+        f"owners: {', '.join(found['owners']) or 'none'}",
+        f"balancing: {found['balance']}",
+        f"settings: version {found['version']}",
+    ]
+    print(json.dumps(found, indent=1) if as_json else "\n".join(lines))
+
+
+@app.command()
+def drain(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False) -> None:
+    """As root: take no jobs on this machine, and migrate the running ones, as `xos pause` does. Jobs of the cluster stay in it."""
+    _as_root("show")
+    owner.pause(end)
+
+
+@app.command()
+def leave(force: Annotated[bool, typer.Option("--force", help="Leave although jobs of the cluster run here.")] = False) -> None:
+    """As root: take this machine out of its cluster. It remains a node of the VO, and keeps the cluster's last rules."""
+    print("node {node} has left cluster {cluster}".format(**_as_root("remove", force=force)))
+
+
+@app.command()
+def remove(node: Annotated[str, typer.Argument(metavar="NODE", help="A machine of this machine's cluster.")]) -> None:
+    """As root: take another machine out of the cluster, for example a lost one. The cluster's token becomes void."""
+    print("node {node} has left cluster {cluster}".format(**_as_root("remove", node=node)))
+
+
+@app.command()
+def dissolve(name: Name, vo: Vo = None) -> None:
+    """As an administrator of the VO: make a cluster's machines single nodes again. Any owner can then take the name."""
+    context.run(ask("cluster_dissolve", {"cluster": name}, vo))
+    print(f"cluster {name} is dissolved")

@@ -1,0 +1,70 @@
+"""`xos join --slurm`: checks the command line, asks Slurm what it means, and starts the login node."""
+
+from __future__ import annotations
+
+import shutil
+from argparse import ArgumentTypeError
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from xtreemos.aem.options import duration_s
+from xtreemos.aem.scheduling.model import memory_text
+from xtreemos.errors import UsageError
+from xtreemos.foundation.clocks import span
+from xtreemos.names import login_node_of, personal_node
+from xtreemos.node.rootless import life
+from xtreemos.node.rootless.settings import own_paths
+from xtreemos.node.slurm import joining, wire
+from xtreemos.node.slurm.commands import Slurm
+from xtreemos.node.slurm.exchange import Exchange
+from xtreemos.node.slurm.model import Cluster, Role, SlurmError
+from xtreemos.vo.tokens import parse_token
+
+OPTIONS: Final = ("slurm", "sbatch", "pilots", "idle")
+LABEL_CHARS_MAX: Final = 15
+"""A pilot's label adds `-slurm` and up to ten digits."""
+PILOTS: Final = 8
+IDLE_S_MIN: Final = 10
+
+
+def _idle_s(text: str | None) -> float:
+    try:
+        idle_s = duration_s("5m" if text is None else text)
+    except ArgumentTypeError as error:
+        raise UsageError(f"--idle: {error}") from error
+    if idle_s < IDLE_S_MIN:
+        raise UsageError(f"--idle is at least {IDLE_S_MIN}s", "a pilot would end before its first job arrives")
+    return idle_s
+
+
+def join(text: str, label: str, given: Mapping[str, Any]) -> None:
+    """Join and start. `given` has the command's parameters. The token is spent only after all checks."""
+    life.check_machine()
+    token, options, idle_s = parse_token(text), list(given["sbatch"] or ()), _idle_s(given["idle"])
+    if not token.member:
+        raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
+    if len(label) > LABEL_CHARS_MAX or login_node_of(name := personal_node(label, token.member)):
+        raise UsageError(
+            f"{label} cannot name a cluster", f"give a --name of at most {LABEL_CHARS_MAX} characters, without -slurmN"
+        )
+    wire.check_options(options)
+    if (sbatch := shutil.which("sbatch")) is None:
+        raise SlurmError("there is no sbatch in PATH", "run this on a login node of the cluster")
+    programs = str(Path(sbatch).absolute().parent)
+    shape = Slurm(programs, options).shape()
+    folder = Path.home() / ".local/state/xtreemos/slurm" / f"{label}-{token.id[:8]}"
+    cluster = Cluster(
+        label=label, options=options, programs=programs, folder=str(folder), shape=shape,
+        pilots_max=given["pilots"] or PILOTS, idle_s=idle_s, sandbox=not given["no_sandbox"],
+    )  # fmt: skip
+    try:
+        Exchange(cluster.folder).make()
+    except OSError as error:
+        raise UsageError(f"cannot make {folder}: {error.strerror}") from error
+    joining.enrol(own_paths(), text, label, Role(cluster=cluster))
+    life.up(own_paths())
+    print(f"node {name} is up, and runs only your jobs")
+    size = f"{shape.cpus} core{'s' * (shape.cpus > 1)} and {memory_text(shape.memory_bytes)} of memory"
+    print(f"pilots: up to {cluster.pilots_max}, each with {size}, for jobs of at most {span(shape.job_s)}")
+    print(f"their logs: {folder}")

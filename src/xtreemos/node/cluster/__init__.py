@@ -1,0 +1,1 @@
+"""This machine as a part of a cluster; see README.md."""

@@ -1,0 +1,70 @@
+"""The components and job hooks of a node without root: those of a full node that need no privilege and no right in the VO."""
+
+from __future__ import annotations
+
+from xtreemos.foundation.accounts import Accounts
+from xtreemos.foundation.cgroups import Cgroups
+from xtreemos.foundation.rootless.trees import ProcessTrees
+from xtreemos.node.admin import GuestSocket
+from xtreemos.node.component import Component, PerVo
+from xtreemos.node.features import Features
+from xtreemos.node.files.folder_homes import FolderHomes
+from xtreemos.node.files.scoped import ScopedVolumes
+from xtreemos.node.files.shared import SharedVolumes
+from xtreemos.node.jobs.event_door import serve_events
+from xtreemos.node.jobs.hooks import JobHook
+from xtreemos.node.jobs.output.saving import SavedOutput
+from xtreemos.node.jobs.pinning import Pinning
+from xtreemos.node.jobs.processes import Processes
+from xtreemos.node.programs.service import Programs
+from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
+from xtreemos.node.slurm import allocation
+from xtreemos.node.vo.memberships import Memberships
+
+
+class RootlessFeatures(Features):
+    """The other features are constructed, too, but are never started."""
+
+    def in_order(self) -> list[Component | JobHook]:
+        """The order is that of `Features.in_order`."""
+        node, jobs = self._node, self.jobs
+        assert node.config.rootless is not None
+        of_files: list[Component | JobHook] = [
+            SharedVolumes(node.vos),
+            ScopedVolumes(self.home_rule),
+            Programs(jobs, self.home_rule.hand_over, self.detached.manager_knows_programs),
+        ]
+        return [
+            self.admin,
+            self.machine,
+            self.reachability,
+            RootlessJobs(node.config, jobs, self.moves),
+            self.availability,
+            self.policy,
+            self.service,
+            *allocation.features(node, jobs, self.detached, self.availability),
+            SavedOutput(jobs, has_files=self._has_grid_files),
+            self.detached,
+            self.samples,
+            Processes(jobs),
+            self.homes,
+            Pinning(node.config.name, jobs.ledger),
+            *(of_files if self._has_grid_files else []),
+            *([self.trees] if node.config.rootless.level == "namespace" else []),  # a ghost finds its node below /run/xos
+            self.file_service,
+            GuestSocket(node, self.admin, self.deposits),
+            PerVo(node.spawn, "events", lambda runtime: serve_events(runtime.vo, jobs, self.samples)),
+            Memberships(
+                node, guests=jobs.guests, ssh=self.ssh, moved=self.moving.hear, quorum=self.quorum, revocations=self.revocations
+            ),
+            self.advertising,
+        ]
+
+    def _accounts(self) -> Accounts:
+        return OwnAccounts(self._node.paths.private / "accounts.sqlite", self._node.config)
+
+    def _cgroups(self) -> Cgroups:
+        return ProcessTrees(self._node.paths.run)
+
+    def _folder_homes(self) -> FolderHomes:
+        return FolderHomes(self.policy.check_home, self.jobs.accounts.uid_for, make_local_home)

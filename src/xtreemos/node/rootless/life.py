@@ -1,0 +1,206 @@
+"""Joins, starts, stops and removes a node without root. This runs outside the daemons and their namespaces."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import fcntl
+import os
+import select
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
+from xtreemos.fabric import rpc
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.tools import ToolMissing, ending_with_us, native
+from xtreemos.names import personal_node
+from xtreemos.node import start
+from xtreemos.node.address.reaching import SHUT_FILE
+from xtreemos.node.config import NodeConfig, load_node, save_node
+from xtreemos.node.kept import refuse_newer
+from xtreemos.node.renewing import end_process, renew, renew_files
+from xtreemos.node.rootless import namespace, services, trial
+from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
+from xtreemos.node.supervisor import supervise
+from xtreemos.node.vo.joining import say
+from xtreemos.vo.tokens import parse_token
+
+
+def check_machine() -> None:
+    """Raise an XosError if the caller cannot run such a node at any level."""
+    if os.geteuid() == 0:
+        raise UsageError("--user is for an ordinary account: its jobs would run as root", "leave out --user, or leave out sudo")
+    if native("tether") is None:
+        raise ToolMissing("the native programs of a node are not built", "install XtreemOS again where a C compiler is")
+
+
+def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
+    """Return the settings of the caller's node. Raises NotFound, UsageError."""
+    check_folder(paths.dir)
+    config = load_node(paths) if start.is_node(paths) else None
+    if config is None or config.rootless is None:
+        raise NotFound(f"you have no node without root in {paths.dir}", "make one: xos join --user TOKEN")
+    return config, config.rootless
+
+
+def enrol(
+    paths: NodePaths, text: str, *, label: str, address: str, wanted: Rootless, slots: int = 0, memory_bytes: int = 0
+) -> None:
+    """Spend a personal token, and write the node's keys and settings. Nothing is started."""
+    check_machine()
+    token = parse_token(text)
+    if token.kind != "join" or not token.member:
+        raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
+    name = personal_node(label, token.member)
+    _make_folder(paths)
+    config = NodeConfig(
+        name=name, address=address, created_at=time.time(), slots=slots, memory_bytes=memory_bytes, rootless=wanted,
+        network="none", storage_bytes=0, tmp_bytes=0, image_cache_bytes=0, gpus="none",
+    )  # fmt: skip
+    start.enrol(paths, token, config)
+
+
+def _make_folder(paths: NodePaths) -> None:
+    other = f"name another folder in {FOLDER_VARIABLE}"
+    check_folder(paths.dir)
+    try:
+        paths.dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    except OSError as error:
+        raise UsageError(f"cannot make {paths.dir}: {error.strerror}", other) from error
+    check_folder(paths.dir)  # another user may have been faster
+    if start.is_node(paths):
+        raise UsageError(f"you run node {load_node(paths).name} here already", f"first `xos leave --user`, or {other}")
+    is_ours = (paths.private / "rootless").exists()  # a join was cut short
+    if not is_ours and any(map(os.path.lexists, (paths.private, paths.run, paths.log, paths.grid_json))):
+        raise UsageError(f"{paths.dir} has files that the node would overwrite", other)
+    (paths.private / "rootless").mkdir(parents=True, exist_ok=True)
+
+
+def _choose_level(paths: NodePaths) -> NodeConfig:
+    config, wanted = load(paths)
+    if not config.vos:
+        raise UsageError(f"node {config.name} has left its VO", "remove its state: xos leave --user")
+    found = trial.find_obstacles(wanted)
+    for row in trial.checks(found, wanted)[:2]:
+        if row.cost and (wanted.slurm is None or wanted.slurm.pilot):  # a login node runs no jobs
+            say(f"{row.detail}, so {row.cost}")
+    wanted = replace(wanted, level="plain" if found.sandbox else "namespace")
+    config = replace(config, rootless=wanted, files="local" if found.files else "grid")
+    save_node(paths, config)
+    return config
+
+
+def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
+    """Start the supervisor behind the words `before`. Daemons that a killed one has left end first: their namespaces are lost."""
+    check_machine()
+    down(paths)
+    refuse_newer(paths)
+    config = _choose_level(paths)
+    (vo,) = config.vos
+    for folder in (paths.run / "fs" / vo, paths.log, paths.jobs, paths.userdb):
+        folder.mkdir(parents=True, exist_ok=True)
+    (paths.private / "vo" / vo / SHUT_FILE).touch()
+    services.write_list(paths, config)
+    words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
+    if config.rootless and config.rootless.level == "namespace":
+        before = [sys.executable, "-m", namespace.__name__, str(paths.run / "root"), vo, *before]
+    with contextlib.ExitStack() as opened:
+        log = opened.enter_context((paths.log / "supervise.log").open("ab"))
+        opened.callback(os.close, lock := os.open(paths.dir, os.O_RDONLY))
+        fcntl.flock(lock, fcntl.LOCK_SH)  # systemd-tmpfiles removes no old files from a locked folder
+        process = subprocess.Popen(
+            [*before, *words], env={**os.environ, **env}, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log,
+            pass_fds=[lock], start_new_session=True, cwd="/", umask=0o022,
+        )  # fmt: skip
+    assert process.stdout is not None
+    with process.stdout:
+        select.select([process.stdout], [], [], start.READY_S)
+    return process
+
+
+def _call(paths: NodePaths, method: str, params: dict[str, Any], timeout_s: float | None = start.READY_S) -> dict[str, Any]:
+    async def call() -> dict[str, Any]:
+        await start.wait_ready(paths)
+        with contextlib.closing(await rpc.connect_unix(paths.admin_socket)) as peer:
+            return dict(await peer.call(method, params, timeout_s=timeout_s))
+
+    name = load(paths)[0].name
+    if not supervise.read_pids(str(paths.run)):
+        raise Unreachable(f"your node {name} is down", f"start it with `xos up --user`; its logs are in {paths.log}")
+    return asyncio.run(call())
+
+
+def status(paths: NodePaths) -> dict[str, Any]:
+    """Return the fields of `xos status --json`. Raises Unreachable if the node is down."""
+    return _call(paths, "status", {})
+
+
+def _wait_serving(paths: NodePaths) -> None:
+    for vo in load_node(paths).vos:
+        if not _call(paths, "vo.joined", {"vo": vo})["relays"]:
+            say(f"no core node of VO {vo} relays for this node yet, so it gets no jobs; see `xos status --user`")
+
+
+def up(paths: NodePaths, *, restart: bool = False) -> dict[str, Any]:
+    """Start the node unless it runs, and return its status. `restart`: as for `start.up`."""
+    config, _wanted = load(paths)
+    running = supervise.read_pids(str(paths.run)).get(supervise.SELF)
+    if running is None or running.get("stopping"):
+        _launch(paths, [])
+    elif restart:
+        renew(paths, "xosd")
+        asyncio.run(start.wait_ready(paths))
+        renew_files(paths, config)
+    _wait_serving(paths)
+    return status(paths)
+
+
+@contextlib.contextmanager
+def foreground(paths: NodePaths) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the node for the length of the block, or until the calling thread dies. Yields the supervisor."""
+    supervisor = _launch(paths, ending_with_us("TERM"))
+    try:
+        _wait_serving(paths)
+        yield supervisor
+    finally:
+        supervisor.terminate()
+        supervisor.wait()
+        down(paths)
+
+
+def down(paths: NodePaths) -> bool:
+    """Stop the node, whose jobs end as lost; tell whether anything ran."""
+    check_folder(paths.dir)
+    running = supervise.read_pids(str(paths.run))
+    for name in sorted(running, key=lambda name: (name != supervise.SELF, name)):  # then jobd, the mount, and last xosd
+        row = supervise.read_pids(str(paths.run)).get(name)
+        if row is not None and not end_process(int(row["pid"]), signal.SIGTERM, start.DOWN_S):
+            raise TryLater(f"the node did not stop within {start.DOWN_S:g} s", f"see {paths.log}/{name}.log")
+    return bool(running)
+
+
+def leave(paths: NodePaths, *, drain: bool = False) -> None:
+    """Leave the VO, stop the node and remove its state. With `drain`, wait for its jobs first."""
+    for vo in load(paths)[0].vos:
+        if start.supervisor_pid(paths) is None:
+            _launch(paths, [])
+        answer = _call(paths, "leave", {"vo": vo, "drain": drain}, None)
+        if answer["unwritten"]:
+            say(f"not all that was written here has reached the object servers: {answer['unwritten']}")
+        if not answer["told"]:
+            say("the VO could not be told; remove the node with `xos vo personal remove`")
+    down(paths)
+    paths.grid_json.unlink(missing_ok=True)
+    for folder in (paths.run, paths.log, paths.private):
+        if folder.exists():
+            shutil.rmtree(folder)
+    if not any(paths.dir.iterdir()):
+        paths.dir.rmdir()

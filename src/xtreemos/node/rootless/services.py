@@ -1,0 +1,29 @@
+"""The processes of a node without root."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.jobd.launch import init_path
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.tools import crun_path, modules
+from xtreemos.node.config import NodeConfig
+from xtreemos.node.files import servers
+from xtreemos.node.start import USERDB_SERVICE
+
+
+def write_list(paths: NodePaths, config: NodeConfig) -> None:
+    """Write the supervisor's list. jobd is last, and so is stopped first: a job that outlived its files would fail, and not be retried."""
+    assert config.rootless is not None
+    env, init = {"PYTHONPATH": str(modules()), "PYTHONUNBUFFERED": "1"}, str(init_path())
+    python = [sys.executable, "-m"]
+    jobd = [init, "--launch", "--subreaper", "--", *python, "xtreemos.foundation.rootless", str(paths.run), str(paths.jobs), init]
+    rows = [{"name": "xosd", "argv": [*python, "xtreemos.node.xosd", "--dir", str(paths.dir)], "env": env}]
+    if config.rootless.level == "namespace":
+        jobd.append(str(crun_path()))
+        places = ["--snapshot", str(paths.snapshot), "--socket", str(paths.run / USERDB_SERVICE), "--vo-sockets", str(paths.userdb)]
+        rows.append({"name": "userdb", "argv": [*python, "xtreemos.foundation.userdb", *places], "env": env})
+    rows += [*servers.services(paths, config, env), {"name": "jobd", "argv": jobd, "env": env}]
+    write_atomically(paths.services, json.dumps(rows, indent=1).encode())

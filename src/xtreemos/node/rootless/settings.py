@@ -1,0 +1,56 @@
+"""The settings and places of a node without root."""
+
+from __future__ import annotations
+
+import os
+import stat
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from xtreemos.errors import UsageError
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.node.slurm.model import Role
+
+FOLDER_VARIABLE: Final = "XOS_NODE_DIR"
+FOLDER_BYTES_MAX: Final = 50
+"""The path of a socket has at most 107 bytes, and those of the node contain the name of its VO."""
+
+
+class Rootless(msgspec.Struct, frozen=True, kw_only=True):
+    """The entry `rootless` of `node.json`."""
+
+    sandbox: bool = True
+    """Jobs get a sandbox if the machine allows one."""
+    takes_limits: bool = False
+    """It takes jobs with `--cpus` or `--memory`, which it books but cannot enforce."""
+    ends_at: int = 0
+    """When its certificate and its record in the VO end; 0: never."""
+    attributes: dict[str, bool | int | float | str | list[str]] = {}
+    """Further attributes, which also replace those that the node finds itself."""
+    level: Literal["namespace", "plain"] = "plain"
+    """The result of the trial at its last start."""
+    slurm: Role | None = None
+    """Its part in a Slurm cluster."""
+
+
+def own_paths() -> NodePaths:
+    """Return the paths of the calling user's node. A home is often shared by many machines, so it is not the default."""
+    return NodePaths(Path(os.path.abspath(os.environ.get(FOLDER_VARIABLE) or f"/var/tmp/xtreemos-{os.getuid()}")))  # noqa: S108  # see `check_folder`
+
+
+def check_folder(folder: Path) -> None:
+    """Raise UsageError unless the folder's path is short, and the folder is absent or private to the caller."""
+    other = f"name another folder on a local disk in {FOLDER_VARIABLE}"
+    if len(os.fsencode(folder)) > FOLDER_BYTES_MAX:
+        raise UsageError(f"the node's folder {folder} has a path of more than {FOLDER_BYTES_MAX} bytes", other)
+    if os.path.lexists(folder):
+        found = folder.lstat()
+        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.getuid() or found.st_mode & 0o077:
+            raise UsageError(f"{folder} is not a folder of yours with mode 700", other)
+
+
+def local_home() -> Path:
+    """Return the home of jobs on a node without the grid's files."""
+    return Path.home() / "xos-home"

@@ -1,0 +1,81 @@
+"""Reads what Slurm's commands print, and checks the user's options for `sbatch`. Pure. Malformed text raises SlurmError."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Final
+
+from xtreemos.errors import UsageError
+from xtreemos.node.slurm.model import LIMIT_S_MAX, Listed, Shape, SlurmError
+
+PREFIX: Final = "xos-"
+"""A pilot's job is named by this and its key."""
+QUEUE_FORMAT: Final = "%j|%i|%T|%r"
+NODES_FORMAT: Final = "%N|%c|%m|%l"
+_REFUSED: Final = {
+    "--array": "-a", "--wait": "-W", "--hold": "-H", "--job-name": "-J", "--output": "-o", "--error": "-e", "--chdir": "-D",
+    "--clusters": "-M", "--quiet": "-Q", "--wrap": None, "--test-only": None, "--requeue": None, "--signal": None, ":": None,
+}  # fmt: skip
+_N: Final = "([0-9]{1,10})"
+
+
+def check_options(options: Sequence[str]) -> None:
+    """Raise UsageError for an option that the login node sets itself, or with which a job would not be one pilot."""
+    for word in options:
+        if word.partition("=")[0] in _REFUSED or word[:2] in _REFUSED.values():
+            raise UsageError(f"a pilot cannot have the sbatch option {word}", "give only resources, partition, account and time")
+
+
+def _found(pattern: str, text: str, what: str) -> re.Match[str]:
+    if (found := re.search(pattern, text, re.MULTILINE)) is None:
+        raise SlurmError(f"Slurm does not tell {what}: {text.strip()[:200]!r}")
+    return found
+
+
+def job_id(printed: str) -> str:
+    """Read `sbatch --parsable`. A centre's wrapper may print further lines."""
+    return _found(rf"^{_N}(;\S+)?$", printed, "the job's id")[1]
+
+
+def seconds(text: str) -> int:
+    """Read `[[DAYS-]HOURS:]MINUTES:SECONDS`; the result is at most LIMIT_S_MAX."""
+    if text.strip().lower() in ("unlimited", "infinite", "partition_limit"):
+        return LIMIT_S_MAX
+    parts = _found(rf"^(?:(?:{_N}-)?{_N}:)?{_N}:{_N}$", text.strip(), "a time").groups("0")
+    return min(LIMIT_S_MAX, sum(int(part) * unit for part, unit in zip(parts, (86400, 3600, 60, 1), strict=True)))
+
+
+def queue(printed: str) -> dict[str, Listed]:
+    """Read `squeue` in QUEUE_FORMAT, by key. No line about a pilot is skipped, because a missing pilot counts as ended."""
+    lines = (line.strip() for line in printed.splitlines() if PREFIX in line)
+    rows = (_found(rf"^{PREFIX}(\w+)\|{_N}\|(\w+)\|(.*)$", line, "a pilot's state") for line in lines)
+    return {row[1]: Listed(row[2], row[3], "" if row[4] == "None" else row[4][:100]) for row in rows}
+
+
+def trial(printed: str) -> tuple[int, str]:
+    """Read `sbatch --test-only`: the cores and the partition that the job would get."""
+    found = _found(rf"using {_N} processors on nodes (\S+) in partition (\S+)", printed, "where a pilot would run")
+    if set(found[2]) & set("[,"):
+        raise UsageError("these options ask for several machines, and a pilot uses one", "--pilots sets the number of pilots")
+    return int(found[1]), found[3]
+
+
+def shape(cpus: int, job: str, nodes: str) -> Shape:
+    """Read `scontrol show job` of a pilot with so many cores, and `sinfo` of its partition in NODES_FORMAT."""
+    row = rf"^\S+\|{_N}\+?\|{_N}\+?\|(\S+)$"
+    most_s = seconds(_found(row, nodes, "the partition's machines")[3])
+    sizes = [(int(cores), int(megabytes) << 20) for cores, megabytes, _limit in re.findall(row, nodes, re.MULTILINE)]
+    limit_s = seconds(limit := _found(r"\bTimeLimit=(\S+)", job, "the time limit")[1])
+    has_qos = _found(r"\bQOS=(\S*)", job, "the QOS")[1] not in ("(null)", "normal")  # it may lift the partition's limit
+    if limit_s > most_s and limit[0].isdigit() and not has_qos:
+        raise UsageError(f"the partition allows {most_s // 60} minutes, so a pilot of {limit} would never start", "lower --time")
+    per, amount, unit = _found(r"\bMinMemory(Node|CPU)=([0-9]{1,12}(?:\.[0-9]+)?)([MGT]?)", job, "the memory").groups()
+    asked_bytes = int(float(amount) * (1 << {"G": 30, "T": 40}.get(unit, 20))) * (cpus if per == "CPU" else 1)
+    return Shape(
+        cpus=cpus,
+        memory_bytes=asked_bytes or min(size for _cores, size in sizes),
+        limit_s=limit_s if limit[0].isdigit() else most_s,
+        partition_cpus=sum(cores for cores, _size in sizes),
+        partition_memory_bytes=sum(size for _cores, size in sizes),
+    )

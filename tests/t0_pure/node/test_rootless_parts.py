@@ -1,0 +1,84 @@
+"""The decisions of a node without root. Nothing here starts a job."""
+
+import os
+
+import pytest
+
+from xtreemos.aem.jobspec import JobSpec
+from xtreemos.aem.scheduling.fit import fits
+from xtreemos.aem.scheduling.model import NodeState, Request, Resources
+from xtreemos.errors import UsageError
+from xtreemos.foundation.cgroups import Limits
+from xtreemos.foundation.rootless.bundles import in_user_namespace, plain_order
+from xtreemos.foundation.rootless.trees import ProcessTrees
+from xtreemos.foundation.sandbox import Bind, SandboxSpec, SystemTree, bundle_config
+from xtreemos.node.rootless.jobs import needs_root
+from xtreemos.node.rootless.settings import check_folder
+
+
+def config(**more):
+    spec = SandboxSpec(
+        uid=7, gid=7, hostname="n", argv=("ls", "--cwd", "/home/a.v"), env=(("HOME", "/home/a.v"),), home="/home/a.v", cwd="/home/a.v/é",
+        fifo_dir="/state/fifo", init_path="/init", cgroup_path="/g", system=SystemTree((), ()), work=(Bind("/own", "/home/a.v"),), **more,
+    )  # fmt: skip
+    return bundle_config(spec)
+
+
+def test_a_sandbox_without_root_always_has_its_own_pid_namespace():
+    made = in_user_namespace(config(beside=(("pid", "/proc/1/ns/pid"),)), uid=5, gid=5, oom_score=0)
+    assert {"type": "pid"} in made["linux"]["namespaces"]
+    assert made["linux"]["seccomp"] == config()["linux"]["seccomp"]
+
+
+def test_a_plain_process_gets_the_machines_paths_and_its_own_arguments():
+    words = plain_order(config()).decode().replace("\0", " ")
+    assert words == "10 --fifo /state/fifo/events --umask 22 --cwd /own/é -- ls --cwd /home/a.v HOME=/own "
+
+
+def test_a_process_number_that_was_used_again_is_in_no_job(tmp_path):
+    trees = ProcessTrees(tmp_path)
+    group = trees.create("j.1", Limits())
+    trees.note("j.1", os.getpid())
+    assert trees.pids(group)[0] == os.getpid()
+    group.v2.write_text(f"{os.getpid()} 0")
+    assert not trees.pids(group)
+
+
+@pytest.mark.parametrize(
+    ("wanted", "facts", "is_taken"),
+    [
+        (Request(), {"grid_home": True}, True),
+        (Request(Resources(cpus=1)), {"grid_home": True}, False),
+        (Request(Resources(memory_bytes=1)), {"grid_home": True}, False),
+        (Request(Resources(cpus=1)), {"grid_home": True, "takes_limits": True}, True),
+        (Request(), {}, False),
+        (Request(where="node!=n1"), {}, False),
+        (Request(where="not node==n1"), {}, False),
+        (Request(where="cpus>1 and rootless"), {}, True),
+        (Request(node="box_a"), {}, True),
+    ],
+)
+def test_a_job_that_would_silently_get_less_is_placed_elsewhere(wanted, facts, is_taken):
+    node = NodeState("box_a", 2, Resources(2, 1 << 30, 4), facts={"rootless": "plain", **facts})
+    assert (fits(wanted, node) is None) == is_taken
+
+
+@pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}, {"gpus": 1}])
+def test_the_node_itself_refuses_options_that_need_root(option):
+    assert bool(needs_root(JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["true"], **option))) == bool(option)
+
+
+def test_the_state_is_kept_only_in_a_private_folder_of_the_lender(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    here = tmp_path.relative_to(tmp_path)
+    for name, mode in (("own", 0o700), ("open", 0o755)):
+        (here / name).mkdir()
+        (here / name).chmod(mode)
+    (here / "link").symlink_to("own")
+    check_folder(here / "own")
+    for name in ("open", "link", "x" * 51):
+        with pytest.raises(UsageError):
+            check_folder(here / name)
+    monkeypatch.setattr(os, "getuid", lambda: os.geteuid() + 1)
+    with pytest.raises(UsageError):
+        check_folder(here / "own")

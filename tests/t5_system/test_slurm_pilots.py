@@ -1,0 +1,127 @@
+"""`xos join --slurm` on Debian's Slurm, whose compute nodes have no way out: the soak case `slurm-pilots`."""
+
+import json
+import os
+import time
+
+import pytest
+
+from kits.grid import Shell, own_lab, until
+from kits.slurm import FOLDER, NODE, OPTIONS, Cluster
+
+pytestmark = [
+    pytest.mark.soak,
+    pytest.mark.skipif(not os.environ.get("XOS_SLURM"), reason="needs Slurm: `make soak CASE=slurm-pilots`"),
+    pytest.mark.timeout(600),
+]
+PILOT_S = 180
+SUB = f"xos sub --node {NODE}"
+
+
+@pytest.fixture(scope="module")
+def hpc():
+    with own_lab(f"pilots-{os.getpid()}", *OPTIONS, timeout_s=240) as grid:
+        yield Cluster(grid)
+
+
+def test_bad_options_are_refused_and_spend_no_token(hpc):
+    token = hpc.token()
+    for options, said in [
+        ("-p none", "nvalid partition"),
+        ("-N2", "several machines"),
+        ("-t 3-0", "never start"),
+        ("-a 1-3", "-a"),
+    ]:
+        done = hpc.grid.sh(f"xos join --slurm - -- {options}", node="login", user=None, stdin=token)
+        assert done.returncode
+        assert said in done.stderr.decode()
+    assert not hpc.queue()
+    hpc.out("xos join --slurm - && xos leave --user", stdin=token)
+
+
+def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(hpc):
+    grid = hpc.grid
+    assert grid.sh("timeout 2 bash -c '</dev/tcp/10.78.1.11/7601'", node="c1", user=None).returncode
+    with hpc.joined("--pilots 1 --idle 20s -- -c4"):
+        calls, began_s = hpc.calls(), time.monotonic()
+        shell = Shell(grid)
+        shell.sendline(f"echo here >note; xos run --node {NODE} -- sh -c 'tty; cat note; read x; echo $x >note'")
+        shell.expect(r"Slurm job \d+ is pending")
+        shell.expect(r"/dev/\S+\s+here", timeout=PILOT_S)
+        shell.do("there")
+        shell.end()
+        assert grid.out("cat note") == "there\n"
+        array = grid.out(f"{SUB} --count 100 -- printenv XOS_INDEX").replace("\n", " ")
+        grid.out(f"xos wait {array}", timeout_s=PILOT_S)
+        assert grid.sh(f"xos run --node {NODE} -- no-such-program").returncode == 127
+        assert grid.sh(f"xos wait $({SUB} -- no-such-program)").returncode == 127
+        assert [line.split()[0] for line in grid.out("xos nodes").splitlines() if "hpc" in line] == [NODE]
+        assert "hpc" not in grid.out("xos nodes", user="bob")
+        until(lambda: not hpc.queue(), "the idle pilot ends", PILOT_S)
+        commands = 3 + (time.monotonic() - began_s) // 60
+        print("calls to the controller:", calls := hpc.calls() - calls)
+        assert 0 < calls <= 3 * commands  # a command also asks for the federation and the partitions
+        assert [line.split()[-1] for line in grid.out(f"xos logs {array}").splitlines()] == [str(one) for one in range(100)]
+        assert "through 10.78.1.211" in hpc.out(f"cat {FOLDER}/*.log")
+        assert not hpc.out("ls /tmp; ps -u me -o args= | grep 'xtreemo[s]\\.'; true", node="c1")
+
+
+def test_a_pending_pilot_shows_no_secret_and_is_found_again_by_a_restarted_login_node(hpc):
+    grid = hpc.grid
+    with hpc.joined("--idle 10s -- --begin now+1hour"):
+        job = grid.out(f"{SUB} -- true").strip()
+        (pilot,) = until(hpc.queue)
+        pending = f"Slurm job {pilot} is pending (BeginTime)"
+        until(lambda: pending in grid.row(job)["reason"], pending)
+        token = json.loads(hpc.out(f"cat {FOLDER}/pilots/*/order.json"))["token"]
+        stored = hpc.out("cat /root/slurm/hash.*/job.*/* | tr -cd '[:print:]'; scontrol show job; ps -eww -o args", user="root")
+        assert "xtreemos.node.slurm.pilot" in stored
+        assert token not in stored
+        assert hpc.out(f"stat -c %a {FOLDER}") == "700\n"
+        hpc.out("kill -9 $(ps -u me -o pid=)", user="root")
+        until(lambda: pending not in grid.row(job)["reason"], "the login node is missed")
+        hpc.out("xos up --user")
+        until(lambda: pending in grid.row(job)["reason"], pending)
+        assert hpc.queue() == [pilot]
+        grid.out(f"xos kill {job}")
+        until(lambda: not hpc.queue(), "the needless pilot is cancelled")
+
+
+@pytest.mark.parametrize(
+    ("minutes", "end"),
+    [
+        (1, ""),
+        (60, "scontrol update job=$(squeue -h -o %i) TimeLimit=1"),
+        (60, "scancel -u me"),
+        (60, "kill -9 $(ps -u me -o pid=)"),
+    ],
+    ids=["own-limit", "slurms-limit", "cancelled", "sigkill"],
+)
+def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
+    grid = hpc.grid
+    with hpc.joined(f"--pilots 1 -- -c4 -w c1 -t {minutes}"):
+        long = grid.out(f"rm -f ran.*; {SUB} --time 2h -- true").strip()
+        if not end:  # the tasks begin late in the pilot's life
+            grid.out(f"xos run --node {NODE} -- true", timeout_s=PILOT_S)
+            until(lambda: json.loads(grid.out("xos nodes --json --where 'time_left<20'")), "little time is left")
+        task = "echo >>ran.$XOS_INDEX; [ $(wc -l <ran.$XOS_INDEX) = 2 ] || sleep 1000"
+        array = grid.out(f"{SUB} --count 3 -- sh -c '{task}'").replace("\n", " ")
+        until(lambda: grid.sh("cat ran.*").stdout == b"\n" * 3, "the tasks run", PILOT_S)
+        hpc.out(end, user="root", node="c1")
+        grid.out(f"xos wait {array}", timeout_s=2 * PILOT_S)
+        assert grid.out("cat ran.*") == "\n" * 6
+        assert "has pilots for jobs of at most" in grid.row(long)["reason"]
+
+
+def test_a_compute_node_with_a_way_out_uses_no_gateway(hpc):
+    hpc.out("nft delete table ip cluster", user="root", node="c2")
+    with hpc.joined("-- -w c2"):
+        hpc.grid.out(f"xos run --node {NODE} --cpus 1 --memory 2G -- true", timeout_s=PILOT_S)
+        assert "reached directly" in hpc.out(f"cat {FOLDER}/*.log")
+
+
+def test_without_a_sandbox_the_output_outlives_the_pilot_on_the_cluster(hpc):
+    with hpc.joined("--no-sandbox --idle 10s"):
+        hpc.grid.out(f"xos wait $({SUB} -- echo kept)", timeout_s=PILOT_S)
+        until(lambda: not hpc.queue(), "the idle pilot ends", PILOT_S)
+        assert hpc.out("cat ~/xos-home/output/*") == "kept\n"
