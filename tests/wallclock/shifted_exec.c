@@ -53,6 +53,16 @@ static void shift_clock(int pid) {
 	fprintf(stderr, "shifted_exec: no clock found\n");
 }
 
+/* A traced process also stops for each signal, such as the SIGCHLD from the helper's parent. These signals are passed on. */
+static int wait_for_exec(int pid) {
+	int status;
+	while (waitpid(pid, &status, __WALL) == pid && WIFSTOPPED(status)) {
+		if (status >> 16 == PTRACE_EVENT_EXEC) return 1;
+		ptrace(PTRACE_CONT, pid, 0, (long)WSTOPSIG(status));
+	}
+	return 0;
+}
+
 int main(int count, char **argv) {
 	int self = getpid(), ready[2], status;
 	char word;
@@ -62,7 +72,7 @@ int main(int count, char **argv) {
 		if (fork()) _exit(0); /* nobody's child: the program must not find one of its own that it did not start */
 		if (ptrace(PTRACE_SEIZE, self, 0, PTRACE_O_TRACEEXEC)) perror("shifted_exec: ptrace");
 		if (write(ready[1], "", 1) != 1) _exit(1);
-		if (waitpid(self, &status, __WALL) == self && status >> 8 == (SIGTRAP | PTRACE_EVENT_EXEC << 8)) shift_clock(self);
+		if (wait_for_exec(self)) shift_clock(self);
 		ptrace(PTRACE_DETACH, self, 0, 0);
 		_exit(0);
 	}

@@ -13,14 +13,17 @@ from xtreemos.xtreemfs.mrc.store.disk import FolderDisk
 
 @contextlib.contextmanager
 def descriptors_left(count):
-    free = os.open("/dev/null", os.O_RDONLY)
-    os.close(free)
+    """Leave no descriptor, or only number 0. Below any higher limit, the garbage collector could free another number."""
+    stdin = os.dup(0)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (free + count, hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
+    os.close(0)
     try:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+        os.dup2(stdin, 0)
+        os.close(stdin)
 
 
 @pytest.mark.parametrize("count", [0, 1])
