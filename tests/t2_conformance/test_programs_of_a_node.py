@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import subprocess
 from pathlib import Path
@@ -114,6 +115,7 @@ def test_links_lead_to_nothing_that_the_job_cannot_see(tmp_path):
     sh(tmp_path, "echo '#!/secret' >hidden; chmod +x hidden; mkfifo -m 755 home/fifo; ln -s loop home/loop")
     for name, target in {"up": "../hidden", "far": str(tmp_path / "hidden"), "proc": f"/proc/self/root{tmp_path}/hidden"}.items():
         (home / name).symlink_to(target)
+    gc.collect()  # else what earlier tests left may be closed meanwhile
     before = len(os.listdir("/proc/self/fd"))
     assert [reason(home, f"./{name}") for name in ("up", "far", "proc", "fifo", "loop", "absent")] == [""] * 6
     assert reason(home, "../hidden") == "has no program ../hidden"
