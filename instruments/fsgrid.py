@@ -306,7 +306,7 @@ class FsGrid:
         try:
             actor, *_more = await peer.call("mrc.act", calls.params(protocol.Act(f"local:{USER}".encode())))
             usual = msgspec.to_builtins(VolumePolicy())  # an MRC of an earlier version refuses fields that it does not know
-            newer = {key for key in ("disks", "verify", "site_replicas") if getattr(self._policy, key) == usual[key]}
+            newer = {key for key in ("disks", "verify", "site_replicas", "volatile") if getattr(self._policy, key) == usual[key]}
             policy = {key: value for key, value in msgspec.to_builtins(self._policy).items() if key not in newer}
             message = protocol.MakeVolume(protocol.Who(actor), name, "shared", 0o755, policy)
             return msgspec.convert(await peer.call("mrc.mkvol", calls.params(message)), VolumeRecord)
