@@ -205,6 +205,7 @@ class Callers:
                 "member", "claim_service", {"name": f"{methods.SERVICE}-{caller}", "port": 1, "share": "owner", "job": ""}
             )
         self.tickets = {caller: ticket_of(self.issued[caller], "n2") for caller in ("guest", "member", "other")}
+        await self._cda("admin", "set_personal_limit", {"count": 64})
         for label in ("member", "admin"):  # each of them removes one
             await self._join_personal("member", f"{label}_{scene.member}")
         self.issued["personal"] = await self._join_personal("other", PERSONAL)

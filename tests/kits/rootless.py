@@ -23,6 +23,7 @@ class Lender:
         self.node, self.home, self.folder = f"u{uid}_{member}", f"/home/u{uid}", f"/var/tmp/xtreemos-{uid}"
         self._root = "root" if machine == "laptop" else None
         grid.out(f"install -d -m 700 -o {uid} -g {uid} {self.home}", node=machine, user=self._root)
+        grid.out("xos vo personal limit 64")
 
     def out(self, script: str, **how) -> str:
         """Run a script as the account; it must succeed. Return both outputs."""

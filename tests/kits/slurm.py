@@ -19,6 +19,7 @@ class Cluster:
 
     def __init__(self, grid: Grid) -> None:
         self.grid = grid
+        grid.out("xos vo personal limit 64")
 
     def out(self, script: str, **how) -> str:
         """Run a script as the account, by default on the login node."""

@@ -118,7 +118,8 @@ class PersonalNodes:
     async def _check_allowed(self) -> int:
         await isolation.check_sharing(self._desk, "have personal nodes")
         if not (limit := await self._limit()):
-            raise NotAllowed(f"VO {self._desk.vo} allows no personal nodes", "an administrator decides: xos vo personal limit N")
+            hint = "an administrator can allow each member 64 of them: xos vo personal limit 64"
+            raise NotAllowed(f"VO {self._desk.vo} allows no personal nodes", hint)
         return limit
 
     async def _confirm(self, member: str, grant: Grant) -> None:

@@ -33,6 +33,7 @@ class Vo:
     def __init__(self, world, run):
         self.world, self.run = world, run
         self.alice, self.bob = self.log_in("alice"), self.log_in("bob")
+        self.call("set_personal_limit", ROOT, count=64)
         self.box = self.join("box_alice", self.invite(self.alice))
 
     def log_in(self, user):
@@ -76,6 +77,15 @@ def vo(tmp_path, monkeypatch):
         yield Vo(world, runner.run)
     world.passwords.close()
     world.audit.close()
+
+
+def test_a_vo_has_no_personal_nodes_until_an_administrator_allows_them(vo):
+    vo.run(vo.world.registry.private("personallimit", personal_grants.Limit).delete("vo"))  # as in a new or upgraded VO
+    with pytest.raises(NotAllowed):
+        vo.call("set_personal_limit", vo.bob, count=1)
+    with pytest.raises(NotAllowed) as refusal:
+        vo.invite(vo.bob)
+    assert "xos vo personal limit 64" in refusal.value.hint
 
 
 def test_the_certificate_of_a_personal_node_is_neither_a_nodes_nor_a_users(vo):
