@@ -33,6 +33,7 @@ IMPURE_CALLS = {"open", "input", "print", "datetime.now", "datetime.utcnow", "da
 
 # By beginning of the path, each with the reason why no event can be waited for.
 SLEEP_ALLOWED = {
+    "cli/cluster.py": "a drain asks again whether the remaining jobs can move",
     "topics.py": "a door or server that comes back tells nobody; that wait has a deadline",
     "groups/copies.py": "a door that comes back tells nobody; and who waits for a random time finds that another one has written the snapshot",
     "groups/passive/member.py": "a primary says at intervals that it lives; a door that comes back tells nobody",

@@ -63,6 +63,7 @@ SETTINGS = {
     "XOS_HOSTFILE": "Set in a part of a parallel job: a file with the names of all parts.",
     "XOS_SPREAD": "Set in a job with `--spread`: the query for the nodes of its children.",
     "XOS_SPREAD_PID": "Set in a job with `--spread`: its main process, which stays on its node.",
+    "XOS_SPREAD_OUTPUT": "Set in a job with `--spread`: the device and inode of its standard output.",
     "XOS_SPREAD_SHM": "Set in a job with `--spread` and its children: the folder of their POSIX shared memory.",
     "XOS_CLUSTER": "Set in a session of `ssh CLUSTER`: the name of the cluster.",
     "XOS_LOGIN_SEED": "Set in such a session: the word from which its job id is derived.",

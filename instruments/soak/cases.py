@@ -57,6 +57,7 @@ CASES = (
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
     Case("spread", f"{SPREAD_PACKAGES} && {T5}/test_spread.py", 30),
     Case("cluster", f"{T5}/test_cluster.py -m soak", 15),
+    Case("cluster-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/vo/test_clusters.py tests/t0_pure/aem/test_spread.py -k fuzz", 10),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
 
     # `pip install` on other platforms.

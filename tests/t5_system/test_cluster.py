@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from kits.grid import own_lab, until
+from kits.grid import NOTE, own_lab, until
 
 ROOT = Path(__file__).parents[2]
 PAGE = "docs/run/cluster.md"
@@ -26,6 +26,10 @@ def hall():
         patch.syspath_prepend(ROOT / "tools")
         import run_tutorial
 
+        def without_notes(window, printed=run_tutorial.Window.printed):
+            return [line for line in printed(window) if not NOTE.match(f"{line}\n".encode())]
+
+        patch.setattr(run_tutorial.Window, "printed", without_notes)
         reader = run_tutorial.Reader(lab.name)
         assert run_tutorial.follow(reader, run_tutorial.commands((ROOT / PAGE).read_text()), PAGE)
         yield lab
@@ -58,7 +62,7 @@ def test_programs_still_get_one_row_for_each_machine(hall):
 
 def test_a_session_starts_jobs_only_in_the_cluster(hall):
     assert hall.out(f"{SSH} xos run --node n3 -- hostname").strip() == "n3"
-    assert "cluster==" in _refusal(hall, f"{SSH} xos run --node n1 -- hostname")
+    until(lambda: "cluster==" in _refusal(hall, f"{SSH} xos run --node n1 -- hostname"), "n1 answers, so the reason is known")
 
 
 def test_ps_and_kill_reach_ones_own_processes_and_for_the_owner_everybodys(hall):
@@ -71,9 +75,11 @@ def test_ps_and_kill_reach_ones_own_processes_and_for_the_owner_everybodys(hall)
         _job(hall, "--node n1 -- sleep 902"),
         _job(hall, "--node n3 -- sleep 903", "bob") as job,
     ):
-        until(lambda: sleepers("alice") == {("alice", "901"), ("bob", "903")}, "the owner sees both")
-        assert until(lambda: sleepers("bob"), "bob sees his own") == {("bob", "903")}
-        hall.out(f"{SSH} 'until pid=$(pgrep -xf sleep.903); do :; done; kill $pid; true'")
+        until(lambda: sleepers("alice") == {("alice", "901"), ("bob", "903")}, "the owner sees both", 120)
+        assert until(lambda: sleepers("bob"), "bob sees his own", 120) == {("bob", "903")}
+        pid = until(lambda: hall.sh(f"{SSH} pgrep -xf sleep.903", user="bob").stdout, "bob sees the PID", 120)
+        kill = f"{SSH} kill {int(pid)}"  # on a slow machine, it can report a failure and still take effect
+        until(lambda: not hall.sh(kill).returncode or job not in hall.out("xos ps", user="bob"), "the signal is sent", 120)
         assert hall.sh(f"xos wait {job}", user="bob").returncode == 128 + signal.SIGTERM
 
 
@@ -108,6 +114,23 @@ def test_the_shell_shows_the_sums_and_sends_compilers_to_the_cluster(hall):
         b"far sleep 904 </dev/null & until top -bcn1 -w200 | grep '[s]leep 904'; do :; done; kill %1; echo cpus=$(nproc); exit\n"
     )
     assert f"cpus={cpus}" in hall.out(f"{SSH} -tt", stdin=typed)
+
+
+@pytest.mark.soak
+def test_a_terminal_has_the_functions_of_the_profile_and_files_are_copied(hall):
+    hall.home("n1", ".bash_profile").write_text("greet() { echo hello$1; }")
+    assert "hellonear:" in hall.out(f"{SSH} -tt && rm .bash_profile", stdin=b"greet $(far --why ls); logout\n")
+    hall.out("scp -F hall.conf /bin/sh hall-c:up && sftp -F hall.conf hall-c:up /tmp/down && cmp /bin/sh /tmp/down")
+
+
+@pytest.mark.soak
+def test_the_policy_that_one_machine_sets_moves_a_job_of_another(hall):
+    hall.out("xos balance pack; xos cluster drain", node="n3", user=None)
+    with _job(hall, "--node hall-c -- sleep 905") as job:
+        until(lambda: _runs_on(hall, job) == "n2", "the job runs")
+        hall.out("xos cluster drain --end", node="n3", user=None)
+        until(lambda: _runs_on(hall, job) == "n3", "the job has moved", 200)
+    hall.out("xos balance stay", node="n3", user=None)
 
 
 @pytest.mark.soak

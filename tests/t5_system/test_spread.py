@@ -65,8 +65,8 @@ if __name__ == "__main__":
         memory = SharedMemory(create=True, size=2)
         memory.buf[0] = 7
         executor.submit(poke, memory.name).result()
-        print("shared", memory.buf[1])
-        memory.unlink()
+    print("shared", memory.buf[1])
+    memory.unlink()
 """
 
 
@@ -126,7 +126,7 @@ def test_gnu_parallel_spreads_also_from_an_exported_function(hall):
     assert len(set(hall.out(f"chmod +x where; xos wait $({submit}); cat out").split())) == 6
 
 
-@pytest.mark.parametrize("options", ["", "--count 2", "--files home:rw --local-shm", "--cpus 2 --memory 200M"])
+@pytest.mark.parametrize("options", ["", "--retry", "--count 2", "--files home:rw --local-shm", "--cpus 2 --memory 200M"])
 def test_own_programs_spread_within_the_node_and_leave_the_loops_input(hall, options):
     hall.out("cp /usr/bin/printenv own; seq 3 >lines")
     job = _submit(hall, "while read x; do ./own XOS_JOB XOS_NODE; done <lines >own$XOS_INDEX.out", f"--node n3 {options}")
@@ -135,15 +135,33 @@ def test_own_programs_spread_within_the_node_and_leave_the_loops_input(hall, opt
     assert (len(set(words[::2])), set(words[1::2])) == (6 if "count" in options else 3, {"n3"})
 
 
+def test_the_first_wave_of_xargs_uses_several_machines_also_through_a_shell(hall):
+    hall.home("n1", "host").write_text("#!/bin/sh\nsleep 2; hostname\n")
+    job = _submit(hall, "chmod +x host; seq 12 | xargs -P12 -I{} sh -c './host >host{}.out'; cat host*.out")
+    assert {"n2", "n3", "n4"} <= set(_output(hall, job).split())
+
+
+def test_a_job_finishes_although_all_its_machines_are_drained(hall):
+    job = _submit(hall, "cp /bin/cat pass; until [ -e closed ]; do sleep 0.2; done; echo whole | ./pass | ./pass", "--node n2")
+    until(lambda: hall.row(job)["state"] == "running", "the job runs")
+    assert "stays" in hall.out("xos cluster drain", node="n2", user=None)
+    until(lambda: "1 drained" in hall.out("xos nodes"), "the listing says so")
+    hall.out("touch closed")
+    hall.out("xos cluster drain --wait && xos cluster drain --end", node="n2", user=None)
+    output = _output(hall, job)
+    assert ("whole" in output.splitlines(), output.count("run within this job")) == (True, 1)
+
+
 def test_a_job_that_cannot_start_leaves_no_volume(hall):
     job = hall.out("xos sub --spread -- nosuch").strip()
     assert hall.sh(f"xos wait {job}").returncode == 127
     assert job not in _volumes(hall)
 
 
-def test_a_loop_over_a_pipe_loses_no_line(hall):
+@pytest.mark.parametrize("options", ["--node hall-c", "--retry"])
+def test_a_loop_over_a_pipe_loses_no_line(hall, options):
     script = "cp /bin/echo say; seq 4 | while read x; do ./say $x; done; seq 5 6 | (cp /bin/cat copy; ./copy)"
-    assert _output(hall, _submit(hall, script)).split() == list("123456")
+    assert _output(hall, _submit(hall, script, options)).split() == list("123456")
 
 
 @pytest.mark.parametrize("how", ["", "-9"])
@@ -166,6 +184,24 @@ def test_pools_of_an_unchanged_script_work_in_a_job_and_share_memory(hall):
 def test_a_script_without_a_guard_is_told_so(hall):
     hall.home("n1", "bare.py").write_text("import multiprocessing\nmultiprocessing.Pool(1).map(abs, [1])")
     assert b"if __name__ ==" in hall.sh("python3 -m xtreemos.futures bare.py").stderr
+
+
+def test_retry_repeats_a_lost_child_unless_its_output_is_data(hall):
+    waits = "#!/bin/sh\ntouch $1.$XOS_NODE; until [ -e lost ]; do sleep 1; done\n"
+    hall.home("n1", "waits").write_text(waits)
+    hall.out("xos cluster drain", node="n3", user=None)
+    script = """chmod +x waits; until [ -e begin ]; do sleep 1; done
+        (echo log | xargs ./waits && echo repeated) & echo data | xargs ./waits >data || echo failed; wait"""
+    job = _submit(hall, script, "--retry --on 'node==n2 or node==n3'")
+    until(lambda: hall.row(job)["state"] == "running", "the job runs on n2")
+    hall.out("xos cluster drain --end", node="n3", user=None)
+    hall.out("xos cluster drain", node="n2", user=None)
+    hall.out("touch begin; until [ -e log.n3 -a -e data.n3 ]; do sleep 0.2; done")
+    hall.out("xos cluster drain --end", node="n2", user=None)
+    hall.lab("kill", "n3")
+    hall.out("touch lost")
+    assert {"repeated", "failed"} <= set(_output(hall, job).splitlines())
+    hall.lab("start", "n3")
 
 
 def test_a_volume_outlives_its_daemon_and_expires_with_its_machine(hall):

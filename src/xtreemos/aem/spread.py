@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 import msgspec
@@ -12,8 +13,12 @@ from xtreemos.aem.options import RunOptions, check_spread
 FACT: Final = "spreads"
 SCOPE: Final = "XOS_SPREAD"
 MAIN_PID: Final = "XOS_SPREAD_PID"
+OUTPUT: Final = "XOS_SPREAD_OUTPUT"
+"""`DEVICE:INODE` of the job's own standard output."""
 SHM_FOLDER: Final = "XOS_SPREAD_SHM"
 SHM_LIBRARY: Final = "/run/xos/app/libxosshm.so"
+_MAKE_FLAGS: Final = (b"MAKEFLAGS", b"MFLAGS", b"CARGO_MAKEFLAGS")
+_JOBSERVER: Final = re.compile(rb"(?:^|(?<!\\) )(?:-j\d*|--jobserver-(?:auth|fds)=(?:\\.|\S)+)(?= |$)")
 
 
 def described(spec: JobSpec, chosen: RunOptions) -> JobSpec:
@@ -31,3 +36,15 @@ def scope_of(spec: JobSpec) -> str | None:
 def volume_of(spec: JobSpec, attempt: int) -> str:
     """Return the name of the volume for an attempt's shared memory; "" if it has none. `--again` uses a job's id again."""
     return f"volatile-{spec.job}-{attempt}-{int(spec.submitted_at):x}" if spec.spreads and not spec.local_shm else ""
+
+
+def without_jobserver(row: bytes) -> bytes:
+    """Return a row `NAME=VALUE` of the environment for a child, which reaches neither the pipe nor the FIFO of make's jobserver.
+
+    `-j` goes with it, because the child holds one job slot. Source: the manual of GNU make, "POSIX Jobserver Interaction".
+    """
+    name, _, value = row.partition(b"=")
+    if name not in _MAKE_FLAGS or b"--jobserver-" not in value:
+        return row
+    flags, mark, variables = value.partition(b" -- ")
+    return name + b"=" + _JOBSERVER.sub(b"", flags) + mark + variables

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 from collections.abc import Mapping
 from typing import Annotated, Any
 
@@ -16,6 +17,7 @@ from xtreemos.cli.vo_members import ask
 app = typer.Typer(help="Make several of your machines appear as one node.", no_args_is_help=True)
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="The cluster.")]
+DRAIN_AGAIN_S = 5.0
 TOKEN_HELP = "From the first machine, or from `xos cluster invite`; - reads it from standard input."  # noqa: S105  # no secret
 OWNER_HELP = "A member who sees and signals everybody's processes after `ssh NAME`; may be given again. Replaces the earlier list."
 
@@ -45,6 +47,8 @@ def join(
     as_json: Json = False,
 ) -> None:
     """As root: found a cluster, or with a token add this machine to it. The machine takes the cluster's rules and balancing policy."""
+    if name.startswith("xosc1."):
+        raise typer.BadParameter("the cluster's name comes before the token", param_hint="NAME")
     text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
     found = _as_root("join", cluster=name, token=text, owners=owners, vo=vo or context.vo_option())
     if token is None and found["machines"] == [found["node"]]:
@@ -72,21 +76,41 @@ def show(as_json: Json = False) -> None:
         f"owners: {', '.join(found['owners']) or 'none'}",
         f"balancing: {found['balance']}",
         f"settings: version {found['version']}",
+        *(["this machine is drained"] if found["drained"] else []),
     ]
     print(json.dumps(found, indent=1) if as_json else "\n".join(lines))
 
 
 @app.command()
-def drain(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False) -> None:
+def drain(
+    end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] = False,
+    wait: Annotated[bool, typer.Option("--wait", help="Return only when no job runs here.")] = False,
+) -> None:
     """As root: take no jobs on this machine, and migrate the running ones, as `xos pause` does. Jobs of the cluster stay in it."""
+    if end:  # also on a machine that has left its cluster since
+        owner.pause(end)
+        return
     _as_root("show")
-    owner.pause(end)
+    told: set[str] = set()
+    while True:
+        rows = context.run(context.admin_call("pause", {"on": True}, None))
+        for line in sorted(set(map(owner.line_of, rows)) - told):
+            print(line, flush=True)
+            told.add(line)
+        if not (wait and any(row["stays"] for row in rows)):
+            break
+        time.sleep(DRAIN_AGAIN_S)
+        if not _as_root("show")["drained"]:
+            sys.exit("xos: another command has ended the drain")
+    later = "; --wait waits for the jobs that stay" if any(row["stays"] for row in rows) else ""
+    print(f"this machine takes no jobs until you say `xos cluster drain --end`{later}")
 
 
 @app.command()
 def leave(force: Annotated[bool, typer.Option("--force", help="Leave although jobs of the cluster run here.")] = False) -> None:
     """As root: take this machine out of its cluster. It remains a node of the VO, and keeps the cluster's last rules."""
-    print("node {node} has left cluster {cluster}".format(**_as_root("remove", force=force)))
+    still = "; it takes no jobs until you say `xos cluster drain --end`" if _as_root("show")["drained"] else ""
+    print("node {node} has left cluster {cluster}".format(**_as_root("remove", force=force)) + still)
 
 
 @app.command()

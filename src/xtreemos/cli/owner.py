@@ -64,12 +64,13 @@ def pause(end: Annotated[bool, typer.Option("--end", help="Take jobs again.")] =
     context.need_root()
     rows = context.run(context.admin_call("pause", {"on": not end}, None))
     for row in rows:
-        print(_line(row))
+        print(line_of(row))
     later = "; those that stay are tried again" if any(row["stays"] for row in rows) else ""
     print("this machine takes jobs again" if end else f"this machine takes no jobs until you say `xos pause --end`{later}")
 
 
-def _line(row: dict[str, str]) -> str:
+def line_of(row: dict[str, str]) -> str:
+    """Say what became of a job that was to move away."""
     return f"job {row['job']} of {row['user']} " + (f"stays: {row['stays']}" if row["stays"] else f"has moved to {row['node']}")
 
 
@@ -79,7 +80,7 @@ async def move_away(vo: str) -> None:
     from xtreemos.fabric.rpc import NoSuchMethod
 
     try:
-        lines = [_line(row) for row in await context.admin_call("move_away", {"vo": vo}, None)]
+        lines = [line_of(row) for row in await context.admin_call("move_away", {"vo": vo}, None)]
     except RemoteError as error:
         if error.code != NoSuchMethod.code:
             raise

@@ -27,7 +27,7 @@ ATTRIBUTES: Final[Mapping[str, Kind]] = {
     "rootless": "word", "takes_limits": "switch", "grid_home": "switch",
     "group": "word", "pilot_time": "count", "time_left": "count",
     "wide_parallel": "switch",
-    "site": "word", "owner": "word", "labels": "words", "cluster": "word",
+    "site": "word", "owner": "word", "labels": "words", "cluster": "word", "drained": "switch",
 }  # fmt: skip
 OWN_PREFIX: Final = "attr."
 """The attributes that members set by `xos attr` are named `attr.USER.NAME`."""

@@ -14,11 +14,17 @@ from xtreemos.futures.grid import Grid
 from xtreemos.futures.script import Script
 
 
+def _query_of(name: str) -> str:
+    """As `groups.query_of`, which jobs cannot import."""
+    return f"cluster=='{name}'"
+
+
 def parser() -> argparse.ArgumentParser:
     """Declare the options."""
     made = argparse.ArgumentParser(prog="python -m xtreemos.futures", description=__doc__, allow_abbrev=False)
     add = made.add_argument
     add("--on", action="append", default=[], metavar="EXPR", help="use only nodes that match, for example cluster==hall-c")
+    add("--node", dest="on", action="append", type=_query_of, metavar="CLUSTER", help="short for --on cluster==CLUSTER")
     add("--workers", type=int, metavar="N", help="give every pool N workers, whatever the script asks for")
     add("--cpus", type=float, metavar="N", help="book N cores for each worker")
     add("--memory", metavar="SIZE", help="the memory limit of each worker")
@@ -33,7 +39,7 @@ def parser() -> argparse.ArgumentParser:
 def _scope() -> list[str]:
     """Return the queries to which the job around this process is bound."""
     cluster = os.environ.get("XOS_CLUSTER")
-    return [one for one in (os.environ.get("XOS_SPREAD"), cluster and f"cluster=='{cluster}'") if one]
+    return [one for one in (os.environ.get("XOS_SPREAD"), cluster and _query_of(cluster)) if one]
 
 
 def _make_grid(

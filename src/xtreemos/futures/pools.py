@@ -7,6 +7,7 @@ import functools
 import logging
 import multiprocessing.pool
 import pickle
+import sys
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from types import TracebackType
@@ -78,6 +79,10 @@ class Pool(multiprocessing.pool.ThreadPool):
             return _submit(grid, *task).result()
 
         self._quick_put = lambda task: put(task and (*task[:2], call, task[2:], {}))
+
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # the base class prints a traceback then, if the script has left its pool open
+            super().__del__()
 
     def terminate(self) -> None:
         super().terminate()

@@ -14,6 +14,7 @@ import pickle
 import sys
 import types
 from collections.abc import Callable, Iterator
+from multiprocessing import shared_memory
 from typing import Any
 
 from xtreemos.futures.errors import CannotSend
@@ -74,6 +75,8 @@ class Script:
             script = marshal.loads(code)  # noqa: S302  # the caller's own, as is all that follows
             module = sys.modules["__main__"] = sys.modules["__mp_main__"] = types.ModuleType("__mp_main__")
             sys.argv[:], vars(module)["__file__"] = argv, script.co_filename
+            # A worker's own resource tracker would unlink, at the worker's end, the shared memory that the script still uses.
+            vars(shared_memory)["resource_tracker"] = types.SimpleNamespace(register=lambda *_: None, unregister=lambda *_: None)
             # With these two, multiprocessing itself explains that a script lacks `if __name__ == "__main__"`.
             multiprocessing.set_start_method("spawn", force=True)
             vars(multiprocessing.current_process())["_inheriting"] = True

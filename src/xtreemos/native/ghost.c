@@ -769,7 +769,7 @@ static void on_message(size_t n)
             go_to(data, n);
         break;
     case 'F':
-        if (!accepted)
+        if (!accepted || (is_caught && !token_bytes)) /* without a token, nothing was started and no input was read */
             exec_python(given_argv);
         break;
     case 'K':

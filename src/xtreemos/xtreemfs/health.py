@@ -73,7 +73,9 @@ def report(state: State, answers: Mapping[str, Health], now_s: float) -> Report:
     for name, words in _FILE_PROBLEMS.items():
         if count := getattr(files, name):
             problems.append(f"{count:,} {'file has' if count == 1 else 'files have'} {words}")
-    volumes = [row for row in state.volumes.values() if not row.removed and not is_checkpoints_of(row.owner, row.name)]
+    volumes = [
+        row for row in state.volumes.values() if not (row.removed or row.policy.volatile or is_checkpoints_of(row.owner, row.name))
+    ]
     return Report(
         problems=(*problems, *(line for disk in disks for line in _disk_problems(disk))),
         files=files,

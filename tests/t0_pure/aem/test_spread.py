@@ -1,11 +1,18 @@
 """The decisions behind `xos sub --spread`."""
 
+import asyncio
+import contextlib
+import os
+
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from xtreemos.aem import options, spread
 from xtreemos.aem.agent.runs.submitting import with_new_limits
+from xtreemos.aem.discovery import nodes
 from xtreemos.aem.jobspec import JobSpec
-from xtreemos.aem.shell import learning, rules
+from xtreemos.aem.shell import files, learning, rules, ties
 from xtreemos.aem.shell.folder import JobFolder
 from xtreemos.errors import UsageError
 from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
@@ -53,3 +60,41 @@ def test_only_a_volatile_volume_that_nobody_renews_expires():
         assert leases.look(records) == []
         leases.renew(2)
     assert leases.look(records) == [3]
+
+
+@pytest.mark.parametrize(
+    ("row", "left"),
+    [
+        (b"MAKEFLAGS=k -j64 --jobserver-auth=3,4 -- A=x\\ -j2", b"MAKEFLAGS=k -- A=x\\ -j2"),
+        (b"MFLAGS=-j4 --jobserver-auth=fifo:/a\\ b/GMfifo7 -l2", b"MFLAGS= -l2"),
+        (b"MAKEFLAGS=-j4", b"MAKEFLAGS=-j4"),
+    ],
+)
+def test_a_child_gets_no_jobserver(row, left):
+    assert spread.without_jobserver(row) == left
+
+
+@given(st.binary(max_size=30))
+def test_fuzz_the_variables_of_make_reach_a_child_unchanged(noise):
+    assert spread.without_jobserver(b"MAKEFLAGS=k -j2 --jobserver-auth=3,4 -- " + noise) == b"MAKEFLAGS=k -- " + noise
+
+
+def test_a_program_that_names_a_fifo_stays(tmp_path):
+    os.mkfifo(tmp_path / "pipe")
+    for word, stays in (("--in=pipe", True), ("other", False), ("/dev/stdin", False)):
+        assert bool(ties.named_pipe(rules.Command("/sim", ["sim", word], str(tmp_path)), files.OWN)) == stays
+
+
+def test_a_burst_waits_for_busy_nodes_and_uses_them_all():
+    async def gather(_where, wanted, wait_s, **_more):
+        answers = [{"node": f"n{n}", "address": "", "port": 0, "free": 32, "facts": {"cpus": 2}} for n in range(20)]
+        return answers[:wanted] if wait_s > nodes.GATHER_S else []
+
+    pool, chosen = nodes.NodePool(None, None, gather), set()
+    assert not asyncio.run(pool.ask("cpus>1", 1, nodes.GATHER_S))
+    found = asyncio.run(pool.candidates(spread.FACT, None))
+    with contextlib.ExitStack() as starts:
+        for _ in range(20):
+            chosen.add(node := pool.ordered(found, ())[0].node)
+            starts.enter_context(pool.starting(node))
+    assert len(chosen) == 20

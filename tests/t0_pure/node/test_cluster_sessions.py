@@ -8,6 +8,7 @@ import pytest
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.shell.files import SandboxFiles
+from xtreemos.aem.shell.injob import cluster_pids
 from xtreemos.errors import PermissionRefused
 from xtreemos.foundation.attested import Attested
 from xtreemos.node.cluster import logins
@@ -57,3 +58,12 @@ def test_no_path_leads_the_agent_of_a_shell_out_of_the_sandbox(tmp_path):
     with contextlib.closing(SandboxFiles(str(root))) as files:
         assert files.read("/up/good", 99) == b"the job's"
         assert not any(files.read(path, 99) for path in ("/absolute", "/up/outside", "/../outside", "/loop", f"{tmp_path}/outside"))
+
+
+def test_a_pid_that_one_session_shows_is_no_other_process_in_another():
+    keys = [("n2", "job", pid, 1) for pid in range(10_000)]
+    of_owner = {pid: key for key, pid in cluster_pids(keys).items()}
+    alone = {key: cluster_pids([key])[key] for key in keys}
+    assert len(of_owner) == len(keys) > len(set(alone.values()))
+    assert all(of_owner.get(pid, key) == key for key, pid in alone.items())
+    assert sum(pid in of_owner for pid in alone.values()) > 0.99 * len(keys)

@@ -1,8 +1,11 @@
 """Who gets into a cluster, who gets its name, and how its machines share their settings."""
 
 import asyncio
+import contextlib
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from kits.vo import NOBODY, ROOT, World
@@ -135,3 +138,19 @@ def test_a_nodes_own_word_does_not_put_it_into_a_cluster():
     assert not attested.matches(query.parse("not labels==unsafe"), "n1", inside)
     nodes = with_attested([Candidate(node, "", 0, facts=claims) for node in ("n1", "n2", "n3")], {"n1": inside, "n2": inside})
     assert [line.split()[:2] for line in folded_table(nodes).splitlines()[1:]] == [["hall", "4"], ["n3", "2"]]
+
+
+@given(st.text(max_size=3) | st.sampled_from("0aA.\udc80"), st.integers(0, 70), st.integers(0, 3))
+def test_fuzz_a_changed_token_is_refused_or_has_another_secret(noise, at, cut):
+    token = settings.make_token(STATE.key, bytes(settings.KEY_BYTES))
+    changed, (_key, secret) = token[:at] + noise + token[at + cut :], settings.open_token(token)
+    with contextlib.suppress(BadToken):
+        assert (settings.open_token(changed)[1] == secret) == (changed.strip() == token)
+
+
+@given(st.binary(max_size=3), st.integers(0, 50), st.integers(0, 50))
+def test_fuzz_changed_settings_are_refused(noise, at, cut):
+    sealed = settings.seal(replace(STATE, version=2), NONCE)
+    if (changed := sealed[:at] + noise + sealed[at + cut :]) != sealed:
+        with pytest.raises(BadCredential):
+            settings.updated(STATE, 2, changed)

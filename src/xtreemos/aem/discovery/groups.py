@@ -57,7 +57,8 @@ def size_note(machines: Sequence[Candidate]) -> str:
     """Return the end of a group's row."""
     logins = sum(pilots.STATE in one.facts for one in machines)
     count = len(machines) - logins
-    return f"  {count} {'Slurm pilot' if logins else 'machine'}{'s' * (count != 1)}"
+    drained = sum(bool(one.facts.get("drained")) for one in machines)
+    return f"  {count} {'Slurm pilot' if logins else 'machine'}{'s' * (count != 1)}" + (f", {drained} drained" if drained else "")
 
 
 def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
@@ -70,6 +71,7 @@ def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
     facts |= {"node": name, "tags": sorted({tag for one in machines for tag in one.facts.get("tags", ())})}
     facts.setdefault("arch", "mixed")
     facts.pop("cluster", None)
+    facts.pop("drained", None)
     booked = min(UNKNOWN_BYTES, sum(one.ledger.used.memory_bytes for one in machines if one.ledger))
     for login in (one for one in machines if pilots.STATE in one.facts and one.node == name):
         facts |= pilots.listed(login.facts, booked) | {"load": round(facts["load"] - login.facts.get("load", 0), 2)}

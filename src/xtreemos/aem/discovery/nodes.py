@@ -16,7 +16,8 @@ import re
 import secrets
 import socket
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Protocol
 
@@ -64,6 +65,9 @@ ALL_NODES = 10_000
 EVERY_ANSWER = 1 << 62
 """As the number of nodes wanted: listen for the whole time, so that no node ends the wait by understating the size of the VO."""
 GATHER_S = 0.6
+BURST_WANTED = 64
+BURST_GATHER_S = 5.0
+"""The second wait of a query that `is_for_bursts` and has found no node: all of its nodes may be busy at once."""
 PING_EVERY_S = 1.0
 PINGED_MAX = 500  # with more connections the interval grows, up to PING_STRETCH_MAX times
 PING_STRETCH_MAX = 2  # a node counts its FENCE_S from the last ping but one
@@ -258,6 +262,11 @@ def plausible(data: bytes, asked: Query) -> dict[str, Any] | None:
     return None
 
 
+def is_for_bursts(where: str | None) -> bool:
+    """Tell whether a query is that of a cluster or of a job that spreads, where one `make -j` starts many programs at once."""
+    return any(test.name in ("cluster", "spreads") for test in attributes.tests(parse(where)))
+
+
 def with_attested(found: list[Candidate], registry: Mapping[str, Attested]) -> list[Candidate]:
     """Return candidates whose facts have the registry's site, owner and labels in place of their own claims."""
     return [replace(one, facts=attested.over(one.facts, one.node, registry.get(one.node, Attested()))) for one in found]
@@ -315,6 +324,7 @@ class NodePool:
         self._ways: dict[str, Callable[[], Awaitable[socket.socket]]] = {}
         """Node -> how the last connection to it came about."""
         self._ours: dict[str, int] = {}
+        self._starting = Counter[str]()
         self._beside = Tasks()
         self._refreshing: dict[str, asyncio.Task[list[Candidate]]] = {}
         self._failed: dict[str, float] = {}
@@ -438,12 +448,20 @@ class NodePool:
 
     async def ask(self, where: str | None, wanted: int, wait_s: float, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for up to `wanted` nodes that match. If the query names attested values, they are the registry's."""
-        return await self._believed(where, await self._gather(where or "", wanted, wait_s, need=need))
+        return await self._believed(where, await self._answers(where or "", wanted, wait_s, need))
+
+    async def _answers(self, where: str, wanted: int, wait_s: float, need: Need, **more: Attendance) -> list[dict[str, Any]]:
+        if is_for_bursts(where):
+            with contextlib.suppress(NodesSilent):
+                if found := await self._gather(where, wanted, wait_s, need=need, **more):
+                    return found
+            wait_s = max(wait_s, BURST_GATHER_S)
+        return await self._gather(where, wanted, wait_s, need=need, **more)
 
     async def ask_all(self, where: str | None, wait_s: float, attendance: Attendance, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for all nodes that match, and note in `attendance` who has answered. Raises Unreachable."""
         try:
-            return await self._believed(where, await self._gather(where or "", ALL_NODES, wait_s, attendance=attendance, need=need))
+            return await self._believed(where, await self._answers(where or "", ALL_NODES, wait_s, need, attendance=attendance))
         except Unreachable:
             attendance.note_query([], 0)
             raise
@@ -495,8 +513,9 @@ class NodePool:
 
     async def _refresh_now(self, query: str) -> list[Candidate]:
         warm = sorted(self._peers, key=lambda node: (node != self._own, -self._used_s.get(node, 0.0)))[:WANTED]
-        answers = await self._gather(query, WANTED, GATHER_S, need=Need(prefer=tuple(warm)))
-        if len(answers) >= WANTED or self._has_sites():
+        wanted = BURST_WANTED if is_for_bursts(query) else WANTED
+        answers = await self._answers(query, wanted, GATHER_S, Need(prefer=tuple(warm)))
+        if len(answers) >= wanted or self._has_sites():
             self._cut_short.add(query)
         else:
             self._cut_short.discard(query)
@@ -533,6 +552,15 @@ class NodePool:
         """Count a program that was just sent to `node`, until its next answer."""
         self._ours[node] = self._ours.get(node, 0) + 1
 
+    @contextlib.contextmanager
+    def starting(self, node: str) -> Iterator[None]:
+        """Count a program of a burst from the moment its node is chosen. Otherwise all would choose one node while the first connects."""
+        self._starting[node] += 1
+        try:
+            yield
+        finally:
+            self._starting[node] -= 1
+
     def ordered(
         self, candidates: Sequence[Candidate], avoid: Collection[str], request: Request = ANY_JOB, scorers: Sequence[Scorer] = ()
     ) -> list[Candidate]:
@@ -549,7 +577,7 @@ class NodePool:
         lately_s = time.monotonic() - FAILED_S
         last = {*avoid, *(node for node, at_s in self._failed.items() if at_s > lately_s)}
         named = {one.node: one for one in candidates}
-        states = [one.state(self._ours.get(node, 0)) for node, one in named.items()]
+        states = [one.state(self._ours.get(node, 0) + self._starting[node]) for node, one in named.items()]
         return rank(request, states, (*scorers, *SCORERS), last)
 
     def check_open(self, one: Candidate) -> None:

@@ -142,12 +142,15 @@ class Desk:
         if isinstance(verdict, rules.Near) or posixpath.dirname(command.path) == known.links:
             return verdict
         try:
-            why = await asyncio.wait_for(asyncio.to_thread(ties.tie, command, known.is_shared, self._files), FILES_S)
+            why = await asyncio.wait_for(asyncio.to_thread(self._tie, command), FILES_S)
         except TimeoutError:
             why = "its files do not answer"
         if why:
             return rules.Near(why)
         return rules.decide(command, known) if verdict.in_mine and not await self._is_captured(command) else verdict
+
+    def _tie(self, command: rules.Command) -> str:
+        return ties.tie(command, self._learning.known.is_shared, self._files)
 
     async def _is_captured(self, command: rules.Command) -> bool:
         """Tell whether a current capture of this machine can run a command. If there is none, start it: no command waits for one."""
@@ -207,7 +210,8 @@ class Desk:
     def _judge(self, name: str, run: RemoteRun) -> None:
         """Take back what was taught of a program that was quick after all; one that fails there is quick, too."""
         was_quick = run.exit.get("code") is not None and sum(_used(run)) < rules.WORTH_S
-        self._learning.ran_far(name, was_quick=was_quick)
+        wall_s = run.exit.get("ended_at", 0) - run.exit.get("started_at", 0)
+        self._learning.ran_far(name, was_quick=was_quick and wall_s < rules.SHORT_S)
         if was_quick:
             self._beside.start(self._learning.teach(name, goes=False), "take a lesson back")
 

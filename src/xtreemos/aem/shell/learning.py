@@ -54,6 +54,8 @@ class Learning:
         self._imaging = 0
         """How many nodes can run an image of this machine."""
         self._lacking: set[str] = set()
+        self.unlike: list[str] = []
+        """Some nodes with another system."""
         self.anywhere: set[str] = set()
         """Programs of any node."""
         self.has_files = False
@@ -83,6 +85,7 @@ class Learning:
     async def _read_nodes(self) -> None:
         theirs = [(one.facts, {str(name) for name in one.facts.get("programs", ())}) for one in await self._survey("programs")]
         self._alike = Counter(name for facts, names in theirs if (facts.get("os"), facts.get("arch")) == self._system for name in {"", *names})
+        self.unlike = sorted(str(facts.get("node")) for facts, _names in theirs if (facts.get("os"), facts.get("arch")) != self._system)
         self._imaging = sum(bool(facts.get(FACT)) and facts.get("arch") == self._system[1] for facts, _names in theirs)
         self.anywhere = {name for _facts, names in theirs for name in names if catalogue.NAME.fullmatch(name)}
         self._lacking = set(sorted(self.anywhere.difference(programs.installed(), ("near", "far")))[:LINKS_MAX])

@@ -22,6 +22,7 @@ from xtreemos.images.model import FACT, NODE, VARIABLE
 NAME_BYTES = 15  # of a process, in the kernel
 TAUGHT_BUSY = 0.5  # a program that slept for longer than it computed or waited for a core may talk to a person, or to this machine
 WORTH_S = 0.1  # of processor time: what is quicker does not pay for its way
+SHORT_S = 1.0  # of wall time: in a job that spreads, a longer program goes even if it mostly waits
 _OF_SYSTEM = re.compile(r"/(usr/(?!local/)|bin/|lib[^/]*/|dev/(null|zero|u?random|std(in|out|err))/$)")
 _PATH = re.compile(r"(?:^-[IL]|^-(?![IL])[A-Za-z]+|^|[=,:@ ])((?:/|\.\.(?:/|$)|[^-=,:@ ][^=,:@ ]*/\.\.)[^,: ]*)")
 """Where an option ends is known only of a compiler's -I and -L: `-Isrc/lib` names no `/lib`, `-isystem/opt` does name `/opt`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import posixpath
 import re
@@ -29,6 +30,15 @@ def tie(command: rules.Command, is_shared: Callable[[str], bool], files: Files =
         return next(_ties(command, is_shared, files), "")
     except _Unreadable as error:
         return f"{error} cannot be checked for paths of this machine"
+
+
+def named_pipe(command: rules.Command, files: Files) -> str:
+    """Say which argument is a FIFO or a socket, whose other end is in this machine's kernel; "" if none is."""
+    for path in dict.fromkeys(rules.named_paths(command.argv[1:], command.cwd)):
+        with contextlib.suppress(OSError), files.reached(path) as name:
+            if not path.startswith("/dev/") and stat.S_IFMT(os.stat(name).st_mode) in (stat.S_IFIFO, stat.S_IFSOCK):
+                return f"{posixpath.normpath(path)} is a named pipe or a socket, which works on this machine only"
+    return ""
 
 
 def _ties(command: rules.Command, is_shared: Callable[[str], bool], files: Files) -> Iterator[str]:

@@ -9,7 +9,7 @@ import itertools
 import logging
 import os
 import shutil
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -59,6 +59,8 @@ def _real_pids(process: Process) -> list[int]:
 class View:
     """Of one log-in. `ghosts` tells the process of each job that has a ghost here. `own_node`: this machine's, or ""."""
 
+    answer_s = 2 * ASK_S
+
     def __init__(self, folder: Path, pool: NodePool, user: str, ghosts: Callable[[], Mapping[str, int]], own_node: str) -> None:
         self._own_node = own_node
         self._folder = folder
@@ -70,7 +72,7 @@ class View:
         self._written: dict[int, dict[str, bytes]] = {}
         self._looking = asyncio.Lock()
 
-    # A view of other processes than a log-in's overrides the next five methods.
+    # A view of other processes than a log-in's overrides the next six methods.
 
     async def _nodes(self) -> list[Candidate]:
         return await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S)
@@ -87,13 +89,19 @@ class View:
     def _owner(self, _job: tuple[str, str], here: procfiles.Here, /) -> procfiles.Here:
         return here
 
+    def _numbered(self, _keys: Iterable[Key], /) -> Mapping[Key, int]:
+        """Return the PIDs that are settled for these processes. The others get the next free ones."""
+        return self._pids
+
     async def refresh(self) -> None:
         """Ask the nodes on which the user has jobs. Where one does not answer, its ghosts are shown as they are."""
         async with self._looking:
             nodes = [one.node for one in await self._nodes()]
             answers = await asyncio.gather(*map(self._ask, nodes))
             here = procfiles.Here(os.getuid(), os.getgid(), boot_clock_s(), os.sysconf("SC_PAGESIZE"))
-            ghosts, before, self._pids = self._ghosts(), self._pids, {}
+            found = ((node, *row) for node, jobs in zip(nodes, answers, strict=True) for row in jobs.items())
+            before = self._numbered((node, job, one.pid, one.start) for node, job, processes in found for one in processes)
+            ghosts, self._pids = self._ghosts(), {}
             shown: dict[int, dict[str, bytes]] = {}
             for node, jobs in zip(nodes, answers, strict=True):
                 for job, processes in jobs.items():
@@ -113,7 +121,7 @@ class View:
 
     async def _ask(self, node: str) -> dict[str, list[Process]]:
         try:
-            async with asyncio.timeout(2 * ASK_S):
+            async with asyncio.timeout(self.answer_s):
                 return msgspec.convert((await self._processes(node))["jobs"], dict[str, list[Process]])
         except (XosError, TimeoutError, msgspec.ValidationError) as error:
             log.info("the processes on node %s are not shown: %s", node, error)

@@ -22,7 +22,8 @@ static __typeof__(&posix_spawn) next_spawn;
 static __typeof__(&wait4) next_wait4;
 static __typeof__(&getrusage) next_getrusage;
 static const char *loader = "";
-static int teaches, spreads, is_launcher;
+static int teaches, spreads, is_xargs, is_launched;
+#define OF_XARGS "XOS_SPREAD_XARGS=1"
 
 static int is_among(const char *name, const char *const *names)
 {
@@ -47,9 +48,9 @@ __attribute__((constructor)) static void begin(void)
     snprintf(mark, sizeof mark, "%s/spread", folder);
     spreads = !access(mark, F_OK);
     errno = before;
-    is_launcher = !strcmp(program_invocation_short_name, "xargs");
-    for (char **one = environ; spreads && one && *one; one++)
-        is_launcher |= !strncmp(*one, "PARALLEL_SEQ=", 13); /* GNU parallel starts each command by a shell */
+    is_xargs = spreads && !strcmp(program_invocation_short_name, "xargs");
+    for (char **one = environ; spreads && one && *one; one++) /* GNU parallel starts each command by a shell, and xargs often does */
+        is_launched |= !strncmp(*one, "PARALLEL_SEQ=", 13) || !strcmp(*one, OF_XARGS);
     teaches = spreads || is_among(program_invocation_short_name + (*program_invocation_short_name == '-'), shells);
 }
 
@@ -116,7 +117,7 @@ static int is_work(const char *path)
     if (stat(path, &st) || !S_ISREG(st.st_mode) || access(path, X_OK))
         return 0;
     if (takes_library(path))
-        return is_launcher;
+        return is_xargs || is_launched;
     char magic[SELFMAG];
     int fd = st.st_uid ? open(path, O_RDONLY | O_CLOEXEC) : -1;
     if (fd < 0)
@@ -130,7 +131,7 @@ static int start_path(const struct start *start, const char *path, char *const a
 {
     begin();
     const char *slash = strrchr(path, '/'), *name = slash ? slash + 1 : path, *theirs = "";
-    char library[OWN_PATH_BYTES], *env[count(envp) + 2];
+    char library[OWN_PATH_BYTES], *env[count(envp) + 3];
     size_t n = 0;
     snprintf(library, sizeof library, "%s/%s.so", folder, is_among(name, viewers) ? "view" : "catch");
     if (!count(argv) || access(library, R_OK)) /* logged out, or in another root */
@@ -142,6 +143,8 @@ static int start_path(const struct start *start, const char *path, char *const a
             theirs = envp[i] + strlen(PRELOAD);
     char preload[sizeof PRELOAD + sizeof library + strlen(theirs)];
     snprintf(preload, sizeof preload, PRELOAD "%s%s%s", library, *theirs ? ":" : "", theirs);
+    if (is_xargs && !is_launched)
+        env[n++] = OF_XARGS;
     env[n] = preload, env[n + 1] = NULL;
     char *const *given = !strstr(theirs, folder) && takes_library(path) ? env : envp;
     return (is_marked(path, name) || is_work(path) ? through_ghost : carry_out)(start, path, argv, given);

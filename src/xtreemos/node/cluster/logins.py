@@ -55,13 +55,15 @@ class ClusterLogins(Component):
         """Return "" unless the job is such a session."""
         if running.detached or running.ancestors or not self._cluster_in(running.vo):
             return ""
-        seed = self._jobs.spec_of(running).env.get(cluster_login.SEED, "")
+        return self._seed_in(self._jobs.spec_of(running), running)
+
+    def _seed_in(self, spec: JobSpec, running: Running) -> str:
+        seed = spec.env.get(cluster_login.SEED, "")
         return seed if cluster_login.job_of(running.sid, self._jobs.node, seed) == running.job else ""
 
     def is_starting(self, start: Start) -> bool:
         """Tell whether a job that starts is such a session. Its children have the variable, too."""
-        seed = start.spec.env.get(cluster_login.SEED)
-        return seed is not None and cluster_login.job_of(start.running.sid, self._jobs.node, seed) == start.spec.job
+        return cluster_login.SEED in start.spec.env and bool(self._seed_in(start.spec, start.running))
 
     def is_session(self, caller: Caller) -> bool:
         """Tell whether a caller has the credentials of a session that runs here. A job may name its children as it likes."""

@@ -68,6 +68,9 @@ class Membership(Component):
             return ""
         return state.cluster
 
+    def facts(self, vo: str) -> dict[str, Any]:
+        return {"drained": True} if self.cluster_in(vo) and wishes.is_paused(self._node.paths) else {}
+
     def owners(self) -> list[str]:
         """Return the members who may see and signal everybody's processes."""
         return list(read_tags(self._folder / settings.OWNERS))
@@ -171,9 +174,10 @@ class Membership(Component):
 
     async def _found(self, runtime: VoRuntime, name: str, owners: bytes) -> None:
         self._check_usable()
-        write_atomically(self._folder / settings.OWNERS, owners)
-        state = State(cluster=name, vo=runtime.vo, key=os.urandom(settings.KEY_BYTES), version=1, files=self._local())
+        files = self._local() | {settings.OWNERS: owners}
+        state = State(cluster=name, vo=runtime.vo, key=os.urandom(settings.KEY_BYTES), version=1, files=files)
         await self._ask_as(state, runtime, "cluster_found", _sealed(state))
+        write_atomically(self._folder / settings.OWNERS, owners)
 
     async def _enter(self, runtime: VoRuntime, name: str, token: str) -> None:
         key, secret = settings.open_token(token)
@@ -207,7 +211,7 @@ class Membership(Component):
             state, runtime = self._current()
             node = str(call.params.get("node") or runtime.node)
             if node == runtime.node and not call.params.get("force") and (jobs := self._bound_jobs(runtime)):
-                hint = "first: xos cluster drain; or let such jobs finish outside the cluster: xos cluster leave --force"
+                hint = "first: xos cluster drain --wait; or let such jobs finish outside the cluster: xos cluster leave --force"
                 raise UsageError(f"job {jobs[0]} has asked for cluster {state.cluster}, and still runs here", hint)
             await runtime.ask_cda("cluster_remove", {"node": node})
             if node == runtime.node:
@@ -226,7 +230,7 @@ class Membership(Component):
         return [one.job for one in live if "cluster" in attested.named(query.parse(self._jobs.spec_of(one).where))]
 
     async def _show(self, _call: ServerCall) -> Any:
-        """`cluster.show` of root: `{cluster, vo, node, machines, owners, balance, version, replaced, trouble}`."""
+        """`cluster.show` of root: `{cluster, vo, node, machines, owners, balance, version, drained, replaced, trouble}`."""
         state, runtime = self._current()
         return {
             "cluster": state.cluster,
@@ -236,6 +240,7 @@ class Membership(Component):
             "owners": self.owners(),
             "balance": wishes.policy_name(self._node.paths),
             "version": state.version,
+            "drained": wishes.is_paused(self._node.paths),
             "replaced": [str(path) for name in settings.SHARED if (path := self._folder / f"{name}.replaced").exists()],
             "trouble": self._trouble,
         }

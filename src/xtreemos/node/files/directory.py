@@ -34,6 +34,7 @@ KINDS = ("user", "revoked", "accepted", "rules", "storage", "isolation", "tempor
 READ_S = 3.0  # for the directory to say what is there: a caller that asks has something better to do than to wait
 ASK_S = 0.4  # between questions to a directory that has not answered
 FREE_STEP = 0.02  # part of an OSD's size: less is nothing new
+REMOVED_VOLATILE_S = 120.0  # then the record of a removed volatile volume expires: each job with --spread leaves one
 WAITING_MAX = 4096  # changes not yet taken by a watcher; one that lags so far behind is ended, and starts afresh
 
 
@@ -339,18 +340,19 @@ async def write(runtime: VoRuntime, key: str, value: bytes) -> None:
         await bucket.put(key, value)
         return
     record = msgspec.json.decode(value, type=VolumeRecord)
+    ttl_s = REMOVED_VOLATILE_S if record.removed and record.policy.volatile and not record.site else None
     while True:
         held = await bucket.get(key)
         try:
             if held is None:
-                await bucket.create(key, value)
+                await bucket.create(key, value, ttl_s)
                 return
             old = msgspec.json.decode(held.value, type=VolumeRecord)
             if old.id != record.id and not old.removed:
                 raise FsError(errno.EEXIST, f"a volume {record.name} exists already", "see `xos fs volumes`")
             if old.site and old.id != record.id:
                 await bucket.put(f"retired.{old.id}", old.site.encode())
-            await bucket.update(key, value, held.revision)
+            await bucket.update(key, value, held.revision, ttl_s)
             return
         except (KeyExists, RevisionMismatch):
             continue  # somebody was faster: look again

@@ -22,11 +22,17 @@ from xtreemos.node.jobs.running import Running
 from xtreemos.node.jobs.topic_door import INNER_FOLDER
 from xtreemos.node.vo.runtime import VoRuntime
 
-_ENTER: Final = (
-    f'export XOS_SHELL={INNER} PATH="$PATH:{INNER_FOLDER}/bin:{INNER}/bin"; {INNER}/xos far </dev/null >&2; '
-    f'LD_PRELOAD={INNER}/catch.so${{LD_PRELOAD:+:$LD_PRELOAD}} exec "$@"'
-)
+_OPEN: Final = f'export XOS_SHELL={INNER} PATH="$PATH:{INNER_FOLDER}/bin:{INNER}/bin"; {INNER}/xos far </dev/null >&2'
 """The first `far` makes the agent fill the folder."""
+_PRELOAD: Final = f'LD_PRELOAD={INNER}/catch.so${{LD_PRELOAD:+:$LD_PRELOAD}} exec "$@"'
+_ENTER: Final = f"{_OPEN}; {_PRELOAD}"
+_LOGIN: Final = f"""\
+. /etc/profile
+if [ -r ~/.bash_profile ]; then . ~/.bash_profile; elif [ -r ~/.bash_login ]; then . ~/.bash_login; elif [ -r ~/.profile ]; then . ~/.profile; fi
+logout() {{ exit "$@"; }}
+{_OPEN}
+"""
+"""The start-up files of a login shell. /etc/profile sets PATH anew, so they come first."""
 
 
 def shell_of(paths: NodePaths, key: str) -> Path:
@@ -34,16 +40,19 @@ def shell_of(paths: NodePaths, key: str) -> Path:
     return paths.run / "shells" / key
 
 
-def _entering(sandbox: SandboxSpec) -> SandboxSpec:
+def _entering(sandbox: SandboxSpec, *, has_terminal: bool) -> SandboxSpec:
     program = sandbox.argv[0]
-    if sandbox.argv[1:] == ("-l",) and program.endswith("/bash"):  # /etc/profile sets PATH anew, so it comes first
+    if sandbox.argv[1:] == ("-l",) and program.endswith("/bash"):
+        if has_terminal:  # an exec after the profile would lose its aliases and functions
+            return dataclasses.replace(sandbox, argv=("/bin/sh", "-c", _PRELOAD, "sh", program, "--rcfile", f"{INNER}/login"))
         return dataclasses.replace(sandbox, argv=(program, "-lc", _ENTER, program, program))
     return dataclasses.replace(sandbox, argv=("/bin/sh", "-c", _ENTER, "sh", *sandbox.argv))
 
 
 def _spreading(scope: str, sandbox: SandboxSpec) -> SandboxSpec:
     """Unlike dash, bash passes exported functions on, which GNU parallel runs."""
-    argv = "/bin/bash", "-p", "-c", f"export {spread.MAIN_PID}=$$; {_ENTER}", "xos", *sandbox.argv
+    marks = f"{spread.MAIN_PID}=$$ {spread.OUTPUT}=$(command -p stat -Lc %d:%i /proc/$$/fd/1)"
+    argv = "/bin/bash", "-p", "-c", f"export {marks}; {_ENTER}", "xos", *sandbox.argv
     return dataclasses.replace(sandbox, argv=argv, env=tuple((dict(sandbox.env) | {spread.SCOPE: scope}).items()))
 
 
@@ -67,7 +76,10 @@ class JobShells(JobHook):
             raise TryLater(f"node {self._jobs.node} cannot make a grid shell: {error.strerror}", "tell its owner") from error
         start.forbid_spare()
         start.mount(Bind(str(folder), INNER, writable=False))  # else the job could lay links for its agent, which is outside
-        start.adapt(functools.partial(_spreading, spread.scope_of(start.spec) or "") if start.spec.spreads else _entering)
+        if start.spec.spreads:
+            start.adapt(functools.partial(_spreading, spread.scope_of(start.spec) or ""))
+        else:
+            start.adapt(functools.partial(_entering, has_terminal=start.spec.tty is not None))
 
     def _furnish(self, folder: Path, start: Start) -> None:
         folder.parent.mkdir(exist_ok=True)
@@ -82,6 +94,8 @@ class JobShells(JobHook):
         JobFolder(folder).of_vo.write_text(self._vos[start.spec.vo].settings().catalogue or "", encoding="utf-8")
         if start.spec.spreads:
             (folder / "spread").touch()
+        else:
+            (folder / "login").write_text(_LOGIN, encoding="utf-8")
         for path in (*folder.iterdir(), folder):
             os.chown(path, start.uid, start.uid, follow_symlinks=False)
 

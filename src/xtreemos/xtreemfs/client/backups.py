@@ -78,9 +78,9 @@ class BackupService:
         }
 
     async def _volumes(self, _call: ServerCall) -> list[pb.LiveVolume]:
-        """List all volumes."""
+        """List all volumes but the volatile ones."""
         await self._synced()
-        records = self._client.directory.state.volumes.values()
+        records = (row for row in self._client.directory.state.volumes.values() if not row.policy.volatile)
         return [
             pb.LiveVolume(row.name, row.id, row.owner, row.created_at) for row in records if not row.removed and not row.pending
         ]

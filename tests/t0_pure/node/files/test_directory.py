@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kits.kv import MemoryBucket
 from xtreemos.errors import PermissionRefused, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller
@@ -17,7 +18,7 @@ from xtreemos.node.address.reach import Reach
 from xtreemos.node.files import directory
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError
-from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, Standby, VolumeRecord
+from xtreemos.xtreemfs.model import MrcRecord, OsdRecord, Standby, VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory, applied
 
 MRC = {"vo": "demo", "key": "mrc.n1", "value": msgspec.json.encode(MrcRecord(node="n1", address="", keys=()))}
@@ -172,14 +173,14 @@ class Bucket:
     async def get(self, _key):
         return None if self.value is None else SimpleNamespace(value=self.value, revision=self.revision)
 
-    async def update(self, key, value, revision):
+    async def update(self, key, value, revision, _ttl_s=None):
         if self.others:
             self.value, self.revision = self.others.pop(0), self.revision + 1
         if revision != self.revision:
             raise RevisionMismatch(key, revision)
         self.value, self.revision = value, self.revision + 1
 
-    async def create(self, key, value):
+    async def create(self, key, value, _ttl_s=None):
         if self.value is not None:
             raise KeyExists(key)
         self.value = value
@@ -254,3 +255,16 @@ def test_people_are_told_who_keeps_names_and_who_could_not_be_replaced():
     lone = {**well, "n3": MrcRecord(node="n3", address="", keys=())}
     assert len(said(lone)) == 1
     assert "take the place of n3" in said(lone)[0]
+
+
+@pytest.mark.parametrize(("volatile", "removed"), [(True, True), (True, False), (False, True)])
+def test_only_the_record_of_a_removed_volatile_volume_expires(monkeypatch, volatile, removed):
+    times = [0.0]
+    bucket, runtime = MemoryBucket(clock=lambda: times[-1]), SimpleNamespace(fabric=None, served_cda=lambda: asyncio.sleep(0))
+    monkeypatch.setattr(directory, "open_bucket", lambda *_: asyncio.sleep(0, bucket))
+    for state in (False, removed):
+        record = VolumeRecord(name="v", id=1, mrc="n1", owner="alice", policy=VolumePolicy(volatile=volatile), removed=state)
+        asyncio.run(directory.write(runtime, "volume.v", msgspec.json.encode(record)))
+    times.append(directory.REMOVED_VOLATILE_S + 1)
+    bucket.expire()
+    assert (asyncio.run(bucket.get("volume.v")) is None) == (volatile and removed)

@@ -75,7 +75,7 @@ class CoreNode:
     async def get(self, key):
         return SimpleNamespace(value=self.public[key], revision=1) if key in self.public else None
 
-    async def put(self, key, value, _revision=0):
+    async def put(self, key, value, _revision=0, _ttl_s=None):
         self.public[key] = value
 
     create = update = put

@@ -290,6 +290,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
                 else f"  cannot be reached at {one.address}:{one.port}"
             )
             + (f"  {off_line(one.node, facts['clock_off'])}" if facts.get("clock_off") else "")
+            + ("  drained" if facts.get("drained") else "")
             + (f"  {withheld}" if (withheld := why_withheld(facts)) else "")
         )
     return "\n".join(lines) + "\n"

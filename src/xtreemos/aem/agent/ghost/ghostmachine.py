@@ -270,7 +270,7 @@ class GhostMachine:
     def _on_ended(self, event: Ended) -> Effects:
         read_bytes = event.exit.get("stdin_consumed")
         back = () if read_bytes is None else (Tell(wire.stop_input(int(read_bytes), is_last=True)),)
-        return (*back, *self._finish(last_word(event.exit)))
+        return (*back, *self._finish(wire.not_mine() if event.runs_near else last_word(event.exit)))
 
     def _on_message(self, event: Message) -> Effects:
         return (Say(event.text, event.for_person),)

@@ -435,6 +435,11 @@ class _Ghost:
 
     async def _launch(self, get_run: Callable[[], Coroutine[Any, Any, Run | Done]]) -> None:
         result = await get_run()
+        if isinstance(result, Done) and result.runs_near:  # not as a run, whose launch would close the ghost's input
+            if result.err:
+                self._tell(wire.output(2, result.err[: wire.OUTPUT_BYTES_MAX]))
+            self._on(Ended(runs_near=True))
+            return
         run: Run = _Answered(result) if isinstance(result, Done) else result
         if self._machine.state is not gm.State.LAUNCHING:  # interrupted while the launcher was past giving up
             await run.signal(signal.SIGKILL)

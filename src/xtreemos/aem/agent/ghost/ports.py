@@ -164,6 +164,8 @@ class Ended:
     exit: dict[str, Any] = field(default_factory=dict)
     is_given_up: bool = field(default=False, compare=False)
     """The user has stopped waiting for the program's node."""
+    runs_near: bool = False
+    """See `Done`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,6 +252,8 @@ class Done:
     code: int = 0
     out: bytes = b""
     err: bytes = b""
+    runs_near: bool = False
+    """No node has taken a caught program, so its ghost becomes that program."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ from xtreemos.aem.agent.runs.queueing import Place, Queueing
 from xtreemos.aem.agent.runs.remote import ANSWER_S, LOST_S, SAY_AFTER_S, NodeDied, Placement, RemoteRun
 from xtreemos.aem.agent.runs.reserving import Reserving
 from xtreemos.aem.agent.runs.within import entered
-from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order
+from xtreemos.aem.discovery.nodes import Candidate, NodePool, NoNode, in_order, is_for_bursts
 from xtreemos.aem.discovery.registry import RegistryView, within_standing
 from xtreemos.aem.jobspec import DISPLAY, NARROW_PARTS_MAX, JobSpec, to_wire
 from xtreemos.aem.manager.model import NOT_EXECUTED
@@ -540,7 +540,8 @@ class AgentCore:
     ) -> Placement:
         with self.tickets.starting(spec.job, node, spec.volumes) if self.tickets is not None else contextlib.nullcontext():
             try:
-                return await self._send(spec, attempt, node, say, order, ticket)
+                with self.pool.starting(node) if is_for_bursts(spec.where) else contextlib.nullcontext():
+                    return await self._send(spec, attempt, node, say, order, ticket)
             except XosError as error:
                 self.unable.note(spec, node, error)
                 raise

@@ -142,6 +142,8 @@ class RemoteRun:
         self.wants_tty = spec.tty is not None and not no_stdin  # else keys are for this terminal: Ctrl-C, what is typed ahead
         self.reads_input = not no_stdin
         self.exit: dict[str, Any] = {}
+        self.refusal: XosError | None = None
+        """Why the program has certainly started nowhere."""
         self._exit_hooks: list[Callable[[], Any]] = []
         self.program_words = 0 if joined or spec.resume else len(spec.argv)
         self._placement = placement
@@ -300,6 +302,8 @@ class RemoteRun:
                     if not await self._recover():
                         return
         except XosError as error:
+            if self._placement is None and error.definite:
+                self.refusal = error
             await self._end_with(error.exit_code, f"xos: {error.line()}")
         except asyncio.CancelledError:
             if self._killed_by is None or self._away:

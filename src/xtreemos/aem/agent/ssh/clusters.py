@@ -61,6 +61,8 @@ class ClusterDoor:
         raise NoNode(f"no machine of cluster {cluster} takes a log-in", explain(failures) or "see `xos nodes --machines`")
 
     async def _sshd_of(self, one: Candidate) -> socket.socket:
+        if one.facts.get("drained"):  # scp would not show its refusal
+            raise NoNode("it is drained")
         if not one.ssh:
             raise NoNode("it has no sshd")
         return await (self._pool.door(one.node, "ssh") if one.relays else reached(one.address, one.ssh, CONNECT_S))

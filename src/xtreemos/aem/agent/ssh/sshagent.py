@@ -156,7 +156,9 @@ class SshAgent:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
         found = await pool.ask("", ALL_NODES, ASK_S, LISTING)
         try:
-            addresses = await _addresses(cda)
+            rows = (await cda.call("node_list", {}))["nodes"]
+            addresses = {row["node"]: row["addresses"] for row in rows}
+            clusters = {*clusters, *(row["cluster"] for row in rows if "cluster" in row)}  # the given names may be old
         except XosError as error:
             log.info("ssh-config: only the nodes that answer: %s", error)
             addresses = {one.node: [one.address] for one in found}

@@ -242,10 +242,10 @@ class Admin:
             await self.telling.change(row.record.id)
 
     async def expire_volatile(self) -> None:
-        """Remove the volatile volumes whose leases have expired, for ever."""
+        """Remove the volatile volumes whose leases have expired, for ever. A restored store may have some that DIR has forgotten."""
         while True:
             await asyncio.sleep(volatile.LOOK_S)
-            for number in self._leases.look(self._core.directory.state.volumes.values()):
+            for number in self._leases.look(row.record for row in self._core.state.volumes()):
                 row = self._core.state.find_volume(number)
                 if row is not None and row.state == "live" and row.record.policy.volatile:
                     try:
