@@ -9,6 +9,7 @@ and its time is then projected from the jobs that have ended. `--tuned` lets Slu
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import time
 
@@ -29,12 +30,14 @@ def by_sbatch(hpc: Cluster, jobs: int, within_s: float) -> tuple[float, int, int
     return time.monotonic() - began_s, hpc.calls() - calls, jobs - left
 
 
-def by_pilots(hpc: Cluster, submit: str) -> tuple[float, int]:
-    """Return the seconds and the calls to the controller."""
+def by_pilots(hpc: Cluster, submit: str) -> tuple[float, float, int]:
+    """Return the seconds, those of them before the first job has started, and the calls to the controller."""
     with hpc.joined("--pilots 2 -- --exclusive"):
-        calls, began_s = hpc.calls(), time.monotonic()
+        calls, began_at = hpc.calls(), time.time()
         hpc.grid.out(f"jobs=$({submit}) && xos wait $jobs", timeout_s=3600)
-        return time.monotonic() - began_s, hpc.calls() - calls
+        took_s = time.time() - began_at
+        starts = (row["started_at"] or 0 for row in json.loads(hpc.grid.out("xos ps -a --json")))
+        return took_s, min(at for at in starts if at > began_at) - began_at, hpc.calls() - calls
 
 
 def main() -> None:
@@ -60,8 +63,8 @@ def main() -> None:
         f"| {args.jobs} jobs, load {os.getloadavg()[1]:.0f} | seconds | calls | times sooner (goal: {GOAL}) |\n|---|---:|---:|---:|"
     )
     print(f"| sbatch each{f', projected from {ended}' if ended < args.jobs else ''} | {theirs_s:.0f} | {calls} | |")
-    for name, (took_s, calls) in ours.items():
-        print(f"| pilots, {name} | {took_s:.0f} | {calls} | {theirs_s / took_s:.1f} |")
+    for name, (took_s, first_s, calls) in ours.items():
+        print(f"| pilots, {name} | {took_s:.0f}, the first start after {first_s:.0f} | {calls} | {theirs_s / took_s:.1f} |")
 
 
 if __name__ == "__main__":

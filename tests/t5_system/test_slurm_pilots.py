@@ -36,7 +36,7 @@ def test_bad_options_are_refused_and_spend_no_token(hpc):
         assert done.returncode
         assert said in done.stderr.decode()
     assert not hpc.queue()
-    hpc.out("xos join --slurm - && xos leave --user", stdin=token)
+    hpc.out("PATH=$(xos batch path):$PATH xos join --slurm - && xos leave --user", stdin=token)
 
 
 def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(hpc):
@@ -111,6 +111,26 @@ def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
         grid.out(f"xos wait {array}", timeout_s=2 * PILOT_S)
         assert grid.out("cat ran.*") == "\n" * 6
         assert "has pilots for jobs of at most" in grid.row(long)["reason"]
+
+
+def test_a_job_that_does_not_name_the_cluster_needs_a_time_and_never_runs_twice(hpc):
+    grid = hpc.grid
+    with hpc.joined("--pilots 1 -- -c4"):
+        for command in ("sub", "run"):
+            done = grid.sh(f"xos {command} --node {NODE} --keep -- true")
+            assert done.returncode
+            assert b"checkpoints" in done.stderr
+        assert b"only jobs with --time" in grid.sh("xos run --on 'node!=n1' -- true").stderr
+        untimed = grid.out("xos sub --on 'node!=n1' -- true").strip()
+        timed = grid.out("xos sub --on 'node!=n1' --time 10m -- sh -c 'echo >>once; sleep 500'").strip()
+        until(lambda: grid.sh("cat once").stdout, "the job runs", PILOT_S)
+        until(lambda: grid.row(timed)["state"] == "running", "the manager knows it")
+        head, row = grid.out(f"xos ps {timed}").splitlines()[:2]
+        assert head.index("STATE") == row.index("running")
+        hpc.out("scancel -u me")
+        assert grid.sh(f"xos wait {timed}", timeout_s=PILOT_S).returncode
+        assert grid.out("cat once") == "\n"
+        assert "only jobs with --time" in grid.row(untimed)["reason"]
 
 
 def test_a_compute_node_with_a_way_out_uses_no_gateway(hpc):

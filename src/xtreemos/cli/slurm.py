@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from argparse import ArgumentTypeError
 from collections.abc import Mapping
@@ -38,6 +39,14 @@ def _idle_s(text: str | None) -> float:
     return idle_s
 
 
+def _programs() -> str:
+    """Return the folder of Slurm's commands. Those of `xos batch path` would submit to the grid."""
+    folders = [one for one in os.get_exec_path() if not Path(one).match("xtreemos/batch/slurm")]
+    if (sbatch := shutil.which("sbatch", path=os.pathsep.join(folders))) is None:
+        raise SlurmError("Slurm's sbatch is not in PATH", "run this on a login node of the cluster")
+    return str(Path(sbatch).absolute().parent)
+
+
 def join(text: str, label: str, given: Mapping[str, Any]) -> None:
     """Join and start. `given` has the command's parameters. The token is spent only after all checks."""
     life.check_machine()
@@ -49,9 +58,7 @@ def join(text: str, label: str, given: Mapping[str, Any]) -> None:
             f"{label} cannot name a cluster", f"give a --name of at most {LABEL_CHARS_MAX} characters, without -slurmN"
         )
     wire.check_options(options)
-    if (sbatch := shutil.which("sbatch")) is None:
-        raise SlurmError("there is no sbatch in PATH", "run this on a login node of the cluster")
-    programs = str(Path(sbatch).absolute().parent)
+    programs = _programs()
     shape = Slurm(programs, options).shape()
     folder = Path.home() / ".local/state/xtreemos/slurm" / f"{label}-{token.id[:8]}"
     cluster = Cluster(

@@ -6,13 +6,12 @@ import pytest
 
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import fits
-from xtreemos.aem.scheduling.model import NodeState, Request, Resources
+from xtreemos.aem.scheduling.model import NodeState, Request, Resources, needs_root
 from xtreemos.errors import UsageError
 from xtreemos.foundation.cgroups import Limits
 from xtreemos.foundation.rootless.bundles import in_user_namespace, plain_order
 from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, SystemTree, bundle_config
-from xtreemos.node.rootless.jobs import needs_root
 from xtreemos.node.rootless.settings import check_folder
 
 

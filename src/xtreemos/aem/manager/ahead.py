@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from xtreemos.aem.manager.placement import Job, NodeView
+from xtreemos.names import login_node_of
 
 SHORT_S: Final = 5.0
 """A task is short if it ends within this time. Its array and its node then count as quick for as long again."""
@@ -44,5 +45,7 @@ class Ahead:
     def slots(self, job: Job, node: NodeView) -> int:
         """Return how many slots beyond its own a node has for a job. A job in the node's line would take the room of a part."""
         if node.name not in self._nodes or job.parts is not None or node.parts:
+            return 0
+        if login_node_of(node.name) and not job.outlives_pilot(node.name):  # the pilot may end while the job is in its line
             return 0
         return node.capacity.ahead if self.is_short(job) else min(node.capacity.ahead, node.short_count)

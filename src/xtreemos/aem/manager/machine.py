@@ -10,7 +10,7 @@ the job elsewhere LEASE_S + LEASE_MARGIN_S after the last report we received; a 
 the one before could answer until its own lease ended. Starts are void LEASE_S after the node's report that they answer to.
 A job without `retry` is never started twice: it is `away` until its node comes back, or for as long as its user set (GONE_S if he did
 not). Then it counts as lost, and if it still runs when the node is back it is killed there (`_compare_live`). A node that was taken
-out of the VO does not come back, and its reports are not answered. Only a job whose pilot has ended starts again without `retry`.
+out of the VO does not come back, and its reports are not answered. Only a job that names a Slurm cluster starts again without `retry`.
 
 A job moves without us, up to the last step. Its node has a frozen copy made on another one, kills the original and reports that as the attempt's end.
 The copy runs only as the next attempt, on our order: so the row in the log is the one word that says who has the job.
@@ -102,7 +102,7 @@ from xtreemos.errors import PermissionRefused, TryLater, UsageError, XosError
 from xtreemos.foundation.clocks import span
 from xtreemos.foundation.dayclock import median
 from xtreemos.foundation.placed import Question
-from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, login_node_of, member_of, task_index
+from xtreemos.names import ARRAY_TASKS_MAX, array_of, check_job, is_job, member_of, task_index
 
 HOLD_S: Final = 5.0
 """A question that waits for submissions still to arrive is answered with an error after this."""
@@ -637,7 +637,7 @@ class Machine:
             self._end(job, Outcome.KILLED, f"killed; {reason}")
         elif job.always:
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, reason))
-        elif self._has_lost_its_pilot(row) and row.restarts < model.PILOT_RESTARTS_MAX:
+        elif row.state is State.PLACED and job.outlives_pilot(row.node) and self._is_over(row):
             job.note_interrupted(0.0 if job.started_at is None else self._node(row.node).last_s - job.placed_s)
             self._requeue(job, restarts=row.restarts + 1, reason=reason, before=_with(row, "its pilot ended"))
         elif row.losses >= row.retry:
@@ -645,10 +645,8 @@ class Machine:
         else:
             self._requeue(job, losses=row.losses + 1, reason=reason, before=_with(row, reason))
 
-    def _has_lost_its_pilot(self, row: Row) -> bool:
-        """Tell whether a lost attempt was on a pilot and is over. On a pilot that is only silent, one without a lease may still run."""
-        if row.state is not State.PLACED or not login_node_of(row.node):
-            return False
+    def _is_over(self, row: Row) -> bool:
+        """Tell whether a lost attempt is dead. On a node that is only silent, one without a lease may still run."""
         return row.retry > 0 or self._is_removed(row.node) or self._node(row.node).is_fresh(self._now_s)
 
     def _start_again(self, job: Job, record: dict[str, Any]) -> None:
@@ -797,7 +795,7 @@ class Machine:
         for name in self._personal.take_ended(self._is_removed):
             del self._nodes[name]
             self._due.pop(name, None)
-        self._personal.set_long_jobs_apart(self._queue)
+        self._personal.set_misfits_apart(self._queue)
         self._end_those_without_folder()
         self._sites.look_at_clock()
         for job in self._withdrawn():
@@ -1337,6 +1335,6 @@ class Machine:
         silent = f"node {node.name} has not answered for {span(self._now_s - node.last_s)}"
         if job.row.cancelled:
             return f"{silent}; the job is killed as soon as it is back, or counts as killed after {left} more"
-        if login_node_of(node.name) and not job.row.retry:
+        if job.outlives_pilot(node.name) and not job.row.retry:
             return f"{silent}; the job starts again once Slurm has ended that pilot, or counts as lost after {left} more"
         return f"{silent}; " + ("the job starts elsewhere soon" if job.row.retry > job.row.losses else f"the job counts as lost after {left} more")

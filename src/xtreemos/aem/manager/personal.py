@@ -11,6 +11,10 @@ from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.scheduling.queue import FairQueue
 
 
+def _is_misfit(job: Job, node: NodeView) -> bool:
+    return bool(job.request.needs_root or pilots.check_time(job.request, node.state()))
+
+
 class PersonalNodes:
     """By member. `is_live` tells whether a node may get jobs now."""
 
@@ -29,17 +33,15 @@ class PersonalNodes:
         own = {name: node for name, node in self._nodes[job.user].items() if self._is_live(node)}
         return ChainMap(own, cast("dict[str, NodeView]", shared))
 
-    def set_long_jobs_apart(self, queue: FairQueue[Job]) -> None:
-        """Keep a job that is too long for a pilot from blocking its line, in which only the first job is tried."""
+    def set_misfits_apart(self, queue: FairQueue[Job]) -> None:
+        """Keep a job that needs root, or more time than a pilot has, from blocking its line, in which only the first job is tried."""
         for line in [line for line in queue.lines() if line[0].user in self._nodes] if self._nodes else ():
             head, nodes = line[0], filter(self._is_live, self._nodes[line[0].user].values())
-            if head.is_too_long or not head.request.wall_s:
-                continue
-            short = [node.state() for node in nodes if pilots.check_time(head.request, node.state())]
-            for job in list(line) if short else ():
+            refusing = [] if head.is_apart else [node for node in nodes if _is_misfit(head, node)]
+            for job in list(line) if refusing else ():
                 queue.remove(job)  # each in turn: that keeps their order, and removing the first is quick
-                if any(pilots.check_time(job.request, node) for node in short):
-                    job.note_too_long()
+                if any(_is_misfit(job, node) for node in refusing):
+                    job.set_apart()
                 queue.add(job)
 
     def job_count(self, user: str) -> int:

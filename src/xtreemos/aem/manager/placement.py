@@ -21,7 +21,7 @@ from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.discovery.need import ANSWER, VISITS
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.facts import Telling, received
-from xtreemos.aem.manager.model import AWAY_S, Capacity, PartsEnd, Report, Row
+from xtreemos.aem.manager.model import AWAY_S, PILOT_RESTARTS_MAX, Capacity, PartsEnd, Report, Row
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.fairshare import Accounts
 from xtreemos.aem.scheduling.fit import explain, not_matching
@@ -37,6 +37,7 @@ from xtreemos.aem.scheduling.model import (
     Resources,
     Scorer,
 )
+from xtreemos.aem.scheduling.pilots import names_cluster
 from xtreemos.aem.scheduling.queue import Waiting
 from xtreemos.aem.scheduling.rank import (
     Verdict,
@@ -128,8 +129,8 @@ class Job:
     """Of the latest result of `choose`: see `Row.won_by`."""
     is_foreground: bool = False
     """It only stands in the queue for a foreground job, and its row is never written (`turns.py`)."""
-    is_too_long: bool = False
-    """A pilot has lacked the time for it, so it waits apart from shorter jobs."""
+    is_apart: bool = False
+    """A personal node has lacked the time or the privileges for it, so it waits apart from the jobs that may run there."""
 
     @property
     def user(self) -> str:
@@ -180,13 +181,17 @@ class Job:
         """Take the request that names one more node which cannot execute the program."""
         self.request, self.unable_code = request, exit_code
 
-    def note_too_long(self) -> None:
+    def set_apart(self) -> None:
         """Give it another `line`. It must be outside the queue."""
-        self.is_too_long = True
+        self.is_apart = True
 
     def note_interrupted(self, ran_s: float) -> None:
         """Learn from an attempt that ended with its pilot. Whole seconds keep the tasks of an array in few lines."""
         self.request = self.request._replace(interrupted_s=max(self.request.interrupted_s, math.ceil(ran_s)))
+
+    def outlives_pilot(self, node: str) -> bool:
+        """Tell whether the node is a pilot after whose end the job starts again, without using up a `retry`."""
+        return bool(login_node_of(node)) and names_cluster(self.request, node) and self.row.restarts < PILOT_RESTARTS_MAX
 
     @property
     def has_refusals(self) -> bool:
@@ -200,8 +205,10 @@ class Job:
     def line(self) -> tuple[str, Request, Parts | None, str, bool]:
         """Return the key of its line in the queue. The time limit and the data are left out: many jobs each have their own."""
         request = self.request
-        if request.wall_s is not None or request.data is not None:
-            request = request._replace(wall_s=request.wall_s if self.is_too_long else None, data=None)
+        if self.is_apart:
+            request = request._replace(wall_s=request.wall_s or math.inf, data=None)
+        elif request.wall_s is not None or request.data is not None or request.needs_root:
+            request = request._replace(wall_s=None, data=None, needs_root="")
         apart = self.row.job if self.excluded else "" if self.row.guest is None else self.row.guest.site
         return self.row.user, request, self.parts, apart, self.is_foreground
 
@@ -571,7 +578,9 @@ def _why_waiting(request: Request, verdicts: list[Verdict], answers: dict[str, s
     refused = {one.node: answers[one.node] for one in verdicts if one.node in answers}
     misfits = {one.node: one.refusal for one in verdicts if one.refusal is not None and one.node not in refused}
     if request.node in misfits and member_of(request.node) and not refused:  # a login node speaks for its pilots
-        return f"waiting: node {request.node} {misfits[request.node].reason}"
+        login = misfits.pop(request.node)
+        unfit = explain((node, f"it {why.reason}") for node, why in misfits.items() if why.is_permanent and not login.is_permanent)
+        return f"waiting: node {request.node} {login.reason}" + (f" ({unfit})" if unfit else "")
     misfits = dict(sorted(misfits.items(), key=lambda one: not member_of(one[0]) or bool(login_node_of(one[0]))))
     obstacles = [one.obstacle for one in misfits.values()]
     told = sorted((one for one in misfits.items() if one[1].obstacle is not Obstacle.NOT_MATCHING), key=lambda one: one[1].obstacle)

@@ -21,7 +21,7 @@ from xtreemos.aem.manager.holding import Holding
 from xtreemos.aem.manager.model import TURN_WAIT_S, QueryReply, Row, Turn, TurnWish
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.starting import PARTS_START_S, Starting
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.model import PARALLEL_JOBS, Request
 from xtreemos.aem.scheduling.queue import FairQueue
 
 LIFE_S: Final = 5.0
@@ -113,7 +113,7 @@ def _job_of(user: str, wish: TurnWish) -> Job:
     parts = Parts(wish.parts, each.cpus or None, each.memory_bytes or None, each.gpus, wish.gpu_query) if wish.parts else None
     return Job(
         Row(job=wish.job, user=user, seq=0, name=""),
-        request,
+        request if parts is None else request._replace(needs_root=PARALLEL_JOBS),
         course=None if parts is None else Course(parts=parts),
         excluded=dict.fromkeys(wish.refused_by, (math.inf, "it has refused the job")),
         refused_by=frozenset(wish.refused_by),

@@ -20,6 +20,7 @@ UNKNOWN_BYTES: Final = 1 << 62
 WITHHELD: Final = "withheld"
 """The fact in which a node says why its owner does not lend it now, and until when. It is empty while the node is lent."""
 WITHHELD_CHARS_MAX: Final = 100
+PARALLEL_JOBS: Final = "parallel jobs"
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,22 @@ def _expected_of(spec: JobSpec) -> Resources:
     return NOTHING if found == NOTHING else found
 
 
+def needs_root(spec: JobSpec) -> str:
+    """Return what a job asks for that only a full node has; "" if nothing."""
+    wanted = {
+        PARALLEL_JOBS: spec.part is not None or (spec.course and spec.course.parts),
+        "checkpoints": spec.keep_s is not None or spec.resume,
+        "services": spec.service,
+        "images": spec.image is not None,
+        "GPUs": spec.gpu_count,
+        "reservations": spec.reservation,
+        "temporary VOs": spec.within,
+        "X11 forwarding": spec.display,
+        "--into": spec.into,
+    }
+    return next((name for name, is_wanted in wanted.items() if is_wanted), "")
+
+
 class Request(NamedTuple):
     """The demands of one job on a node. A resource of which it asks for zero is not checked."""
 
@@ -101,6 +118,8 @@ class Request(NamedTuple):
     """Rows of (node, reason): the nodes that have said that they cannot execute the job's program."""
     interrupted_s: float = 0.0
     """The longest time that the job has run before a pilot ended under it (`pilots.py`)."""
+    needs_root: str = ""
+    """See `needs_root`."""
 
     @classmethod
     def of(cls, spec: JobSpec) -> Request:
@@ -118,6 +137,7 @@ class Request(NamedTuple):
             expected=_expected_of(spec),
             data=spec.data,
             gpu_query=spec.gpu_query,
+            needs_root=needs_root(spec),
         )
 
     def expected_on(self, cores: float, memory_bytes: int) -> Resources:

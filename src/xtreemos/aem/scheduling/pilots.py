@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from xtreemos.aem.scheduling.model import UNKNOWN_BYTES, NodeState, Obstacle, Refusal, Request, memory_text
+from xtreemos.foundation import query
 from xtreemos.names import login_node_of
 
 STATE: Final = "slurm"
@@ -36,15 +37,32 @@ def listed(facts: Mapping[str, Any], booked_bytes: int) -> dict[str, int]:
     return {"cpus": cpus, "memory": memory, "memory_free": max(0, memory - booked_bytes)}
 
 
+def names_cluster(request: Request, node: str) -> bool:
+    """Tell whether a job asks by name for this login node or pilot. Only such a job starts again without `--retry`."""
+    names = {node, login_node_of(node) or node}
+
+    def is_in(part: query.Query) -> bool:
+        if isinstance(part, query.Test):
+            return part.name in ("node", "group") and part.op in ("==", "=") and part.value in names
+        return isinstance(part, query.Group) and any(map(is_in, part.parts))
+
+    return request.node in names or is_in(query.parse(request.where))
+
+
 def check_time(request: Request, node: NodeState) -> Refusal | None:
-    """Refuse a job that would outlast a pilot. One without `--time` that a pilot's end has interrupted gets twice as long next time."""
+    """Refuse a job that would outlast a pilot.
+
+    A job without `--time` may, so it must name the cluster. Once a pilot's end has interrupted it, it gets twice as long.
+    """
     if TIME not in node.facts:
         return None
+    if not request.wall_s and not names_cluster(request, node.name):
+        return Refusal(Obstacle.UNSUITABLE, f"takes only jobs with --time or --node {login_node_of(node.name) or node.name}")
     whole_s, left_s = _number(node.facts, TIME), _number(node.facts, TIME_LEFT)
     if (request.wall_s or request.interrupted_s) > whole_s:
         needs = f"{_time_text(request.wall_s)} are wanted" if request.wall_s else "and the job has outlasted one"
         return Refusal(Obstacle.UNSUITABLE, f"has pilots for jobs of at most {_time_text(whole_s)}, {needs}")
-    if not request.is_beside and (request.wall_s or min(2 * request.interrupted_s, whole_s)) >= left_s:
+    if (request.wall_s or min(2 * request.interrupted_s, whole_s)) >= left_s:
         return Refusal(Obstacle.UNSUITABLE, "ends too soon for the job")
     return None
 

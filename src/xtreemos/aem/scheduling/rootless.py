@@ -25,9 +25,11 @@ def _names_nodes(part: query.Query) -> bool:
 
 
 def check_rootless(request: Request, node: NodeState) -> Refusal | None:
-    """Refuse limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
+    """Refuse options that need root, limits that nothing would enforce, and jobs that count on the grid home where the node has another."""
     if LEVEL not in node.facts:
         return None
+    if request.needs_root:
+        return Refusal(Obstacle.UNSUITABLE, f"runs without root, and has no {request.needs_root}")
     if (request.resources.cpus or request.resources.memory_bytes) and not node.facts.get(TAKES_LIMITS):
         return Refusal(Obstacle.UNSUITABLE, "runs without root, and cannot enforce --cpus or --memory")
     if not node.facts.get(GRID_HOME) and not _chooses(request):

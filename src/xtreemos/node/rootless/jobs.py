@@ -9,6 +9,7 @@ from typing import Any
 
 from xtreemos.aem.jobspec import JobSpec, is_everywhere
 from xtreemos.aem.scheduling import rootless
+from xtreemos.aem.scheduling.model import needs_root
 from xtreemos.fabric.rpc import Handler
 from xtreemos.foundation.accounts import Account, Accounts
 from xtreemos.foundation.sandbox import Bind
@@ -22,22 +23,6 @@ from xtreemos.node.jobs.topic_door import keeper_for
 from xtreemos.node.moves.service import MoveService
 from xtreemos.node.rootless.settings import local_home
 from xtreemos.node.vo.runtime import VoRuntime
-
-
-def needs_root(spec: JobSpec) -> str:
-    """Return what a job asks for that only a full node has; "" if nothing. Pure."""
-    wanted = {
-        "parallel jobs": spec.part is not None,
-        "checkpoints": spec.keep_s is not None or spec.resume,
-        "services": spec.service,
-        "images": spec.image is not None,
-        "GPUs": spec.gpu_count,
-        "reservations": spec.reservation,
-        "temporary VOs": spec.within,
-        "X11 forwarding": spec.display,
-        "--into": spec.into,
-    }
-    return next((name for name, is_wanted in wanted.items() if is_wanted), "")
 
 
 class OwnAccounts(Accounts):

@@ -28,6 +28,8 @@ from xtreemos.node.slurm.model import Report, Role, time_left_s, why_to_end
 from xtreemos.node.vo.runtime import VoRuntime
 
 LOOK_S: Final = 0.5
+NOTICE_S_MAX: Final = 3.0
+"""The manager must hear that the pilot takes no more jobs, since one that it places on a dead pilot is lost."""
 DOUBT_S: Final = 1.0
 """Slurm signals a pilot's processes one by one, so a job may fail just before this daemon hears of the end."""
 
@@ -88,6 +90,7 @@ class Allocation(Component, JobHook):
 
     async def _hand_in(self, vo: str) -> None:
         """Wait until the manager knows all ends and the home has all output, as far as there is time."""
+        await self._detached.by_vo[vo].wait_reported(NOTICE_S_MAX)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(time_left_s(self._role, time.time()) + LOOK_S):
                 await self._detached.wait_idle(vo)

@@ -63,7 +63,8 @@ class LoginNode(Component):
             log.warning("the gateway cannot have port %d again: %s", before.port, error)
             listener = socket.create_server(("", 0))
         hosts = [one.address for one in own_addresses() if not one.address.startswith("127.")]
-        self._exchange.set_door(Door(hosts=hosts, port=listener.getsockname()[1], key=before.key))
+        if (door := Door(hosts=hosts, port=listener.getsockname()[1], key=before.key)) != before:  # the home may be over its quota
+            self._exchange.set_door(door)
         return listener, before.key
 
     async def _serve(self, runtime: VoRuntime) -> None:

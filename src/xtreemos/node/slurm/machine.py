@@ -173,7 +173,9 @@ class Machine:
 
     def _ended(self, key: str, now_s: float) -> None:
         pilot = self._pilots[key]
-        if not pilot.has_worked and self._is_wanted:
+        if pilot.has_worked:  # its place is free again, under a limit such as MaxSubmitJobs or that of personal nodes
+            self._failures, self._trouble, self._submit_s = 0, "", min(self._submit_s, now_s + SUBMIT_S)
+        elif self._is_wanted:
             trouble = pilot.report and pilot.report.trouble
             self._fail(f"{pilot.name} has failed: {trouble}" if trouble else f"{pilot.name} ended without running a job", now_s)
         self._remove(key, now_s, cancel=False)

@@ -23,7 +23,8 @@ _N: Final = "([0-9]{1,10})"
 def check_options(options: Sequence[str]) -> None:
     """Raise UsageError for an option that the login node sets itself, or with which a job would not be one pilot."""
     for word in options:
-        if word.partition("=")[0] in _REFUSED or word[:2] in _REFUSED.values():
+        name = word.partition("=")[0]  # sbatch accepts abbreviations
+        if (name and any(one.startswith(name) for one in _REFUSED)) or word[:2] in _REFUSED.values():
             raise UsageError(f"a pilot cannot have the sbatch option {word}", "give only resources, partition, account and time")
 
 

@@ -3,37 +3,49 @@
 import pytest
 
 from kits.manager import Bench, answer_of, job_name
+from xtreemos.aem.course import Course, Parts
 from xtreemos.aem.manager import model
 from xtreemos.aem.manager.events import AnswerNode
 from xtreemos.aem.manager.model import Outcome, State
+from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.pilots import names_cluster
 from xtreemos.foundation import attested, query
 
 LOGIN, PILOT = "hpc_alice", "hpc-slurm1_alice"
-FACTS = {"slurm": "Slurm job 4711 is pending", "pilot_time": 3000, "cpus": 2}
+ROOTLESS = {"rootless": "namespace", "grid_home": True, "takes_limits": True}
+FACTS = {"slurm": "Slurm job 4711 is pending", "pilot_time": 3000, "cpus": 2, **ROOTLESS}
 
 
 def pilot(bench, name=PILOT, left_s=3100, **more):
-    bench.beat(name, facts={"pilot_time": 3000, "time_left": left_s}, **more)
+    bench.beat(name, facts={"pilot_time": 3000, "time_left": left_s, **ROOTLESS}, **more)
 
 
 @pytest.mark.parametrize(
     ("asked", "reason"),
-    [({}, "Slurm job 4711 is pending"), ({"wall_s": 4000}, "at most 0:50:00"), ({"cpus": 3}, "pilots of 2 cores")],
+    [
+        ({}, "Slurm job 4711 is pending"),
+        ({"wall_s": 4000}, "at most 0:50:00"),
+        ({"cpus": 3}, "pilots of 2 cores"),
+        ({"keep_s": 0, "retry": 1}, "has no checkpoints"),
+        ({"node": None}, "only jobs with --time or --node hpc_alice"),
+        ({"node": None, "wall_s": 9, "course": Course(parts=Parts(2))}, "waiting"),
+    ],
 )
 def test_a_login_node_runs_nothing_and_hears_only_of_jobs_that_fit_a_pilot(asked, reason):
     bench = Bench()
     bench.beat(LOGIN, facts=FACTS)
-    bench.submit(1, node=LOGIN, **asked)
+    bench.submit(1, **{"node": LOGIN, **asked})
     (reply,) = (one.message for one in bench.beat(LOGIN, facts=FACTS) if isinstance(one, AnswerNode))
     assert bool(reply.wanted) == (not asked)
     assert reason in answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
 
 
-def test_a_pilot_takes_only_jobs_that_fit_its_time_also_from_behind_a_long_one():
+@pytest.mark.parametrize("misfit", [{"wall_s": 200}, {}, {"wall_s": 50, "keep_s": 0, "retry": 1}])
+def test_a_pilot_takes_only_jobs_that_fit_also_from_behind_one_that_does_not(misfit):
     bench = Bench()
     pilot(bench, left_s=100)
-    bench.submit(1, node=LOGIN, wall_s=200)
-    bench.submit(2, node=LOGIN, wall_s=50)
+    bench.submit(1, **misfit)
+    bench.submit(2, wall_s=50)
     bench.wait(1)
     assert (bench.row(1).node, bench.row(2).node) == ("", PILOT)
 
@@ -49,10 +61,36 @@ def test_a_job_outlives_its_pilots_but_not_for_ever():
     assert bench.row(1).outcome is Outcome.LOST
 
 
+@pytest.mark.parametrize("retry", [0, 2])
+def test_a_job_that_does_not_name_the_cluster_runs_no_more_often_than_its_retry_allows(retry):
+    bench = Bench()
+    bench.submit(1, wall_s=500, retry=retry)
+    for number in range(retry + 1):
+        pilot(bench, name := f"hpc-slurm{number}_alice")
+        assert bench.row(1).node == name
+        bench.removed.add(name)
+        bench.wait(model.LEASE_S + model.LEASE_MARGIN_S)
+    assert bench.row(1).outcome is Outcome.LOST
+
+
+def test_only_its_name_asks_for_a_cluster():
+    naming = [f"node=={LOGIN}", f"node=={PILOT}", f"cpus>1 and (group=={LOGIN} or node==n1)"]
+    others = [None, "rootless", "node!=n1", "node==n1 or cpus>1", f"not node=={LOGIN} or cpus>1"]
+    assert [where for where in naming + others if names_cluster(Request(where=where), PILOT)] == naming
+
+
+def test_a_waiting_job_is_told_why_a_running_pilot_refuses_it():
+    bench = Bench()
+    bench.beat(LOGIN, facts=FACTS)
+    pilot(bench, left_s=100)
+    bench.submit(1, node=LOGIN, wall_s=200)
+    assert f"pending ({PILOT}: it ends too soon" in answer_of(bench.ask("status", jobs=[job_name(1)])).result["jobs"][0]["reason"]
+
+
 def test_an_interrupted_job_gets_a_pilot_with_more_time():
     bench = Bench()
     pilot(bench)
-    bench.submit(1)
+    bench.submit(1, node=LOGIN)
     bench.wait(100)
     pilot(bench, live=[(job_name(1), 1, 1.0)])
     bench.removed.add(PILOT)
@@ -66,7 +104,7 @@ def test_an_interrupted_job_gets_a_pilot_with_more_time():
 def test_a_job_on_a_silent_pilot_is_not_started_a_second_time():
     bench = Bench()
     pilot(bench)
-    bench.submit(1, lost_after_s=60)
+    bench.submit(1, node=LOGIN, lost_after_s=60)
     bench.wait(61)
     assert bench.row(1).outcome is Outcome.LOST
 

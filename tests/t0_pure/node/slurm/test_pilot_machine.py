@@ -85,6 +85,16 @@ def test_failures_lead_to_growing_pauses_and_are_shown(fails):
     assert centre.run(3000).count(Submit()) == 2
 
 
+def test_a_limit_on_submitted_jobs_causes_no_pause_once_a_pilot_has_made_room():
+    centre = Centre()
+    centre.reports["4711"] = WORKS
+    centre.run(4)
+    centre.trouble = "QOSMaxSubmitJobPerUserLimit"
+    centre.run(3000)
+    centre.trouble, centre.reports["4711"] = "", Report(phase="ended", has_worked=True)
+    assert centre.run(10).count(Submit()) == 1
+
+
 def test_a_restarted_login_node_finds_its_pilots_again():
     centre = Centre(keys=["gone", "there"])
     centre.queue["there"] = Listed("7")
@@ -102,7 +112,7 @@ def test_slurms_answers_are_read():
         wire.queue("7 batch xos-ab me R")
 
 
-@pytest.mark.parametrize("option", ["--array=1-3", "-Jname", "--wrap", ":"])
+@pytest.mark.parametrize("option", ["--array=1-3", "-Jname", "--wrap", ":", "--cluster=other", "--sig=USR1"])
 def test_options_that_make_no_pilot_are_refused(option):
     wire.check_options(["-A", "project", "--wait-all-nodes=1"])
     with pytest.raises(UsageError):

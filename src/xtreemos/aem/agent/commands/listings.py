@@ -230,8 +230,9 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
     def label(text: str) -> str:
         return f"{text:<{max(label_width, len('LABEL'))}} " if label_width else ""
 
+    wide = max([10, *(len(status.node or "") for status in statuses)])
     figures = f"{'TIME':>8} {'CPU':>8} {'MEM':>8}"
-    lines = [f"{'JOB':<14} {user('USER')}{'NODE':<10} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
+    lines = [f"{'JOB':<14} {user('USER')}{'NODE':<{wide}} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
     for status in statuses:
         note = status.reason or status.exit_reason or (status.stays and f"cannot move: {status.stays}")
         if status.has_ended and status.part and status.part_of:
@@ -239,7 +240,7 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
         command = label(status.label or "-") + status.command + (f"   ({note})" if note else "")
         end = ended(moment(status.ended_at) if dates and status.ended_at else "-")
         usage = f"{_age(status):>8} {f'{status.cpu_s:.2f}s':>8} {size_text(status.memory_bytes):>8}"
-        lines.append(f"{status.job:<14} {user(status.user)}{status.node or '-':<10} {_state(status):<9} {end}{usage} {command}")
+        lines.append(f"{status.job:<14} {user(status.user)}{status.node or '-':<{wide}} {_state(status):<9} {end}{usage} {command}")
     return "".join(f"{line[:width] if width else line}\n" for line in lines)
 
 
@@ -268,8 +269,9 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
     """Return the listing of `xos nodes`: hints, then attested values if any node has some. `excluded`: nodes outside the user's standing `--on`."""
     tags = {one.node: ",".join(one.facts.get("tags", [])) for one in nodes}
     width = max([len("TAGS"), *map(len, tags.values())])
+    wide = max([12, *map(len, tags)])
     lines = [
-        f"{'NODE':<12} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} TAGS"
+        f"{'NODE':<{wide}} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} TAGS"
     ]
     if any(map(attested_of, nodes)):
         lines[0] += " " * (width - len("TAGS")) + " ATTESTED"
@@ -277,7 +279,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
         facts = one.facts
         booked = "?" if one.ledger is None else size_text(one.ledger.used.memory_bytes)
         lines.append(
-            f"{one.node:<12} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
+            f"{one.node:<{wide}} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
             f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {booked:>8} "
             + (f"{tags[one.node]:<{width}} {_attested_text(one)}" if attested_of(one) else tags[one.node])
             + (notes or {}).get(one.node, "")

@@ -21,7 +21,7 @@ from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePoo
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling.fit import explain, fits, names_text
-from xtreemos.aem.scheduling.model import Request
+from xtreemos.aem.scheduling.model import Request, needs_root
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
 from xtreemos.names import member_of, serves
@@ -40,10 +40,13 @@ async def check_open(spec: JobSpec, registry: RegistryView | None) -> None:
 async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
     """Raise NoNode if the name or the attested values of the job's node contradict its own or the standing `--on`.
 
+    Raise it also if the node is a personal one that could never run the job.
     A node that is not in the VO may still join, so its job may wait.
     """
     if spec.node is not None and not serves(spec.node, spec.user):
         raise NoNode(f"node {spec.node} would be a personal node of {member_of(spec.node)}", "see `xos nodes`")
+    if spec.node is not None and member_of(spec.node) and (lacking := needs_root(spec)):
+        raise NoNode(f"node {spec.node} runs without root, and has no {lacking}", "use another node")
     if spec.node is None or registry is None:
         return
     where = await narrowed(registry, spec.where)

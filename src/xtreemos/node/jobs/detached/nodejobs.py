@@ -269,13 +269,16 @@ class NodeJobs:
 
     async def announce(self) -> None:
         """In a large fabric, return when the manager's table has the node's present facts. Without a manager, askers need no table."""
-        if not self._teller.is_large or self._hooks.clock_s() - self._replied_s >= model.AWAY_S:
-            return
+        if self._teller.is_large and self._hooks.clock_s() - self._replied_s < model.AWAY_S:
+            await self.wait_reported(ANNOUNCE_S_MAX)
+
+    async def wait_reported(self, timeout_s: float) -> None:
+        """Wait until the manager has answered a report that is made from now on, or until the timeout."""
         self._announcing.add(known := asyncio.Event())
         self._wake_report.set()
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(ANNOUNCE_S_MAX):
+                async with asyncio.timeout(timeout_s):
                     await known.wait()
         finally:
             self._announcing.discard(known)
