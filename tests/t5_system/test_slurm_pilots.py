@@ -36,6 +36,7 @@ def test_bad_options_are_refused_and_spend_no_token(hpc):
         assert done.returncode
         assert said in done.stderr.decode()
     assert not hpc.queue()
+    assert "go after `--`" in hpc.out("xos join --slurm - -p batch 2>&1; true")
     hpc.out("PATH=$(xos batch path):$PATH xos join --slurm - && xos leave --user", stdin=token)
 
 
@@ -83,6 +84,7 @@ def test_a_pending_pilot_shows_no_secret_and_is_found_again_by_a_restarted_login
         hpc.out("xos up --user")
         until(lambda: pending in grid.row(job)["reason"], pending)
         assert hpc.queue() == [pilot]
+        assert "pilots pending or running: 1" in hpc.out("xos status --user")
         grid.out(f"xos kill {job}")
         until(lambda: not hpc.queue(), "the needless pilot is cancelled")
 
@@ -110,6 +112,7 @@ def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
         hpc.out(end, user="root", node="c1")
         grid.out(f"xos wait {array}", timeout_s=2 * PILOT_S)
         assert grid.out("cat ran.*") == "\n" * 6
+        assert "started again: its pilot ended" in grid.out(f"xos ps {array}")
         assert "has pilots for jobs of at most" in grid.row(long)["reason"]
 
 
@@ -142,6 +145,7 @@ def test_a_compute_node_with_a_way_out_uses_no_gateway(hpc):
 
 def test_without_a_sandbox_the_output_outlives_the_pilot_on_the_cluster(hpc):
     with hpc.joined("--no-sandbox --idle 10s"):
-        hpc.grid.out(f"xos wait $({SUB} -- echo kept)", timeout_s=PILOT_S)
+        job = hpc.grid.out(f"{SUB} -- seq 100000").strip()
+        hpc.grid.out(f"xos wait {job}", timeout_s=PILOT_S)
         until(lambda: not hpc.queue(), "the idle pilot ends", PILOT_S)
-        assert hpc.out("cat ~/xos-home/output/*") == "kept\n"
+        assert hpc.grid.out(f"xos logs {job}") == hpc.out("cat ~/xos-output/*") == hpc.out("seq 100000")

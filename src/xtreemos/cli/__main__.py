@@ -136,7 +136,8 @@ def _fail_by_usage(error: TyperException) -> NoReturn:
     if not text:  # no subcommand was given, and the help is printed already
         sys.exit(error.exit_code)
     asked = getattr(error, "ctx", None)
-    context.fail(UsageError(text[0].lower() + text[1:], f"see `{asked.command_path if asked else 'xos'} --help`"))
+    first = "options for sbatch go after `--`; " if "--slurm" in sys.argv and text.startswith("No such option") else ""
+    context.fail(UsageError(text[0].lower() + text[1:], f"{first}see `{asked.command_path if asked else 'xos'} --help`"))
 
 
 def _with_paths(words: list[str]) -> list[str]:

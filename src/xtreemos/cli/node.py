@@ -291,9 +291,9 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
     lending = found.get("lending", {})  # an older xosd does not tell
     is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
     free = 0 if is_closed else found["free"]
-    print(
-        f"node {found['node']}  {found['address']}  {'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
-    )
+    role = "\n".join(_rootless().slurm_lines()) if user else ""
+    role = role or f"{'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
+    print(f"node {found['node']}  {found['address']}  {role}")
     for trouble in _rootless().own_troubles(found) if user else [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))
     for row in found["vos"]:

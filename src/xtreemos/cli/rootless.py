@@ -16,6 +16,7 @@ from xtreemos.foundation.doctor import Check, ok
 from xtreemos.node import start
 from xtreemos.node.rootless import life, trial
 from xtreemos.node.rootless.settings import Rootless, check_folder, own_paths
+from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.joining import clear_up
 
 
@@ -50,6 +51,14 @@ def down() -> bool:
 def status() -> dict[str, Any]:
     """Return the node's status."""
     return life.status(own_paths())
+
+
+def slurm_lines() -> list[str]:
+    """Return the status of the node's Slurm cluster, if it is a login node. Slurm is not asked."""
+    if (role := life.load(own_paths())[1].slurm) is None:
+        return []
+    count = len(Exchange(role.cluster.folder).pilots())
+    return [f"Slurm login node; pilots pending or running: {count}; `xos ps` shows their jobs", *slurm.describe(role.cluster)]
 
 
 def own_troubles(found: Mapping[str, Any]) -> list[Check]:

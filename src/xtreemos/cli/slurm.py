@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import shutil
 from argparse import ArgumentTypeError
 from collections.abc import Mapping
@@ -51,7 +52,7 @@ def join(text: str, label: str, given: Mapping[str, Any]) -> None:
     """Join and start. `given` has the command's parameters. The token is spent only after all checks."""
     life.check_machine()
     token, options, idle_s = parse_token(text), list(given["sbatch"] or ()), _idle_s(given["idle"])
-    if not token.member:
+    if token.kind != "join" or not token.member:
         raise UsageError("this token is not for a personal node", "get one with: xos vo personal invite")
     if len(label) > LABEL_CHARS_MAX or login_node_of(name := personal_node(label, token.member)):
         raise UsageError(
@@ -72,6 +73,15 @@ def join(text: str, label: str, given: Mapping[str, Any]) -> None:
     joining.enrol(own_paths(), text, label, Role(cluster=cluster))
     life.up(own_paths())
     print(f"node {name} is up, and runs only your jobs")
+    print(*describe(cluster), sep="\n")
+
+
+def describe(cluster: Cluster) -> list[str]:
+    """Return the lines about a cluster for `xos join` and `xos status`."""
+    shape = cluster.shape
     size = f"{shape.cpus} core{'s' * (shape.cpus > 1)} and {memory_text(shape.memory_bytes)} of memory"
-    print(f"pilots: up to {cluster.pilots_max}, each with {size}, for jobs of at most {span(shape.job_s)}")
-    print(f"their logs: {folder}")
+    return [
+        f"pilots: up to {cluster.pilots_max}, each with {size}, for jobs of at most {span(shape.job_s)}",
+        f"their sbatch options: {shlex.join(cluster.options) or 'none'}",
+        f"their logs: {cluster.folder}",
+    ]

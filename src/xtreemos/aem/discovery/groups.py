@@ -79,7 +79,7 @@ def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
         first,
         node=name,
         facts=facts,
-        free=sum(one.free for one in machines),
+        free=sum(one.free for one in machines if pilots.STATE not in one.facts),
         running=sum(one.running for one in machines),
         ledger=ReportedLedger(0, NOTHING, Resources(memory_bytes=booked)),
     )

@@ -19,6 +19,7 @@ from xtreemos.node.jobs.processes import Processes
 from xtreemos.node.programs.service import Programs
 from xtreemos.node.rootless.jobs import OwnAccounts, RootlessJobs, make_local_home
 from xtreemos.node.slurm import allocation
+from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.vo.memberships import Memberships
 
 
@@ -29,6 +30,7 @@ class RootlessFeatures(Features):
         """The order is that of `Features.in_order`."""
         node, jobs = self._node, self.jobs
         assert node.config.rootless is not None
+        role = node.config.rootless.slurm
         of_files: list[Component | JobHook] = [
             SharedVolumes(node.vos),
             ScopedVolumes(self.home_rule),
@@ -43,7 +45,7 @@ class RootlessFeatures(Features):
             self.policy,
             self.service,
             *allocation.features(node, jobs, self.detached, self.availability),
-            SavedOutput(jobs, has_files=self._has_grid_files),
+            SavedOutput(jobs, has_files=self._has_grid_files, kept=kept_output() if role and not role.pilot else None),
             self.detached,
             self.samples,
             Processes(jobs),

@@ -16,7 +16,7 @@ from typing import Final
 from xtreemos.fabric import gateway
 from xtreemos.fabric.gateway import Gateway
 from xtreemos.fabric.rpcsockets import keep_alive, reached_by
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.listener import accept_each
 from xtreemos.node.address.relay import Allowance, carry
 from xtreemos.node.slurm.model import Door, SlurmError
@@ -88,8 +88,6 @@ async def find_way(endpoints: Sequence[str], door: Door | None) -> Gateway | Non
             except OSError as error:
                 log.debug("one way to the grid is closed: %r", error)
     finally:
-        for task in tries:
-            task.cancel()
-        await asyncio.gather(*tries, return_exceptions=True)
+        await cancel_all(tries)
     through = f"port {door.port} of the login node" if door else "the login node"
     raise SlurmError(f"{socket.gethostname()} reaches the grid neither directly nor through {through}")

@@ -24,10 +24,9 @@ from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import pilot_label
 from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.rootless import life
-from xtreemos.node.rootless.settings import local_home
 from xtreemos.node.slurm import joining
 from xtreemos.node.slurm.commands import Slurm
-from xtreemos.node.slurm.exchange import Exchange, end_mark
+from xtreemos.node.slurm.exchange import Exchange, end_mark, kept_output
 from xtreemos.node.slurm.forwarding import find_way
 from xtreemos.node.slurm.model import LIMIT_S_MAX, Cluster, Report, Role, SlurmError
 from xtreemos.vo.tokens import parse_token
@@ -76,11 +75,12 @@ def _serve(paths: NodePaths) -> None:
 
 
 def _keep_output(paths: NodePaths) -> None:
-    """Without the grid's home nothing has saved the jobs' output, so it goes into their home on the cluster."""
+    """Without the grid's home nothing has saved the jobs' output, so it is left for the login node to serve."""
     for attempt in paths.jobs.iterdir() if life.load(paths)[0].files == "local" else ():
         for stream in streams_of(attempt) if attempt.is_dir() else ():
-            (folder := local_home() / "output").mkdir(exist_ok=True)
-            shutil.copyfile(stream, folder / f"{attempt.name}.{stream.name}")
+            kept_output().mkdir(mode=0o700, exist_ok=True)
+            whole = kept_output() / f"{attempt.name}.{stream.name}"
+            os.replace(shutil.copyfile(stream, f"{whole}.part"), whole)
 
 
 def main(folder: str, key: str) -> int:

@@ -20,6 +20,7 @@ from xtreemos.foundation.clocks import moment, span
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.signals import signal_name
 from xtreemos.foundation.words import bytes_of
+from xtreemos.names import member_of
 
 if TYPE_CHECKING:
     from xtreemos.aem.agent.api import RelayTraffic
@@ -213,6 +214,13 @@ def failures_line(array: str, tasks: Sequence[JobStatus]) -> str:
     return f"array {array}: {len(failed)} of {len(tasks)} tasks failed: {', '.join(told)}{rest}"
 
 
+def _remark(status: JobStatus) -> str:
+    """No job moves from a personal node, so that is no news."""
+    if not member_of(status.node):
+        return status.stays and f"cannot move: {status.stays}"
+    return f"started again: {status.before[-1].what}" if status.restarts and status.before else ""
+
+
 def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = False, dates: bool = False) -> str:
     """Return the listing of `xos ps`; lines cut at `width` columns if it is a terminal.
 
@@ -234,7 +242,7 @@ def ps_table(statuses: Sequence[JobStatus], width: int | None, *, users: bool = 
     figures = f"{'TIME':>8} {'CPU':>8} {'MEM':>8}"
     lines = [f"{'JOB':<14} {user('USER')}{'NODE':<{wide}} {'STATE':<9} {ended('ENDED')}{figures} {label('LABEL')}COMMAND"]
     for status in statuses:
-        note = status.reason or status.exit_reason or (status.stays and f"cannot move: {status.stays}")
+        note = status.reason or status.exit_reason or _remark(status)
         if status.has_ended and status.part and status.part_of:
             note = "; ".join(filter(None, (f"part p{status.part} of job {status.part_of}", note)))
         command = label(status.label or "-") + status.command + (f"   ({note})" if note else "")

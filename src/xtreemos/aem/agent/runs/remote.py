@@ -52,6 +52,7 @@ from xtreemos.foundation.jobd.model import Seen
 from xtreemos.foundation.jobd.reasons import REASON_FENCED, REASON_JOBD, REASON_NO_FOLDER, REASON_NOT_EXECUTABLE, REASON_NOT_FOUND
 from xtreemos.foundation.words import readable
 from xtreemos.images.model import remark_on_missing_program
+from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
 
@@ -485,7 +486,8 @@ class RemoteRun:
         self._told_away = True
         if self.wants_tty:
             await self._events.put(TerminalAway(True))
-        await self._events.put(Message(f"xos: the connection to node {self.node} is away; waiting (Ctrl-C gives up)"))
+        guess = ", perhaps because Slurm has ended that pilot" if login_node_of(self.node) else ""
+        await self._events.put(Message(f"xos: the connection to node {self.node} is away{guess}; waiting (Ctrl-C gives up)"))
 
     def _leave(self, away: Away, why: str, *, keeps_terminal: bool) -> str:
         """Decide the fate of a job that is not waited for any longer; return the line that tells it."""

@@ -10,6 +10,7 @@ from xtreemos.aem.agent.login.tickets import Tickets
 from xtreemos.aem.discovery.nodes import NodePool
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import XosError
+from xtreemos.names import login_node_of
 
 log = logging.getLogger(__name__)
 
@@ -48,16 +49,17 @@ class SavedCopies:
         """
         if (written := written_streams(status)) is None:
             return False
-        try:
-            firsts = {
-                stream: await self._read(_Stream(status.job, status.attempt, stream), 0) for stream in streams if stream in written
-            }
-        except XosError as error:
-            log.info("no saved output of %s: %s", status.job, error)
-            return False
-        for stream, first in firsts.items():
-            await self._write(_Stream(status.job, status.attempt, stream), first, write)
-        return True
+        wanted = [_Stream(status.job, status.attempt, stream) for stream in streams if stream in written]
+        for keeper in dict.fromkeys(("", login_node_of(status.node))):
+            try:
+                firsts = {which: await self._read(which, 0, keeper) for which in wanted}
+            except XosError as error:
+                log.info("no saved output of %s: %s", status.job, error)
+                continue
+            for which, first in firsts.items():
+                await self._write(which, first, write, keeper)
+            return True
+        return False
 
     async def copy_any(self, job: str, attempt: int, streams: Sequence[int], write: Write, *, only_interim: bool = False) -> bool:
         """Write what there is of an attempt's output, which may lack its end; tell whether there is anything.
@@ -79,16 +81,19 @@ class SavedCopies:
             await self._write(which, first, write)
         return bool(firsts)
 
-    async def _write(self, which: _Stream, part: Any, write: Write) -> None:
+    async def _write(self, which: _Stream, part: Any, write: Write, keeper: str = "") -> None:
         offset = 0
         await write(part["data"], which.stream)
         while part["more"]:
             offset += len(part["data"])
-            part = await self._read(which, offset)
+            part = await self._read(which, offset, keeper)
             await write(part["data"], which.stream)
 
-    async def _read(self, which: _Stream, offset: int) -> Any:
+    async def _read(self, which: _Stream, offset: int, keeper: str = "") -> Any:
+        """`keeper`: a Slurm cluster's login node, which has the output of pilots that lacked the grid's home."""
         params = {**which._asdict(), "offset": offset}
+        if keeper:
+            return await self._pool.call(keeper, "job.output", params, READ_S)
         return await self._tickets.ask_trusted(
             lambda node: self._pool.call(node, "job.output", params, READ_S), lambda error: error.code != NOT_SAVED
         )

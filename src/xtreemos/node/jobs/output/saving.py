@@ -73,9 +73,10 @@ def unsaved(jobs: Path) -> list[tuple[str, str, Copy]]:
 
 
 class SavedOutput(JobHook, Component):
-    """Of one node. A node without the grid's files saves nothing and finds nothing."""
+    """Of one node. A node without the grid's files saves nothing; a login node finds its pilots' output in `kept`."""
 
-    def __init__(self, jobs: LocalJobs, *, has_files: bool) -> None:
+    def __init__(self, jobs: LocalJobs, *, has_files: bool, kept: Path | None = None) -> None:
+        self._kept = kept
         self._jobs = jobs
         self._has_files = has_files
         self._writers = ThreadPoolExecutor(THREADS, "save-output")
@@ -150,15 +151,24 @@ class SavedOutput(JobHook, Component):
         except msgspec.ValidationError as error:
             raise UsageError(f"job.output: {error}") from error
         name = f"{check_job(asked.job)}.{asked.attempt}.{SPOOL_NAMES[asked.stream]}{interim.SUFFIX if asked.interim else ''}"
-        if not self._has_files:
+        if not self._has_files and self._kept is None:
             raise TryLater(f"node {self._jobs.node} has no files of the grid", "ask another one")
         try:
-            data = await _in(self._readers, self._folder(call.caller.name, call.caller.vo).read, name, asked.offset, READ_BYTES)
+            if self._kept is not None:  # only the node's member can call
+                data = await _in(self._readers, _read_kept, self._kept / name, asked.offset)
+            else:
+                data = await _in(self._readers, self._folder(call.caller.name, call.caller.vo).read, name, asked.offset, READ_BYTES)
         except FileNotFoundError as error:
             raise OutputNotSaved(f"your home has no copy of the output of job {asked.job}") from error
         except OSError as error:
             raise TryLater(f"the saved output of job {asked.job} cannot be read: {error.strerror}") from error
         return {"data": data, "more": len(data) == READ_BYTES}
+
+
+def _read_kept(path: Path, offset: int) -> bytes:
+    with path.open("rb") as file:
+        file.seek(offset)
+        return file.read(READ_BYTES)
 
 
 def _is_saved(running: Running) -> bool:
