@@ -116,6 +116,21 @@ def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
         assert "has pilots for jobs of at most" in grid.row(long)["reason"]
 
 
+def test_jobs_get_sigterm_at_the_limit_and_their_last_words_are_kept(hpc):
+    grid, program = hpc.grid, """sh -c 'trap "echo saved; exit 0" TERM; sleep 500 & wait'"""
+    with hpc.joined("--pilots 1 -- -c4 -t 2"):
+        job = grid.out(f"{SUB} -- {program}").strip()
+        done = grid.sh(f"xos run --node {NODE} -- {program}", timeout_s=2 * PILOT_S)
+        assert (done.returncode, done.stdout) == (124, b"saved\n"), done.stderr
+        assert b"time limit" in done.stderr
+        hpc.out("scontrol update partition=batch state=down", user="root")
+        try:
+            until(lambda: grid.row(job)["state"] == "queued", "the job waits again", PILOT_S)
+            assert grid.out(f"xos logs {job}") == "saved\n"
+        finally:
+            hpc.out("scontrol update partition=batch state=up", user="root")
+
+
 def test_a_job_that_does_not_name_the_cluster_needs_a_time_and_never_runs_twice(hpc):
     grid = hpc.grid
     with hpc.joined("--pilots 1 -- -c4"):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
+import signal
 import time
 from pathlib import Path
 from typing import Any, Final
@@ -12,7 +14,9 @@ from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.manager.model import Cause
 from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.status import is_success
+from xtreemos.errors import XosError
 from xtreemos.foundation.files import write_atomically
+from xtreemos.foundation.jobd.reasons import REASON_TIME
 from xtreemos.node.availability import Availability
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
@@ -27,6 +31,8 @@ from xtreemos.node.slurm.login import LoginNode
 from xtreemos.node.slurm.model import Report, Role, time_left_s, why_to_end
 from xtreemos.node.vo.runtime import VoRuntime
 
+log = logging.getLogger(__name__)
+
 LOOK_S: Final = 0.5
 NOTICE_S_MAX: Final = 3.0
 """The manager must hear that the pilot takes no more jobs, since one that it places on a dead pilot is lost."""
@@ -35,7 +41,7 @@ DOUBT_S: Final = 1.0
 
 
 def features(node: Node, jobs: LocalJobs, detached: Launcher, availability: Availability) -> list[Component | JobHook]:
-    """Return what a node adds for its part in a Slurm cluster. It must come before the hooks that report a job's end."""
+    """Return what a node adds for its part in a Slurm cluster. It comes after the hook that saves output, and before those that report an end."""
     if node.config.rootless is None or (role := node.config.rootless.slurm) is None:
         return []
     if not role.pilot:
@@ -51,6 +57,8 @@ class Allocation(Component, JobHook):
         self._mark: Path = end_mark(node.paths)
         self._busy_s = time.monotonic()
         self._has_worked = False
+        self._interrupted: dict[str, Running] = {}
+        """The jobs that were told to end with the pilot, and have not ended yet."""
 
     def facts(self, _vo: str) -> dict[str, Any]:
         return {pilots.TIME: self._role.cluster.shape.job_s, pilots.TIME_LEFT: int(time_left_s(self._role, time.time()))}
@@ -63,10 +71,11 @@ class Allocation(Component, JobHook):
     async def ended(self, running: Running, _cause: Cause) -> None:
         """Never report the end of a job that dies with the pilot: it would count as the job's own failure."""
         self._busy_s, self._has_worked = time.monotonic(), True
+        was_interrupted = self._interrupted.pop(running.key, None) is not None
         if running.detached and running.is_attempt:
             if not is_success(running.exit or {}):
                 await asyncio.sleep(DOUBT_S)
-            if self._node.stopping.is_set() or self._mark.exists():
+            if was_interrupted or self._node.stopping.is_set() or self._mark.exists():
                 await asyncio.Event().wait()
 
     async def serve_vo(self, runtime: VoRuntime) -> None:
@@ -88,12 +97,28 @@ class Allocation(Component, JobHook):
             await self._hand_in(runtime.vo)
         write_atomically(self._mark, why.encode())
 
+    async def _interrupt(self) -> None:
+        """End the remaining jobs as Slurm would. A foreground job with `--retry` is left to be lost, so that it starts again."""
+        live = (one for one in self._jobs.live.values() if one.is_attempt and one.exit is None and one.started.is_set())
+        self._interrupted = {one.key: one for one in live if one.detached or not one.leased}
+        for number, wait_s in ((signal.SIGTERM, self._role.cluster.shape.closing_s / 4), (signal.SIGKILL, LOOK_S)):
+            for running in list(self._interrupted.values()):
+                log.info("%s", running.must_end(REASON_TIME))
+                try:
+                    await self._jobs.signal(running, number, tree=True)
+                except XosError as error:
+                    log.info("%s gets no signal: %s", running.key, error)
+            until_s = time.monotonic() + wait_s
+            while self._interrupted and time.monotonic() < until_s:
+                await asyncio.sleep(LOOK_S)
+
     async def _hand_in(self, vo: str) -> None:
         """Wait until the manager knows all ends and the home has all output, as far as there is time."""
         await self._detached.by_vo[vo].wait_reported(NOTICE_S_MAX)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(time_left_s(self._role, time.time()) + LOOK_S):
                 await self._detached.wait_idle(vo)
-        until_s = time.monotonic() + self._role.cluster.shape.closing_s / 2
+        await self._interrupt()
+        until_s = time.monotonic() + self._role.cluster.shape.closing_s / 3
         while await asyncio.to_thread(unsaved, self._node.paths.jobs) and time.monotonic() < until_s:
             await asyncio.sleep(LOOK_S)

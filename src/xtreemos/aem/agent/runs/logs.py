@@ -24,6 +24,7 @@ from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ClientCall
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.window import ReceiveWindow
+from xtreemos.names import login_node_of
 
 AHEAD = 32
 """Outputs that are fetched while an earlier one is shown."""
@@ -190,6 +191,17 @@ class Sources:
     async def copy(self, log: Log, streams: Sequence[int], *, write: Write, say: Say) -> None:
         """Write what a job wrote so far. Raises as `copy_log`, or NotFound: the output is deleted."""
         status, node, has_begun = log.status, log.status.node, False
+        if (
+            self._saved
+            and not node
+            and status.before
+            and login_node_of(last := status.before[-1].node)
+            and not await self._does_answer(last)
+        ):
+            await self.copy_earlier(
+                Log(status.having(state="queued"), log.name), streams, write=write, say=say
+            )  # that pilot has ended
+            return
         saved = self._saved if written_streams(status) is not None else None
         if saved and not await self._does_answer(node) and await saved.copy(status, streams, write):
             return
