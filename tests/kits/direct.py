@@ -89,6 +89,13 @@ async def first_answer(peer: rpc.Peer, method: str, params: Any) -> Any:
         call.close()
 
 
+async def join_personal(entry: VoEntry, token: str, node: str) -> Issued:
+    """Return the credentials of a new personal node, which does not run."""
+    consent = functools.partial(sign_consent, owner=SessionKeys.fresh().ssh)
+    here = [split_endpoint(entry.endpoints[0])[0]]
+    return (await client_for(entry).join(parse_token(token), node=node, addresses=here, consent=consent, core=False, extra={}))[0]
+
+
 async def connect(entry: VoEntry, address: str, issued: Issued | None) -> rpc.Peer:
     """Connect to a server of the VO of `entry`, with these credentials or anonymously."""
     trust = entry.trust()
@@ -218,10 +225,7 @@ class Callers:
         self._records = await directory()
 
     async def _join_personal(self, caller: str, node: str) -> Issued:
-        token = parse_token((await self._cda(caller, "personal_invite", {}))["token"])
-        consent = functools.partial(sign_consent, owner=SessionKeys.fresh().ssh)
-        here = [split_endpoint(self.demo.endpoints[0])[0]]
-        return (await client_for(self.demo).join(token, node=node, addresses=here, consent=consent, core=False, extra={}))[0]
+        return await join_personal(self.demo, (await self._cda(caller, "personal_invite", {}))["token"], node)
 
     async def _become_job(self, caller: str, user: str) -> None:
         job = self.setting.jobs[caller]

@@ -193,6 +193,7 @@ XOSD = (
     Row("relay.line",           "F F F F F F F + +"),
     Row("relay.list",           "F + + + F + F F F"),
     Row("relay.open",           "F + + + + + + + +", lambda s: {"node": "nowhere", "door": "rpc"}, then="no-connection: no line"),
+    Row("relay.open",           "F F F + F F F F F", lambda s: {"node": "down_dave", "door": "rpc"}, then="no-connection: no line", variant="a personal node"),
     Row("files.delegate",       "F T + T + T T F F", lambda s: {"ticket": s.ticket_for_core}),
     Row("files.ask",            "F + + + F + F F F", lambda s: {"method": "volumes"}),
     Row("image.find",           "F + + + F + F F F", lambda s: {"name": "none"}),
@@ -621,6 +622,7 @@ AT_THE_CORE = (
 # fmt: on
 
 SITE_CALLERS = ("nobody", "member", "node", "sitenode", "head", "core")
+"""A personal node is tried, too, and has the cells of `nobody`."""
 SITE_TABLES = {"n2": AT_A_HEAD, "n1": AT_THE_CORE}
 """By the node that is called, in the lab of `tests/t5_system/test_sites.py`. `head` is n2, `sitenode` is in its site, and `node` is not."""
 

@@ -37,7 +37,7 @@ async def try_tables(entry: VoEntry, site: SiteEntry, issued: dict[str, Issued])
     found = {}
     for node, address in (("n1", entry.endpoints[0]), ("n2", f"{site.heads['n2']}:{RPC_PORT}")):
         rows, columns = methods.SITE_TABLES[node], []
-        for caller in methods.SITE_CALLERS:
+        for caller in (*methods.SITE_CALLERS, "personal"):
             own = issued.get(caller)
             scene: Any = SimpleNamespace(
                 caller=caller,
@@ -83,6 +83,8 @@ async def main(setting: Setting) -> dict[str, list[str]]:
     entry = load_grid(direct.STATE).entry("demo")
     issued = {caller: unpack(secret) for caller, secret in setting.secrets.items()}
     issued["member"] = await client_for(entry).login("bob", setting.password)
+    invited = await client_for(entry, lambda: issued["member"].identity).call("personal_invite")
+    issued["personal"] = await direct.join_personal(entry, invited["token"], "box_bob")
     site = msgspec.convert((await client_for(entry, lambda: issued["head"].identity).call("own_site"))["site"], SiteEntry)
     found = await try_tables(entry, site, issued)
     await try_tokens(entry, site, issued["member"])

@@ -49,6 +49,7 @@ def only_the_job_ends(lender):
 def begin(lender, options=""):
     job = lender.use(f"sub {options} -- sh -c '{ESCAPE}; {LEFT}'").split()[-1]
     until(lambda: len(lender.processes(LEFT)) == 2, "the job runs")
+    until(lambda: lender.grid.row(job).get("state") == "running", "its start is recorded")
     return job
 
 
@@ -75,8 +76,8 @@ def test_the_lenders_programs_outlive_a_job_that_ends_itself(lender, end):
 
 def test_no_job_or_ticket_of_another_member_reaches_a_node_without_root(lab, lender):
     said = lab.out(f"cd; exec 2>&1; xos run --node {lender.node} -- true; xos sub --node {lender.node} -- true; true", user="bob")
-    assert f"no node {lender.node} answers" in said
-    assert "personal node of alice" in said
+    assert said.count("personal node of alice") == 2
+    assert lab.sh("cd; xos run --on rootless -- true", user="bob").returncode
     assert lender.node not in lab.out("xos nodes", user="bob")
     assert not lender.out(f"find {lender.folder} -name 'bob*'")
 
@@ -88,7 +89,7 @@ def test_the_lenders_programs_outlive_a_killed_job_and_a_killed_jobd(lender):
     lender.out(f"kill -9 {lender.pid('jobd')}")
     only_the_job_ends(lender)
     lender.use(f"! xos wait {job}")
-    assert "went down" in lender.grid.row(job)["exit"]["reason"]
+    assert "went down" in until(lambda: lender.grid.row(job).get("exit"), "its end is recorded")["reason"]
 
 
 @pytest.mark.soak
@@ -155,6 +156,7 @@ def test_two_users_share_a_full_nodes_machine_at_the_levels_that_they_find(lab):
         assert "user namespaces are closed" in first
         assert "/dev/fuse: Permission denied" in second
         assert "/dev/fuse: Permission denied" in no_fuse.out("xos doctor")
+        assert "is in memory" in no_fuse.out("xos doctor --user")
         assert closed.use("run -- pwd") == f"{closed.home}/xos-home\n"
         assert no_fuse.use("run --cpus 1 --memory 1G -- sh -c 'echo a >f; ls /home'") == "bob.demo\n"
         assert no_fuse.out("cat xos-home/f") == "a\n"

@@ -102,11 +102,20 @@ def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session
     nodes = {"core": "n1", "head": "n2", "node": "n3", "sitenode": "n4"}
     secrets = {caller: sites.file(node, f"{direct.KEYS}/node.secret").read_bytes() for caller, node in nodes.items()}
     password = json.loads((store.lab_dir(sites.name) / "users.json").read_text())["bob"]
-    found = direct.run_in(sites, "n1", "kits.site_callers", site_callers.Setting(password, secrets), 120)
+    patiently(sites, "xos vo personal limit 1")
+    try:
+        found = direct.run_in(sites, "n1", "kits.site_callers", site_callers.Setting(password, secrets), 120)
+    finally:
+        patiently(sites, "xos vo personal limit 0")
     for node, rows in methods.SITE_TABLES.items():
         assert [(row.method, cells) for row, cells in zip(rows, found[node], strict=True)] == [
-            (row.method, row.cells) for row in rows
+            (row.method, f"{row.cells} {row.cells[0]}") for row in rows
         ]
+
+
+def test_a_login_at_a_site_is_refused_a_personal_node(sites):
+    for verb in ("run", "sub"):
+        patiently(sites, f"xos {verb} --node box_alice -- true 2>&1 | grep 'no jobs from site s2'", "n4")
 
 
 def test_a_site_that_is_cut_off_runs_and_queues_jobs_also_after_its_daemons_restart(sites):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from msgspec.structs import replace
@@ -13,9 +15,10 @@ from xtreemos.cli import slurm
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.node import start
 from xtreemos.node.rootless import life, trial
-from xtreemos.node.rootless.settings import Rootless, check_folder, own_paths
+from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder, own_paths
 from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.joining import clear_up
 
@@ -81,6 +84,15 @@ def leave(given: Mapping[str, Any]) -> None:
         clear_up(wanted.slurm.cluster)
 
 
+def _volatile_state(folder: Path) -> list[Check]:
+    """Warn if the node's folder is in memory, as on a machine without a disk."""
+    device = next(one for one in (folder, *folder.parents) if os.path.exists(one)).stat().st_dev
+    if not any(os.makedev(*row.device) == device and row.kind in ("tmpfs", "ramfs") for row in mount_rows(mount_list())):
+        return []
+    mend = f"before you join, name a folder on a local disk in {FOLDER_VARIABLE}"
+    return [Check("state", "warn", f"{folder} is in memory", "after a reboot the node must join again", mend)]
+
+
 def examine() -> list[Check]:
     """Return the rows of `xos doctor --user`."""
     paths = own_paths()
@@ -88,17 +100,17 @@ def examine() -> list[Check]:
         life.check_machine()
         check_folder(paths.dir)
         if not start.is_node(paths):
-            return trial.checks(trial.find_obstacles(Rootless()), Rootless())
+            return trial.checks(trial.find_obstacles(Rootless()), Rootless()) + _volatile_state(paths.dir)
         config, wanted = life.load(paths)
         if wanted.slurm is not None:  # what its pilots would lose on a machine like this one
             wanted = replace(wanted, sandbox=wanted.slurm.cluster.sandbox)
         found = trial.find_obstacles(wanted)
-        rows = trial.checks(found, wanted)
+        rows = trial.checks(found, wanted) + _volatile_state(paths.dir)
         if start.supervisor_pid(paths) is None:
             return [Check("node", "warn", f"{config.name} is down", "it takes no jobs", "xos up --user"), *rows]
         if wanted.slurm is None and (wanted.level == "plain", config.files == "local") != tuple(map(bool, found)):
             now = f"it runs at level {wanted.level} with a {config.files} home"
             rows.append(Check("level", "warn", "the node started under other conditions", now, "xos down --user; xos up --user"))
-        return [ok("node", f"{config.name} is up"), *own_troubles(life.status(paths)), *rows]
+        return [ok("node", f"{config.name} is up"), *rows, *own_troubles(life.status(paths))]
     except XosError as error:
         return [Check("node", "fail", error.message, "", error.hint)]

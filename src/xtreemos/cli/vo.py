@@ -232,6 +232,7 @@ def accept(
         answer = accept_invitation(context.grid_dir(), text, password)
         ended = f"; {answer['ended']} sessions with the old password ended" if answer.get("ended") else ""
         print(f"you are {answer['user']}@{answer['vo']}{ended}; log in: xos login {answer['user']}@{answer['vo']}")
+        vo_personal.note_removed(answer)
 
     context.guarded(work)
 
@@ -248,6 +249,7 @@ def password(
         new = context.read_password(password_stdin, "New password", twice=True)
         answer = _cda("set_password", {"old": old, "new": new}, vo)
         print(f"password changed; {answer['ended']} other sessions ended")
+        vo_personal.note_removed(answer)
 
     context.guarded(work)
 

@@ -16,6 +16,7 @@ from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
 from xtreemos.cli.vo_members import member_of
+from xtreemos.cli.vo_personal import note_removed
 from xtreemos.errors import RemoteError, UsageError
 from xtreemos.foundation.clocks import moment, span
 from xtreemos.vo.errors import CodeNeeded
@@ -200,7 +201,9 @@ def totp(
         def attempt(given: str) -> Any:
             return asyncio.run(context.agent_call("cda", {"method": "set_totp", "params": {"password": given, **new}}, vo=vo))
 
-        ended = with_code(attempt, password, stdin=password_stdin)["ended"]
+        answer = with_code(attempt, password, stdin=password_stdin)
+        note_removed(answer)
+        ended = answer["ended"]
         print(
             "you log in without a code" if off else f"from now on you log in with password and code; {ended} other sessions ended"
         )

@@ -10,14 +10,17 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
+from xtreemos.cli.vo_members import ask
 from xtreemos.errors import NotFound
 from xtreemos.names import member_of
 
 app = typer.Typer(help="Personal nodes: machines without root that run only your own jobs.", no_args_is_help=True)
 
 
-async def _ask(vo: str | None, method: str, **params: Any) -> Any:
-    return await context.agent_call("cda", {"method": method, "params": params}, vo=vo)
+def note_removed(answer: dict[str, Any]) -> None:
+    """Name the personal nodes that a new password or second factor has ended."""
+    if nodes := answer.get("personal_nodes"):
+        text.note(f"removed the personal nodes of other logins: {', '.join(nodes)}; on yours, `xos leave --user` and join again")
 
 
 @app.command()
@@ -25,7 +28,7 @@ def invite(as_json: Json = False, vo: Vo = None) -> None:
     """Print a token for `xos join --user`. It works once, within a day. The machine gets your jobs and your files."""
 
     async def work() -> None:
-        answer = await _ask(vo, "personal_invite")
+        answer = await ask("personal_invite", {}, vo)
         text.show(answer, as_json, answer["token"])
 
     context.run(work())
@@ -41,7 +44,7 @@ def listed(as_json: Json = False, vo: Vo = None) -> None:
     """List your personal nodes and unused tokens. Administrators see those of all members."""
 
     async def work() -> None:
-        answer = await _ask(vo, "personal_list")
+        answer = await ask("personal_list", {}, vo)
         text.show(answer, as_json, text.table(("node", "member", "invited by", "ends"), [_line(row) for row in answer["nodes"]]))
 
     context.run(work())
@@ -56,7 +59,7 @@ def remove(
     """Remove a personal node with its pilots, or withdraw a token. Jobs that run there are ended."""
 
     async def work() -> None:
-        answer = await _ask(vo, "personal_remove", **{"node" if member_of(name) else "token": name})
+        answer = await ask("personal_remove", {"node" if member_of(name) else "token": name}, vo)
         if not (ended := [*answer["nodes"], *(f"token {one}" for one in answer["tokens"])]):
             raise NotFound(f"you have no personal node or token {name[:24]!r}", "see `xos vo personal list`")
         text.show(answer, as_json, f"removed {', '.join(ended)}")
@@ -72,10 +75,10 @@ def limit(
     as_json: Json = False,
     vo: Vo = None,
 ) -> None:
-    """Show or set how many personal nodes and unused tokens each member may have."""
+    """Show or set how many personal nodes and unused tokens each member may have. A VO starts with 0."""
 
     async def work() -> None:
-        most = (await (_ask(vo, "personal_list") if count is None else _ask(vo, "set_personal_limit", count=count)))["limit"]
+        most = (await (ask("personal_list", {}, vo) if count is None else ask("set_personal_limit", {"count": count}, vo)))["limit"]
         text.show({"limit": most}, as_json, f"personal nodes for each member: at most {most}")
 
     context.run(work())

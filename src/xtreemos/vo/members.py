@@ -16,6 +16,7 @@ import msgspec
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import RevisionMismatch
+from xtreemos.vo import personal_grants
 from xtreemos.vo.closing import check_open
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import (
@@ -207,7 +208,7 @@ class Members:
         await desk.registry.users.change(name, activate)
         await self._tell(name)
         desk.user_attempts.succeeded(name, clear=True)
-        return {"user": name, "vo": desk.vo, "ended": await self._end_others(name, "", str(caller))}
+        return {"user": name, "vo": desk.vo, **await self._end_others(name, "", str(caller))}
 
     async def _refuse_applicant(self, params: AcceptParams) -> None:
         """Tell the holder of an application's token why it is no invitation."""
@@ -220,7 +221,7 @@ class Members:
         raise ApplicationPending("your application has not been decided yet", "try again later")
 
     async def set_password(self, caller: Caller, params: PasswordParams) -> dict[str, Any]:
-        """Change the caller's own password; every other session of the user ends. Answers `{ended}` (a count)."""
+        """Change the caller's own password; every other session of the user ends. Answers `{ended, personal_nodes?}`: their count, and the nodes that ended with them."""
         desk, clock = self.desk, self.desk.clock()
         check_new(params.new, caller.name)
         desk.user_attempts.begin(caller.name, clock)
@@ -236,16 +237,16 @@ class Members:
             return msgspec.structs.replace(user, password=password, token="")
 
         await desk.registry.users.change(caller.name, set_it)
-        return {"ended": await self._end_others(caller.name, caller.sid, str(caller))}
+        return await self._end_others(caller.name, caller.sid, str(caller))
 
-    async def _end_others(self, name: str, own: str, who: str) -> int:
-        """End the sessions of who has a new password, but for their `own`; return how many."""
+    async def _end_others(self, name: str, own: str, who: str) -> dict[str, Any]:
+        """End the sessions of who has a new password, but for their `own`, and their personal nodes; return the answer's fields."""
         others = [sid for sid in await self.desk.registry.sessions(name).names() if sid != own]
         for sid in others:
             await self.sessions.end(name, sid, who)
         if others or own:
             await self.desk.publish_account()
-        return len(others)
+        return {"ended": len(others), **await personal_grants.end_of_other_logins(self.desk, name, who, own)}
 
     async def members(self, _caller: Caller, params: MembersParams) -> dict[str, Any]:
         """Answer `{members: [{user, state, roles, groups}]}`, sorted by name; removed ones are left out. A full page may have a next one."""

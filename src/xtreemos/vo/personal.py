@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from xtreemos import names
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.vo import isolation, personal_grants, pop
 from xtreemos.vo.credentials import check_proofs
@@ -241,6 +241,9 @@ class PersonalNodes:
 
     async def set_limit(self, caller: Caller, params: LimitParams) -> dict[str, Any]:
         """Limit each member's nodes and tokens; answers `{limit}`. Only the limit 0 ends those that exist."""
+        if params.count > await self._limit() and (old := await self._desk.registry.outdated_object_servers()):
+            why = f"object servers of an earlier version would fail the reads and writes of personal nodes: {', '.join(old[:10])}"
+            raise TryLater(why, "upgrade these nodes and all core nodes first")
         await self._limits.put("vo", Limit(count=params.count))
         if not params.count:
             await personal_grants.end_all(self._desk, str(caller))

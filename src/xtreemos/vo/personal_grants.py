@@ -132,6 +132,18 @@ async def end(desk: Desk, member: str, who: str, is_meant: Callable[[Grant], boo
     return []
 
 
+async def end_of_other_logins(desk: Desk, member: str, who: str, own: str = "") -> dict[str, list[str]]:
+    """End the grants of all sessions but `own`, also of past ones; return `{personal_nodes}` if any node has ended.
+
+    Whoever knew a member's old password must not keep a node that gets the member's jobs. Call it after the sessions have ended.
+    """
+    nodes = sorted(one.node for one in await end(desk, member, who, lambda one: one.login != own) if one.node)
+    if not nodes:
+        return {}
+    await desk.publish_account()
+    return {"personal_nodes": nodes}
+
+
 async def end_all(desk: Desk, who: str) -> None:
     """End the grants of all members. The caller publishes the account."""
     for member in await shelf(desk).names():

@@ -33,7 +33,7 @@ def shown(member: str, key: str, value: bytes) -> bytes | None:
     if kind == "temporary":
         is_shown = member in TemporaryVo.from_bytes(value).members
     elif kind in ("personal", "revoked.node"):
-        is_shown = names.member_of(name) in (member, "")
+        is_shown = names.serves(name, member)
     else:
         is_shown = kind in _OF_THE_VO or kind in _OF_FILES or (kind in _OF_A_MEMBER and name == member)
     return value if is_shown else None

@@ -328,6 +328,12 @@ class Registry:
         """Records in the bucket `vo` whose type and prefix another module defines."""
         return Shelf(self._vo, prefix, kind)
 
+    async def outdated_object_servers(self) -> list[str]:
+        """Return the nodes whose object server is of a release that knows neither sites nor personal nodes."""
+        rows = [msgspec.json.decode(entry.value) for entry in await self._pub.entries("osd.*")]  # `xtreemfs.model.OsdRecord`
+        old = {row["node"] for row in rows if row.get("state") != "away" and not row.get("knows_heads")}
+        return sorted(old.intersection(await self.public_nodes.names()))
+
     def job_issues(self, user: str) -> Shelf[JobIssues]:
         """What was issued to the jobs of one user."""
         return Shelf(self._vo, f"jobissues.{names.check_user(user)}", JobIssues)

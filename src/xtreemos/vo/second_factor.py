@@ -8,7 +8,7 @@ import msgspec
 
 from xtreemos.errors import UsageError
 from xtreemos.fabric.caller import Caller
-from xtreemos.vo import proving, totp
+from xtreemos.vo import personal_grants, proving, totp
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import LoginRefused
 from xtreemos.vo.model import User
@@ -44,7 +44,8 @@ def table(desk: Desk) -> dict[str, Method]:
             return {"ended": 0}
         await proving.factors(desk).put(caller.name, factor)
         await desk.registry.users.change(caller.name, decide)
-        return {"ended": await Sessions(desk).end_all(caller.name, str(caller), but=caller.sid)}
+        ended = await Sessions(desk).end_all(caller.name, str(caller), but=caller.sid)
+        return {"ended": ended, **await personal_grants.end_of_other_logins(desk, caller.name, str(caller), caller.sid)}
 
     return {"set_totp": Method(kinds("user"), TotpParams, set_totp)}
 

@@ -1,6 +1,8 @@
 """The decisions of a node without root. Nothing here starts a job."""
 
+import json
 import os
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,9 +11,13 @@ from xtreemos.aem.scheduling.fit import fits
 from xtreemos.aem.scheduling.model import NodeState, Request, Resources, needs_root
 from xtreemos.errors import UsageError
 from xtreemos.foundation.cgroups import Limits
+from xtreemos.foundation.paths import NodePaths
+from xtreemos.foundation.reaping import start_ticks
 from xtreemos.foundation.rootless.bundles import in_user_namespace, plain_order
 from xtreemos.foundation.rootless.trees import ProcessTrees
 from xtreemos.foundation.sandbox import Bind, SandboxSpec, SystemTree, bundle_config
+from xtreemos.foundation.tools import ToolMissing
+from xtreemos.node.rootless import life
 from xtreemos.node.rootless.settings import check_folder
 
 
@@ -65,6 +71,25 @@ def test_a_job_that_would_silently_get_less_is_placed_elsewhere(wanted, facts, i
 @pytest.mark.parametrize("option", [{}, {"keep_s": 0}, {"service": "web"}, {"display": True}, {"gpus": 1}])
 def test_the_node_itself_refuses_options_that_need_root(option):
     assert bool(needs_root(JobSpec(job="j" + "a" * 12, vo="demo", user="alice", argv=["true"], **option))) == bool(option)
+
+
+@pytest.mark.parametrize("has_rebooted", [False, True])
+def test_process_numbers_of_an_earlier_boot_get_no_signal(tmp_path, monkeypatch, has_rebooted):
+    paths, signalled = NodePaths(tmp_path), []
+    monkeypatch.setattr(life, "check_folder", lambda _folder: None)
+    monkeypatch.setattr(life, "end_process", lambda pid, *_how: signalled.append(pid) or True)
+    paths.run.mkdir()
+    (paths.run / "pids.json").write_text(json.dumps({"xosd": {"pid": os.getpid(), "start_ticks": start_ticks(os.getpid())}}))
+    (paths.run / "boot_id").write_bytes(b"earlier" if has_rebooted else life.BOOT_FILE.read_bytes())
+    life.down(paths)
+    assert signalled == ([] if has_rebooted else [os.getpid()])
+
+
+def test_a_system_without_process_descriptors_is_refused_before_a_token_is_spent(monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(life.portable, "pidfd_open", Mock(side_effect=OSError("Function not implemented")))
+    with pytest.raises(ToolMissing, match="cannot follow"):
+        life.check_machine()
 
 
 def test_the_state_is_kept_only_in_a_private_folder_of_the_lender(tmp_path, monkeypatch):

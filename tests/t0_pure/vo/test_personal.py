@@ -11,17 +11,20 @@ import pytest
 from kits import released
 from kits.vo import NOBODY, ROOT, START, World, founded, issued_to, issued_to_node, proven
 from xtreemos import names
-from xtreemos.errors import UsageError
+from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import jwt, subjects
+from xtreemos.node.vo.rescue import rescue
 from xtreemos.vo import children, personal_grants, personal_view, tokens
 from xtreemos.vo.admission import Admission
 from xtreemos.vo.credentials import SessionKeys
 from xtreemos.vo.errors import AlreadyThere, BadCredential, BadToken, NoSuchMember, NotAllowed, PersonalLimit, Revoked
-from xtreemos.vo.model import CREDENTIAL_S_MAX, Consent, Revocation, TemporaryVo
+from xtreemos.vo.model import CREDENTIAL_S_MAX, Consent, PublicNode, Revocation, TemporaryVo
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import NotServed, identify_node
+from xtreemos.vo.totp import generator
 from xtreemos.vo.x509 import user_in, verify_node_x509, verify_user_x509
 from xtreemos.xtreemfs.errors import TicketRefused
+from xtreemos.xtreemfs.model import OsdRecord
 from xtreemos.xtreemfs.ticket import ANY_NODE, Ticket, chain_judge, sign_ticket, verify_ticket
 
 OWNER = SessionKeys.fresh().ssh
@@ -65,6 +68,13 @@ class Vo:
             revoked.apply(entry.key, Revocation.from_bytes(entry.value))
         return Admission(self.world.trust, revoked, self.world.audit, self.world.clock, member).x509(credentials.x509)
 
+    def new_password(self, caller):
+        return self.call("set_password", caller, old="correct horse", new="battery staple")
+
+    def reset_password(self):
+        token = tokens.parse_token(self.call("invite", ROOT, user="alice", again=True)["token"])
+        self.call("accept", NOBODY, id=token.id, secret=token.secret, password="battery staple")
+
     def published(self):
         return self.run(self.world.registry.personal_nodes.names())
 
@@ -86,6 +96,20 @@ def test_a_vo_has_no_personal_nodes_until_an_administrator_allows_them(vo):
     with pytest.raises(NotAllowed) as refusal:
         vo.invite(vo.bob)
     assert "xos vo personal limit 64" in refusal.value.hint
+
+
+def test_the_limit_is_not_raised_while_an_object_server_would_refuse_personal_nodes(vo):
+    def report(node, **fields):
+        vo.run(vo.world.pub.put(f"osd.{node}", msgspec.json.encode(OsdRecord(node=node, address="", **fields))))
+
+    vo.run(vo.world.registry.public_nodes.put("n2", PublicNode(name="n2", addresses=(), core=False, joined_at=START)))
+    report("n2")
+    report("removed")
+    vo.call("set_personal_limit", ROOT, count=1)
+    with pytest.raises(TryLater, match="personal nodes: n2"):
+        vo.call("set_personal_limit", ROOT, count=2)
+    report("n2", knows_heads=True)
+    vo.call("set_personal_limit", ROOT, count=2)
 
 
 def test_the_certificate_of_a_personal_node_is_neither_a_nodes_nor_a_users(vo):
@@ -162,6 +186,9 @@ ENDS = {
     "suspension": lambda vo: [vo.call(method, ROOT, user="alice") for method in ("suspend", "restore")],
     "removal": lambda vo: vo.call("remove", ROOT, user="alice"),
     "stolen session": lambda vo: vo.call("revoke_session", ROOT, sid=vo.alice.sid),
+    "new password": lambda vo: vo.new_password(vo.world.caller(vo.run(vo.world.login("alice")))),
+    "password reset": lambda vo: vo.reset_password(),
+    "rescue": lambda vo: vo.run(rescue(vo.world.cda, ROOT, "alice")),
     "ban": lambda vo: vo.call("set_personal_limit", ROOT, count=0),
     "isolation": lambda vo: vo.call("set_isolation", ROOT, isolated=True),
 }
@@ -200,6 +227,16 @@ def test_a_personal_node_outlives_a_logout_and_strangers_cannot_remove_it(vo):
     assert vo.admit(vo.renew("box_alice"))
     with pytest.raises(Revoked):
         vo.invite(vo.alice)
+
+
+@pytest.mark.parametrize("secret", ["password", "second factor"])
+def test_a_new_secret_ends_the_personal_nodes_of_other_logins(vo, secret):
+    other = vo.world.caller(vo.run(vo.world.login("alice")))
+    vo.join("other_alice", vo.invite(other))
+    vo.call("logout", other)
+    factor = {"password": "correct horse", "secret": bytes(20), "code": generator(bytes(20)).generate(START).decode()}
+    answer = vo.new_password(vo.alice) if secret == "password" else vo.call("set_totp", vo.alice, **factor)
+    assert (answer["personal_nodes"], vo.published()) == (["other_alice"], ["box_alice"])
 
 
 def test_the_limit_of_personal_nodes_holds_when_core_nodes_race(vo):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import secrets
 import time
-from typing import Any
+from typing import Any, Final
 
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.nodes import Candidate, plausible
@@ -15,6 +15,9 @@ from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.foundation.query import Query
 from xtreemos.names import member_of
+
+NAMED_EXTRA_S: Final = 4.0
+"""How much longer a query waits for the node that it names. Other people's programs load such a machine, and its daemons have no priority."""
 
 
 def full_nodes(found: list[Candidate]) -> list[Candidate]:
@@ -38,7 +41,8 @@ async def ask_own(
         await fabric.publish(subjects.personal_query(member), message, reply=inbox)
         with contextlib.suppress(TimeoutError):
             while len(heard) < count and not _suffices(found, wanted, named):
-                reply = await listening.next(max(0.0, end_s - time.monotonic()))
+                extra_s = NAMED_EXTRA_S if named and named not in heard else 0.0
+                reply = await listening.next(max(0.0, end_s + extra_s - time.monotonic()))
                 if reply is not None and reply.status == "503":  # none is connected
                     break
                 answer = plausible(reply.data, asked) if reply is not None else None

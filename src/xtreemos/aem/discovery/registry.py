@@ -185,9 +185,13 @@ class RegistryView:
         return await core_nodes(self._cda, {})
 
     @property
+    def site(self) -> str:
+        """The site whose fabric the session uses."""
+        return CORE_SITE if self._session is None else self._session.site
+
+    @property
     def _is_large(self) -> bool:
-        is_at_site = self._session is not None and self._session.site != CORE_SITE
-        return is_at_site or self._node_count > SMALL_MAX or self._is_fabric_large()
+        return self.site != CORE_SITE or self._node_count > SMALL_MAX or self._is_fabric_large()
 
     def _covering(self, nodes: Collection[str] | None) -> Cached[Mapping[str, Attested]]:
         """Return the whole list of a small VO, and of a large one an excerpt that has these nodes."""

@@ -71,9 +71,8 @@ async def ask(runtime: VoRuntime) -> bool | None:
     if not others:
         return None
     client = CdaClient(runtime.issued.trust, others, lambda: runtime.issued.identity)
-    params = {"port": 0} if runtime.member else None  # a personal node has no port, but learns here that it was taken out
     try:
-        return bool((await client.ask("node.reach", params, timeout_s=2 * GREET_S))["reached"])
+        return bool((await client.ask("node.reach", timeout_s=2 * GREET_S))["reached"])
     except XosError as error:
         if (
             error.code == Revoked.code and runtime.fabric.cut_s() > CUT_S and not runtime.is_out
@@ -110,20 +109,16 @@ def address(runtime: VoRuntime) -> str:
 
 async def try_back(runtime: VoRuntime, call: ServerCall) -> dict[str, Any]:
     """`node.reach` of a node: `{reached}`, whether it is reached at the address that the VO knows of it, and at no other."""
-    member, port = call.caller.member, RPC_PORT
-    record = (runtime.personal if member else runtime.nodes).get(call.caller.name)
+    if call.caller.kind == "personal":  # it has no port, and asks only to learn whether it was taken out
+        return {"reached": False}
+    record = runtime.nodes.get(call.caller.name)
     if record is None or not record.addresses:
         raise TryLater(f"node {call.caller.name} is not known here yet", "try again")
-    if member:  # a member must not make a core node connect to third parties
-        port = call.params.get("port", port)
-        if record.addresses[0] != call.caller.address or not isinstance(port, int) or not 1024 <= port < 1 << 16:
-            return {"reached": False}
     trust = runtime.issued.trust
-    context = client_context(trust, None if member else runtime.issued.identity)
-    identify = identify_node(trust, time.time, record.name, member)
+    context, identify = client_context(trust, runtime.issued.identity), identify_node(trust, time.time, record.name)
     try:
         peer = await connect_tls(
-            record.addresses[0], port, context, vo_dns(trust.vo), identify=identify, timeout_s=GREET_S, reach_s=REACH_S
+            record.addresses[0], RPC_PORT, context, vo_dns(trust.vo), identify=identify, timeout_s=GREET_S, reach_s=REACH_S
         )
     except NoConnection:
         return {"reached": False}

@@ -13,12 +13,14 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 from msgspec.structs import replace
 
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
 from xtreemos.fabric import rpc
+from xtreemos.foundation import portable
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import ToolMissing, ending_with_us, native
 from xtreemos.names import personal_node
@@ -30,8 +32,12 @@ from xtreemos.node.renewing import end_process, renew, renew_files
 from xtreemos.node.rootless import namespace, services, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
 from xtreemos.node.supervisor import supervise
+from xtreemos.node.usage.readings import BOOT_FILE
 from xtreemos.node.vo.joining import say
 from xtreemos.vo.tokens import parse_token
+
+RELAY_TRIES: Final = 4
+"""Each try waits a few seconds for a relay, which is too little on a busy machine."""
 
 
 def check_machine() -> None:
@@ -40,6 +46,18 @@ def check_machine() -> None:
         raise UsageError("--user is for an ordinary account: its jobs would run as root", "leave out --user, or leave out sudo")
     if native("tether") is None:
         raise ToolMissing("the native programs of a node are not built", "install XtreemOS again where a C compiler is")
+    try:
+        os.close(portable.pidfd_open(os.getpid()))
+        Path("/proc/thread-self/children").read_bytes()
+    except OSError as error:
+        hint = "a node needs Linux 5.14 or newer"
+        raise ToolMissing(f"this system cannot follow the processes of a job: {error}", hint) from error
+
+
+def _forget_earlier_boot(paths: NodePaths) -> None:
+    """Unlike /run, the run folder outlives a reboot, after which its process numbers may name other programs of the lender."""
+    if (noted := paths.run / "boot_id").exists() and noted.read_bytes() != BOOT_FILE.read_bytes():
+        (paths.run / "pids.json").unlink(missing_ok=True)
 
 
 def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
@@ -47,7 +65,9 @@ def load(paths: NodePaths) -> tuple[NodeConfig, Rootless]:
     check_folder(paths.dir)
     config = load_node(paths) if start.is_node(paths) else None
     if config is None or config.rootless is None:
-        raise NotFound(f"you have no node without root in {paths.dir}", "make one: xos join --user TOKEN")
+        hint = "make one: xos join --user TOKEN; if a node's state was lost, first `xos vo personal remove NODE`"
+        raise NotFound(f"you have no node without root in {paths.dir} on this machine", hint)
+    _forget_earlier_boot(paths)
     return config, config.rootless
 
 
@@ -108,6 +128,7 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
     for folder in (paths.run / "fs" / vo, paths.log, paths.jobs, paths.userdb):
         folder.mkdir(parents=True, exist_ok=True)
     (paths.private / "vo" / vo / SHUT_FILE).touch()
+    (paths.run / "boot_id").write_bytes(BOOT_FILE.read_bytes())
     services.write_list(paths, config)
     words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
     if config.rootless and config.rootless.level == "namespace":
@@ -145,7 +166,7 @@ def status(paths: NodePaths) -> dict[str, Any]:
 
 def _wait_serving(paths: NodePaths) -> None:
     for vo in load_node(paths).vos:
-        if not _call(paths, "vo.joined", {"vo": vo})["relays"]:
+        if not any(_call(paths, "vo.joined", {"vo": vo})["relays"] for _ in range(RELAY_TRIES)):
             say(f"no core node of VO {vo} relays for this node yet, so it gets no jobs; see `xos status --user`")
 
 
@@ -179,6 +200,7 @@ def foreground(paths: NodePaths) -> Iterator[subprocess.Popen[bytes]]:
 def down(paths: NodePaths) -> bool:
     """Stop the node, whose jobs end as lost; tell whether anything ran."""
     check_folder(paths.dir)
+    _forget_earlier_boot(paths)
     running = supervise.read_pids(str(paths.run))
     for name in sorted(running, key=lambda name: (name != supervise.SELF, name)):  # then jobd, the mount, and last xosd
         row = supervise.read_pids(str(paths.run)).get(name)

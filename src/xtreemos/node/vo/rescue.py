@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from xtreemos import names
 from xtreemos.fabric.caller import Caller
+from xtreemos.vo import personal_grants
 from xtreemos.vo.audit import AuditRecord
 from xtreemos.vo.cda import Cda
 from xtreemos.vo.model import User
@@ -34,5 +35,6 @@ async def rescue(cda: Cda, caller: Caller, user: str) -> dict[str, Any]:
     invitation: dict[str, Any] = await cda.call("invite", caller, {**params, "again": True})
     await desk.registry.users.change(user, lock)
     await Sessions(desk).end_all(user, str(caller))
+    await personal_grants.end_of_other_logins(desk, user, str(caller))
     await cda.call("set_roles", caller, params)
     return invitation

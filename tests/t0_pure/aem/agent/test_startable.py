@@ -21,6 +21,7 @@ class Vo:
         self.standing, self.volumes, self.calls = standing, volumes, 0
 
     clusters = ()
+    site = "core"
 
     async def standing_on(self):
         self.calls += 1
@@ -44,6 +45,15 @@ class Vo:
         asyncio.run(startable.check_node(spec, self))
         asyncio.run(startable.check_volumes(spec, self, self))
         return self.calls
+
+
+def test_a_login_at_a_site_is_told_that_it_reaches_no_personal_node():
+    vo = Vo()
+    vo.check(node="box_alice")
+    vo.site = "s2"
+    vo.check(node="n1")
+    with pytest.raises(NoNode, match="no jobs from site s2"):
+        vo.check(node="box_alice")
 
 
 def test_an_ordinary_job_causes_no_call():

@@ -430,6 +430,7 @@ class AgentCore:
         offer: Candidate | None,
         wait_for_room: bool,
     ) -> Placement:
+        startable.check_personal(spec, self.registry)
         patience = Patience(time.monotonic(), round(UPLINK.allow(LOST_S, CONNECT_TRIPS)), lost=avoid)
         placing = run.placing if (run := self.runs.get(spec.job)) is not None else Placing()
         while True:

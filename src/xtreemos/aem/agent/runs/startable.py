@@ -24,11 +24,23 @@ from xtreemos.aem.scheduling.fit import explain, fits, names_text
 from xtreemos.aem.scheduling.model import Request, needs_root
 from xtreemos.errors import XosError
 from xtreemos.foundation import attested, attributes, filescope, gpus, query
-from xtreemos.names import member_of, serves
+from xtreemos.names import member_of
 from xtreemos.vo.errors import VoClosing
+from xtreemos.vo.sites import CORE_SITE
 from xtreemos.xtreemfs.errors import VolumeUnknown
 
 log = logging.getLogger(__name__)
+
+
+def check_personal(spec: JobSpec, registry: RegistryView | None) -> None:
+    """Raise NoNode if the job names a personal node that this login can never reach."""
+    if not (member := member_of(spec.node or "")):
+        return
+    if member != spec.user:
+        raise NoNode(f"node {spec.node} would be a personal node of {member}", "see `xos nodes`")
+    if registry is not None and registry.site != CORE_SITE:
+        why = f"personal nodes such as {spec.node} take no jobs from site {registry.site}"
+        raise NoNode(why, f"log in on a machine that is no full node, or on a node of site {CORE_SITE}")
 
 
 async def check_open(spec: JobSpec, registry: RegistryView | None) -> None:
@@ -43,8 +55,7 @@ async def check_node(spec: JobSpec, registry: RegistryView | None) -> None:
     Raise it also if the node is a personal one that could never run the job.
     A node that is not in the VO may still join, so its job may wait.
     """
-    if spec.node is not None and not serves(spec.node, spec.user):
-        raise NoNode(f"node {spec.node} would be a personal node of {member_of(spec.node)}", "see `xos nodes`")
+    check_personal(spec, registry)
     if spec.node is not None and member_of(spec.node) and (lacking := needs_root(spec)):
         raise NoNode(f"node {spec.node} runs without root, and has no {lacking}", "use another node")
     if spec.node is None or registry is None:
