@@ -127,7 +127,7 @@ def test_a_job_outlives_a_restart_and_is_retried_after_a_stop(lender):
     lender.out("xos up --user --restart")
     assert lender.processes(LEFT) == before
     for stop in ("", "kill -9 {}; "):
-        lender.out(stop.format(lender.pid("supervise")) + "xos down --user")
+        assert "are lost" in lender.out(stop.format(lender.pid("supervise")) + "xos down --user")
         only_the_job_ends(lender)
         lender.out("xos up --user")
         until(lambda: len(lender.processes(LEFT)) == 2, "the job is retried", 90)
@@ -162,6 +162,33 @@ def test_two_users_share_a_full_nodes_machine_at_the_levels_that_they_find(lab):
         assert no_fuse.out("cat xos-home/f") == "a\n"
         assert "lacks the grid home" in no_fuse.use("! xos run --on 'node!=n1' -- true")
     lab.out("umount /dev/fuse; xos status", user=None)
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("options", ["--no-sandbox", ""])
+def test_the_output_of_jobs_outlives_the_node(lab, options):
+    need_namespaces(lab)
+    one = Lender(lab, "laptop", 61006)
+    assert "--user" in one.out("! xos join -", stdin=one.token())
+    with one.joined(options):
+        job = one.use("sub -- sh -c 'echo kept; whoami; true'").split()[-1]
+        assert one.out("xos status; ! xos down").count("--user") == 2
+        one.use(f"xos wait {job}")
+    if options:
+        assert one.out(f"cat xos-output/{job}.1.stdout") == "kept\n"
+    else:
+        assert one.use(f"xos logs {job}") == "kept\nalice\n"
+
+
+@pytest.mark.soak
+def test_a_node_that_was_removed_ends_its_jobs_and_says_what_to_do(lab):
+    one = Lender(lab, "laptop", 61007)
+    with one.joined():
+        begin(one)
+        one.use(f"xos vo personal remove {one.node}")
+        until(lambda: not one.processes(LEFT), "the job ends")
+        until(lambda: "xos leave --user" in one.out("xos status --user"), "the node knows")
+        assert "taken out" in one.out("xos down --user; ! xos up --user", timeout_s=120)
 
 
 FOREGROUND = """

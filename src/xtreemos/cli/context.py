@@ -48,11 +48,18 @@ def vo_option() -> str | None:
     return _state["vo"]
 
 
+def _unless_rootless(hint: str) -> str:
+    """Return a hint about the machine's node, or another one if the caller runs a node without root."""
+    from xtreemos.node.rootless.settings import has_own_node
+
+    return "for your node without root, `xos up`, `down`, `status` and `leave` take --user" if has_own_node() else hint
+
+
 def need_root() -> None:
     """Refuse politely without root, and on a client, where root would not help."""
     need_node()
     if os.geteuid() != 0:
-        raise PermissionRefused(ROOT_NEEDED, "run it with sudo")
+        raise PermissionRefused(ROOT_NEEDED, _unless_rootless("run it with sudo"))
 
 
 def fail(error: XosError) -> NoReturn:
@@ -112,7 +119,9 @@ async def _xosd_call(socket: Path, method: str, params: dict[str, Any] | None, t
                 why = "".join(full[:1]) or last_error(node_paths().log / "xosd.log") or "its daemon does not answer"
                 raise Unreachable(f"the node on this machine cannot start: {why}", "") from error
             if not is_supervised:
-                raise Unreachable("; ".join(["no node is up on this machine", *full]), "start it as root: xos up") from error
+                raise Unreachable(
+                    "; ".join(["no node is up on this machine", *full]), _unless_rootless("start it as root: xos up")
+                ) from error
         await asyncio.sleep(0.1)  # its daemon is just being started again: when the grid grows, or by `xos up --restart`
     try:
         return await peer.call(method, params, timeout_s=timeout_s)

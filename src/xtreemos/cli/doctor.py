@@ -27,7 +27,7 @@ from xtreemos.node.config import NodeConfig, complaints, load_node, private_netw
 from xtreemos.node.gpus import doctor as gpu_doctor
 from xtreemos.node.gpus.lending import AUTO
 from xtreemos.node.jobs import addressing
-from xtreemos.node.rootless.settings import own_paths
+from xtreemos.node.rootless.settings import has_own_node
 from xtreemos.node.supervisor.supervise import read_pids
 from xtreemos.node.trial import run_trial_job
 
@@ -117,7 +117,7 @@ def doctor(json: bool = False, *, as_node: bool = False, user: bool = False) -> 
     """Check this machine and print the table; return 0 if nothing failed, else 1."""
     if as_node or user:
         need_node("--node" if as_node else "--user")
-    user = user or (not as_node and os.geteuid() != 0 and os.path.exists(own_paths().private / "node.json"))
+    user = user or (not as_node and has_own_node())
     as_node = can_run_node() and (as_node or user or os.geteuid() == 0 or has_node(node_paths().dir))
     checks = _without_root() if user else _as_node() if as_node else doctor_client.examine()
     if json:

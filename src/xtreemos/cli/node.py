@@ -290,7 +290,7 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         return
     lending = found.get("lending", {})  # an older xosd does not tell
     is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
-    free = 0 if is_closed else found["free"]
+    free = 0 if is_closed or (user and any(row.get("out") for row in found["vos"])) else found["free"]
     role = "\n".join(_rootless().slurm_lines()) if user else ""
     role = role or f"{'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
     print(f"node {found['node']}  {found['address']}  {role}")
@@ -320,6 +320,17 @@ def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] 
         print(f"not running: {', '.join(stopped)} (`xos up` starts it)")
     if not any(found.get(which) for which in ("vos", "unserved", "opening")):
         print("in no VO yet: xos vo create NAME --admin USER, or xos join TOKEN")
+
+
+def _refuse_personal(text: str) -> None:
+    from xtreemos.vo.tokens import parse_token
+
+    try:
+        member = parse_token(text).member
+    except XosError:  # the join itself reports a bad token
+        return
+    if member:
+        raise UsageError("this token is for a personal node", "join without sudo, and with --user or --slurm")
 
 
 def _print_lending(lending: Mapping[str, str]) -> None:
@@ -385,11 +396,12 @@ def join(
 
         if not slurm and (pilots or idle or sbatch):
             raise UsageError("--pilots, --idle and further arguments go with --slurm")
+        text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
         if not (user or slurm):
             if no_sandbox or unenforced_limits:
                 raise UsageError("--no-sandbox and --unenforced-limits go with --user")
+            _refuse_personal(text)
             context.need_root()
-        text = sys.stdin.readline() if token == "-" else token  # noqa: S105  # not a secret but a sign
         chosen = name or host_name()
         if user or slurm:
             _rootless().join(text, chosen, own_address(), options)

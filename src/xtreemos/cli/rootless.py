@@ -21,6 +21,7 @@ from xtreemos.node.rootless import life, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder, own_paths
 from xtreemos.node.slurm.exchange import Exchange
 from xtreemos.node.slurm.joining import clear_up
+from xtreemos.node.vo.joining import say
 
 
 def _refuse_others(given: Mapping[str, Any], *known: str) -> None:
@@ -48,7 +49,11 @@ def up(given: Mapping[str, Any]) -> None:
 
 def down() -> bool:
     """Stop the node; tell whether it ran."""
-    return life.down(own_paths())
+    check_folder(own_paths().dir)
+    had_jobs = any(own_paths().run.glob("trees/*"))  # the records of `ProcessTrees`: the daemon may not answer
+    if (has_run := life.down(own_paths())) and had_jobs:
+        say("the jobs that ran here are lost; those with --retry start again")
+    return has_run
 
 
 def status() -> dict[str, Any]:

@@ -354,6 +354,9 @@ class Admin(Component):
                 await eviction.end_jobs(features.jobs, vo)
             if is_lossless := call.params.get("lossless"):
                 await purging.wait_output_saved(node.paths, vo)
+            elif node.config.rootless is not None and node.config.files == "grid" and not runtime.is_out:
+                with contextlib.suppress(purging.HoldsData):  # `life.keep_output` takes the rest
+                    await purging.wait_output_saved(node.paths, vo)
             unwritten = await features.files.part(vo)
             if unwritten and is_lossless:
                 raise purging.HoldsData(

@@ -21,19 +21,24 @@ from msgspec.structs import replace
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import portable
+from xtreemos.foundation.accounts import Account, write_snapshot
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import ToolMissing, ending_with_us, native
-from xtreemos.names import personal_node
+from xtreemos.names import FIRST_GRID_UID, member_of, personal_node
 from xtreemos.node import start
 from xtreemos.node.address.reaching import SHUT_FILE
 from xtreemos.node.config import NodeConfig, load_node, save_node
+from xtreemos.node.jobs.folders import UNSAVED
+from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.kept import refuse_newer
 from xtreemos.node.renewing import end_process, renew, renew_files
 from xtreemos.node.rootless import namespace, services, trial
 from xtreemos.node.rootless.settings import FOLDER_VARIABLE, Rootless, check_folder
+from xtreemos.node.slurm.exchange import kept_output
 from xtreemos.node.supervisor import supervise
 from xtreemos.node.usage.readings import BOOT_FILE
 from xtreemos.node.vo.joining import say
+from xtreemos.vo.errors import Revoked
 from xtreemos.vo.tokens import parse_token
 
 RELAY_TRIES: Final = 4
@@ -132,6 +137,8 @@ def _launch(paths: NodePaths, before: list[str]) -> subprocess.Popen[bytes]:
     services.write_list(paths, config)
     words, env = supervise.command(str(paths.services), str(paths.run), str(paths.log))
     if config.rootless and config.rootless.level == "namespace":
+        if not paths.snapshot.exists():  # userdb would notice xosd's first one a second late, when jobs may run already
+            write_snapshot(paths.snapshot, [Account(member_of(config.name), vo, FIRST_GRID_UID)])
         before = [sys.executable, "-m", namespace.__name__, str(paths.run / "root"), vo, *before]
     with contextlib.ExitStack() as opened:
         log = opened.enter_context((paths.log / "supervise.log").open("ab"))
@@ -167,6 +174,8 @@ def status(paths: NodePaths) -> dict[str, Any]:
 def _wait_serving(paths: NodePaths) -> None:
     for vo in load_node(paths).vos:
         if not any(_call(paths, "vo.joined", {"vo": vo})["relays"] for _ in range(RELAY_TRIES)):
+            if any(row.get("out") for row in status(paths)["vos"]):
+                raise Revoked(f"this node was taken out of VO {vo}", hint="`xos leave --user`, then join with a new token")
             say(f"no core node of VO {vo} relays for this node yet, so it gets no jobs; see `xos status --user`")
 
 
@@ -209,17 +218,37 @@ def down(paths: NodePaths) -> bool:
     return bool(running)
 
 
+def keep_output(paths: NodePaths) -> int:
+    """Copy the output that the grid home lacks from a stopped node to `kept_output`; return the number of files. Raises OSError."""
+    is_local, folder = load(paths)[0].files == "local", kept_output()
+    attempts = [one for one in paths.jobs.glob("*") if one.is_dir() and (is_local or (one / UNSAVED).exists())]
+    copies = {stream: folder / f"{attempt.name}.{stream.name}" for attempt in attempts for stream in streams_of(attempt)}
+    for stream, copy in copies.items():
+        folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        os.replace(shutil.copyfile(stream, f"{copy}.part"), copy)
+    return len(copies)
+
+
 def leave(paths: NodePaths, *, drain: bool = False) -> None:
     """Leave the VO, stop the node and remove its state. With `drain`, wait for its jobs first."""
     for vo in load(paths)[0].vos:
         if start.supervisor_pid(paths) is None:
             _launch(paths, [])
+        if drain and (count := status(paths)["jobs"]):
+            say(f"waiting for {count} jobs to end")
         answer = _call(paths, "leave", {"vo": vo, "drain": drain}, None)
         if answer["unwritten"]:
             say(f"not all that was written here has reached the object servers: {answer['unwritten']}")
         if not answer["told"]:
             say("the VO could not be told; remove the node with `xos vo personal remove`")
     down(paths)
+    try:
+        if keep_output(paths):
+            say(f"output of jobs that is not in your grid home is now in {kept_output()}")
+    except OSError as error:
+        raise TryLater(
+            f"the output of jobs cannot be kept: {error}", f"correct that and try again, or delete {paths.dir}"
+        ) from error
     paths.grid_json.unlink(missing_ok=True)
     for folder in (paths.run, paths.log, paths.private):
         if folder.exists():

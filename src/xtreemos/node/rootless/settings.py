@@ -40,6 +40,11 @@ def own_paths() -> NodePaths:
     return NodePaths(Path(os.path.abspath(os.environ.get(FOLDER_VARIABLE) or f"/var/tmp/xtreemos-{os.getuid()}")))  # noqa: S108  # see `check_folder`
 
 
+def has_own_node() -> bool:
+    """Tell whether the calling user has joined this machine without root."""
+    return os.geteuid() != 0 and os.path.exists(own_paths().private / "node.json")
+
+
 def check_folder(folder: Path) -> None:
     """Raise UsageError unless the folder's path is short, and the folder is absent or private to the caller."""
     other = f"name another folder on a local disk in {FOLDER_VARIABLE}"

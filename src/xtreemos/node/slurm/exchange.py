@@ -36,7 +36,7 @@ def end_mark(paths: NodePaths) -> Path:
 
 
 def kept_output() -> Path:
-    """Return where pilots without the grid's home leave their jobs' output. It is outside the jobs' home, in which they can plant links."""
+    """Return where nodes without the grid's home leave their jobs' output. It is outside the jobs' home, in which they can plant links."""
     return Path.home() / "xos-output"
 
 

@@ -22,11 +22,10 @@ from xtreemos.fabric import gateway
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import pilot_label
-from xtreemos.node.jobs.output.copier import streams_of
 from xtreemos.node.rootless import life
 from xtreemos.node.slurm import joining
 from xtreemos.node.slurm.commands import Slurm
-from xtreemos.node.slurm.exchange import Exchange, end_mark, kept_output
+from xtreemos.node.slurm.exchange import Exchange, end_mark
 from xtreemos.node.slurm.forwarding import find_way
 from xtreemos.node.slurm.model import LIMIT_S_MAX, Cluster, Report, Role, SlurmError
 from xtreemos.vo.tokens import parse_token
@@ -74,15 +73,6 @@ def _serve(paths: NodePaths) -> None:
         mark.touch()
 
 
-def _keep_output(paths: NodePaths) -> None:
-    """Without the grid's home nothing has saved the jobs' output, so it is left for the login node to serve."""
-    for attempt in paths.jobs.iterdir() if life.load(paths)[0].files == "local" else ():
-        for stream in streams_of(attempt) if attempt.is_dir() else ():
-            kept_output().mkdir(mode=0o700, exist_ok=True)
-            whole = kept_output() / f"{attempt.name}.{stream.name}"
-            os.replace(shutil.copyfile(stream, f"{whole}.part"), whole)
-
-
 def main(folder: str, key: str) -> int:
     """Entry point of the process."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -93,7 +83,7 @@ def main(folder: str, key: str) -> int:
     try:
         _join(paths, exchange, key)
         _serve(paths)
-        _keep_output(paths)
+        life.keep_output(paths)  # for the login node to serve
     except (XosError, OSError) as error:
         trouble = str(error)[:300]
         log.critical("%s", error.line() if isinstance(error, XosError) else error)

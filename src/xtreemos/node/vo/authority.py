@@ -66,6 +66,8 @@ def warning(trust: Trust, now: float, *, root_here: bool) -> str:
 
 def trouble(runtime: VoRuntime) -> str:
     """Say what of a VO ends soon, or has ended for this machine; "" if nothing does."""
+    if runtime.is_out and runtime.member:
+        return "this node was taken out of the VO; `xos leave --user`, then join with a new token"
     if runtime.is_out:
         return f"this machine was taken out of the VO; join again with a new token, or: xos leave {runtime.vo}"
     return warning(runtime.issued.trust, time.time(), root_here=has_root(runtime.folder))
