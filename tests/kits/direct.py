@@ -320,7 +320,9 @@ class Callers:
         fabric, core = await self._fabric(caller), self.fabrics["core"]
         first, asked, last = (msgspec.msgpack.encode({"all": True, "mark": os.urandom(8)}) for _ in range(3))
         headers = {"Nats-Expected-Stream": "none"}
-        heard = await core.listen(subject)
+        arrives_on = subjects.TO_GUARD + subject if subjects.is_guarded(subject) else subject
+        subject = arrives_on if caller == "core" else subject  # its requests would bypass the guard
+        heard = await core.listen(arrives_on)
 
         async def receive(*marks: bytes) -> bool:
             while (message := await heard.next()) is None or message.data not in marks:

@@ -180,6 +180,7 @@ class NatsGrid:
 
     has_groups = True
     """False: the VO's account is as versions without groups made it."""
+    is_guarded = False
 
     def __init__(self, folder: Path, *, servers: int = 1, vo: str = "demo") -> None:
         self.folder = folder
@@ -214,7 +215,9 @@ class NatsGrid:
 
     def account_jwt(self, revocations: dict[str, int] | None = None) -> str:
         """The VO's token with all roles."""
-        scopes = [jwt.Scope(key.public, role, subjects.permissions(role)) for role, key in self.roles.items()]
+        scopes = [
+            jwt.Scope(key.public, role, subjects.permissions(role, guarded=self.is_guarded)) for role, key in self.roles.items()
+        ]
         return jwt.mint_account(
             self.operator,
             account=self.account.public,
@@ -224,7 +227,14 @@ class NatsGrid:
             limits=jwt.AccountLimits(),
             revocations=revocations,
             exports=subjects.log_exports() if self.has_groups else (),
+            mappings=subjects.guard_mappings() if self.is_guarded else None,
         )
+
+    async def set_guard(self, is_on: bool) -> None:
+        """Switch the account's reply guard. While it is on, members and nodes need a service that runs `guard.serve`."""
+        self.is_guarded, system = is_on, await self.system_account()
+        await system.wait_servers(len(self.servers), 60)
+        await system.push_account(self.account_jwt(), copies=len(self.servers), timeout_s=60)
 
     def credentials(self, role: str, name: str, *, sid: str = "s1", life_s: int = 3600) -> Credentials:
         """Fresh credentials of a role; role `system` is a user of the system account."""

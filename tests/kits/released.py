@@ -21,6 +21,7 @@ import pytest
 
 from kits.grid import LABS, ROOT, Grid, until
 from kits.years import switch_on
+from xtreemos.fabric import jwt
 from xtreemos.foundation.criu import fitness
 
 FIRST = "8ca72deb"  # it had no checkpoints, snapshots, flows or services
@@ -105,6 +106,12 @@ def kept_grid(release: str, software: Path = ROOT) -> Iterator[KeptGrid]:
 
 def wait_serving(grid: Grid, node: str) -> None:
     until(lambda: b"VO demo: connected" in grid.sh("xos status", user=None, node=node).stdout, f"{node} serves the VO")
+
+
+def is_guarded(grid: Grid, node: str) -> bool:
+    """Tell whether the server of a core node has an account with the reply guard."""
+    tokens = [path.read_text() for path in grid.file(node, "/var/lib/xtreemos/node/fabric/jwt").glob("*.jwt")]
+    return any("mappings" in jwt.decode(token).nats for token in tokens if token)  # empty while the server writes it
 
 
 def check_snapshot(grid: Grid, node: str) -> None:

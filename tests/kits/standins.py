@@ -406,6 +406,7 @@ async def standins(folder: Path, size: int, *, ping_s: float = 60) -> AsyncItera
         patient = mock.patch("xtreemos.node.vo.runtime.LEASE_S", 600)  # the manager shares its event loop with all nodes
         with patient, mock.patch("xtreemos.fabric.connection.Link", _counted_link(grid)):
             try:
+                await nats.set_guard(True)
                 await grid.start_core()
                 await grid.grow(size)
                 yield grid

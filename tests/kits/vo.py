@@ -128,8 +128,8 @@ class FakeAccount:
     silent: list = field(default_factory=list)
     topics: tuple = ()
 
-    def mint(self, revocations, issued_at):
-        return json.dumps({"revocations": dict(revocations), "iat": issued_at})
+    def mint(self, revocations, issued_at, *, guarded):
+        return json.dumps({"revocations": dict(revocations), "iat": issued_at, "guarded": guarded})
 
     async def publish(self, jwt):
         await asyncio.sleep(0)

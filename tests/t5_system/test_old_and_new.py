@@ -179,6 +179,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
+    until(lambda: released.is_guarded(new, "n1"), "the reply guard is on")
     _check_status(new, "n1", {"n2": False})
     _check_attested(old, new)
     assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
@@ -319,3 +320,25 @@ def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
     _check(new, "n1", "n3")
     _upgrade(new, "n3")
     wait_on_fabric(new, "n3", "lyon")
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(900)
+def test_the_reply_guard_is_on_while_all_three_core_nodes_are_upgraded():
+    old, cores = Grid(f"t5-{os.getpid()}-cores", released.checkout(released.NEWEST)), ("n1", "n2", "n3")
+    new, job = Grid(old.name), "job=$(xos sub -n --node n4 -- true) && xos wait $job"
+    try:
+        old.lab("up", "--nodes", "4", "--core", "3")
+        for node in cores:
+            old.out(job, node="n4")
+            assert not released.is_guarded(old, node)
+            _show_checkout(old, node)
+            _upgrade(new, node)
+        until(lambda: all(released.is_guarded(new, node) for node in cores), "the guard is on", 120)
+        _upgrade(old, "n4")
+        old.out(job, node="n4")
+        _upgrade(old, "n3")
+        until(lambda: not any(released.is_guarded(new, node) for node in cores), "the guard is off", 120)
+        old.out(job, node="n4")
+    finally:
+        old.lab("down")

@@ -9,7 +9,7 @@ from fnmatch import fnmatch
 import pytest
 
 from kits import released
-from kits.grid import ROOT, Grid
+from kits.grid import ROOT, Grid, until
 from kits.released import NODES, KeptGrid
 from kits.years import DAY_S, switch_off
 
@@ -73,6 +73,7 @@ def _check_vo(grid: Grid) -> None:
 
 
 def test_all_is_there_on_the_same_day(upgraded):
+    until(lambda: released.is_guarded(upgraded, "n1"), "the reply guard is on")
     _check_files(upgraded)
     _check_vo(upgraded)
     job = "xos wait $(cat job); echo $?; xos logs $(cat job) 2>&1"

@@ -465,6 +465,9 @@ class Fabric:
         """As `request`, with the headers of the answer; error headers are not looked at."""
         deadline_s = self._deadline_s(timeout_s)
         link = await self._wait_link(deadline_s)
+        if self.settings.inbox.startswith(subjects.SERVICE_INBOX) and subjects.is_guarded(subject):
+            with contextlib.suppress(NoResponders):  # the account is not guarded
+                return await link.ask(subjects.DIRECT + subject, data, max(0.001, deadline_s - time.monotonic()), headers)
         return await link.ask(subject, data, max(0.001, deadline_s - time.monotonic()), headers)
 
     async def request(self, subject: str, data: bytes, timeout_s: float = 5, *, headers: dict[str, str] | None = None) -> bytes:

@@ -203,12 +203,14 @@ def mint_account(
     revocations: Mapping[str, int] | None = None,
     exports: Sequence[Mapping[str, Any]] = (),
     imports: Sequence[Mapping[str, Any]] = (),
+    mappings: Mapping[str, str] | None = None,
     expires_at: int = 0,
 ) -> str:
     """Make the token of a VO (or of the system account).
 
     `revocations`: user public key or "*" -> Unix seconds; tokens issued at or before that moment are void.
     An export: `{"name", "subject", "type": "stream"|"service", ...}`; an import adds `"account"` and `"local_subject"`.
+    `mappings`: subject that a client publishes -> subject on which the servers deliver the message.
     """
     decode_public(account, KeyKind.ACCOUNT)
     nats: dict[str, Any] = {
@@ -222,6 +224,8 @@ def mint_account(
     }
     if revocations:
         nats["revocations"] = dict(revocations)
+    if mappings:
+        nats["mappings"] = {source: [{"subject": target}] for source, target in mappings.items()}
     if exports:
         nats["exports"] = [dict(one) for one in exports]
     if imports:

@@ -20,7 +20,7 @@ from typing import Any
 from urllib.parse import ParseResult
 
 from xtreemos.errors import PermissionRefused
-from xtreemos.fabric import gateway
+from xtreemos.fabric import gateway, subjects
 from xtreemos.fabric.errors import BadNonce, NoResponders, TooLarge, Unreachable
 from xtreemos.fabric.nkeys import KeyPair, nonce_signer
 from xtreemos.fabric.roundtrip import UPLINK
@@ -293,9 +293,9 @@ class Link(Client):
             fields = (await self._process_headers(headers) or {}) if headers else {}
             push(
                 Message(
-                    subject.decode(),
+                    subject.decode(errors="replace"),
                     bytes(data),
-                    reply.decode(),
+                    reply.decode(errors="replace"),
                     {str(k.value if hasattr(k, "value") else k): v for k, v in fields.items()},
                 )
             )
@@ -333,7 +333,8 @@ class Link(Client):
         logger.warning("the fabric refused: %s", text)
         found = _REFUSED.search(text)
         for subject, reply in self._replies.values():
-            if found and subject.lower() == found.group(1).lower() and not reply.done():  # nats-py lowers the text
+            mapped = (subject, subjects.TO_GUARD + subject, subject.removeprefix(subjects.DIRECT))
+            if found and found.group(1).lower() in map(str.lower, mapped) and not reply.done():  # nats-py lowers the text
                 reply.set_exception(
                     PermissionRefused(f"the fabric does not let us send to {subject}", "your role in the VO has no right to it")
                 )

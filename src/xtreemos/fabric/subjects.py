@@ -14,22 +14,26 @@ Inside a VO's account:
 | `jobs.submit.<user>.<job>` | that member; captured by stream JOBSUB | service, from the stream |
 | `jobs.q.<user>.<method>` | that member | service (the manager) |
 | `jobs.manager` | a new manager, as it begins | who waits for an answer of the one before: members, nodes |
-| `jobs.ended.<node>.<job>` | that node; captured by stream JOBEND | service, from the stream |
+| `jobs.ended.<node>.<job>` | that node | nobody; unused |
 | `log.<word>.<shard>.<kind>.<group>` | members, on topics; captured by the streams `LOG<shard>` | service, from the stream |
 | `logask.<word>.<question>.<group>` | members, on topics | service, queue group `log` |
 | `logto.<word>.<reader>` | the servers, for a reader's consumer | members, on topics |
 | `kept.<topic>` | members, on topics with a durable subscription; captured by the streams `KEPT_<word>` | service, from the stream |
 | `_INBOX.<kind>.<id>.>` | service and nodes, to answer a request; each has a random inbox | its owner |
 | `$JS.API`, `$KV` | service; nodes read bucket `pub` only | the servers |
+| `guard.<subject>` | whoever may publish a subject of GUARDED, which the account maps to this one | service (`guard`) |
+| `direct.<subject>` | service; the account maps it to that subject of GUARDED | the servers |
 
 The name in a subject is enforced by the server out of the JWT (`{{name()}}`, `{{tag(sid)}}`), so a receiver may believe it.
 A requester chooses its reply subject unchecked by the server: `connection` therefore answers only into `_INBOX.`. No role has NATS's
 permission to respond, which would open every subject to a client that can send a request to itself.
+Every subject that the server itself answers, and that another role than service may publish, must be in GUARDED.
 """
 
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from typing import Any
 
 from xtreemos.fabric.errors import BadSubject
@@ -47,6 +51,7 @@ BEATS_FILTER = "beat.*"
 PERSONAL_BEATS_FILTER = "personalbeat.*"
 CDA_QUEUE = "cda"
 INBOX = "_INBOX."
+SERVICE_INBOX = f"{INBOX}core."
 QUERY = "query"
 ORDERS = "jobs"
 MEMBER_SCATTER = (QUERY, "sample")
@@ -234,7 +239,7 @@ def node_inbox(name: str) -> str:
 
 def service_inbox(name: str) -> str:
     """Inbox of a core node's services."""
-    return f"{INBOX}core.{token(name)}"
+    return f"{SERVICE_INBOX}{token(name)}"
 
 
 def kv_stream(bucket: str) -> str:
@@ -247,6 +252,22 @@ def kv_subject(bucket: str, key: str) -> str:
     return f"$KV.{token(bucket)}.{key}"
 
 
+PUBLIC_READS = (f"$JS.API.STREAM.INFO.{kv_stream(PUBLIC_BUCKET)}", f"$JS.API.STREAM.MSG.GET.{kv_stream(PUBLIC_BUCKET)}")
+GUARDED = (SUBMIT_FILTER, *PUBLIC_READS)
+TO_GUARD = "guard."
+DIRECT = "direct."
+
+
+def is_guarded(subject: str) -> bool:
+    """Tell whether a guarded account diverts this subject to the guard."""
+    return any(matches(pattern, subject) for pattern in GUARDED)
+
+
+def guard_mappings() -> dict[str, str]:
+    """The subject mappings of a guarded account. A server maps each message once."""
+    return {one: TO_GUARD + one for one in GUARDED} | {DIRECT + one: one for one in GUARDED}
+
+
 def _member() -> Permissions:
     return Permissions(
         pub_allow=("jobs.submit.{{name()}}.>", "jobs.q.{{name()}}.>", "cda.user.{{name()}}.>", *map(nodes, MEMBER_SCATTER), *_FINDING),
@@ -257,7 +278,6 @@ def _member() -> Permissions:
 
 
 def _node() -> Permissions:
-    stream = kv_stream(PUBLIC_BUCKET)
     return Permissions(
         pub_allow=(
             "beat.{{name()}}",
@@ -266,8 +286,7 @@ def _node() -> Permissions:
             NODES_FILTER,
             *_FINDING,
             f"{INBOX}>",
-            f"$JS.API.STREAM.INFO.{stream}",
-            f"$JS.API.STREAM.MSG.GET.{stream}",
+            *PUBLIC_READS,
         ),
         sub_allow=("_INBOX.node.{{name()}}.>", "node.{{name()}}.>", NODES_FILTER, NEW_MANAGER, f"{PUBLISHED}.{PUBLIC_BUCKET}.>"),
     )
@@ -295,6 +314,10 @@ def published(bucket: str, key: str) -> str:
     return f"{PUBLISHED}.{token(bucket)}.{key}"
 
 
-def permissions(role: str) -> Permissions:
-    """Template of a role. Admins act through the CDA, so on the fabric they are members."""
-    return {"admin": _member, "member": _member, "node": _node, "service": _service}[role]()
+def permissions(role: str, *, guarded: bool = False) -> Permissions:
+    """Template of a role. Admins act through the CDA, so on the fabric they are members.
+
+    A server checks a subject after it has mapped it. So a `guarded` role lacks the original subjects, and an unmapped message is refused.
+    """
+    plain = {"admin": _member, "member": _member, "node": _node, "service": _service}[role]()
+    return replace(plain, pub_allow=tuple(TO_GUARD + one if guarded and is_guarded(one) else one for one in plain.pub_allow))

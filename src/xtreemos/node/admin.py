@@ -222,11 +222,12 @@ class Admin(Component):
         assert grid is not None
         assert system is not None
         folder, trust = node.vo_folder(entry.vo), joining.trust_of(secrets)
-        await system.push_account(mint_vo_account(trust, grid, {}, int(time.time())))
+        await system.push_account(mint_vo_account(trust, grid, {}, int(time.time()), guarded=True))
         save_credential(folder, joining.provisional(secrets, node.config.name))
         runtime = await joining.open_first(node.config.name, entry, folder, grid, system)
         assert runtime.cda is not None
         try:
+            await runtime.cda.desk.set_guard(is_on=True)
             save_credential(folder, await joining.join_self(runtime.cda, trust, node.paths, node.config, attested))
             invitation = await runtime.cda.call("invite", Caller("local", uid=0), {"user": admin, "roles": ["admin", "member"]})
         except XosError:

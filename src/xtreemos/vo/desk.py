@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
@@ -44,7 +45,7 @@ ADDRESS_FREE_ATTEMPTS: Final = 50
 class Account(Protocol):
     """How the VO's NATS account follows revocations; given by `node/`, which holds the operator's signing key."""
 
-    def mint(self, revocations: Mapping[str, int], issued_at: int) -> str:
+    def mint(self, revocations: Mapping[str, int], issued_at: int, *, guarded: bool) -> str:
         """Make the account JWT with these user keys void (key -> time)."""
         ...
 
@@ -119,6 +120,7 @@ class Desk:
         """All users, tagged with their groups."""
         self.end_dates = Mirror(self.registry.end_dates, self.clock)
         self.budgets = Mirror(self.registry.budgets, self.clock)
+        self._guard_shown: bool | None = None
         self._topics_shown: TopicLinks | None = None
         """What we have brought to the servers of the account of the topics. Before that they may have lost it, or never had it."""
 
@@ -194,23 +196,49 @@ class Desk:
         await self.registry.revoke(subject_key("user", name), revocation, now)
 
     async def publish_account(self) -> None:
-        """Make the account JWT say what the registry says, and publish it.
+        """Make the accounts of the VO and of its topics say what the registry says, and publish them."""
+        await self._publish_own(guarded=None)
+        await self.publish_topics()
+
+    async def _publish_own(self, *, guarded: bool | None) -> None:
+        """Decide the VO's account JWT and publish it. With `guarded` None the reply guard stays as it is.
 
         Two CDAs may do so at once: the JWT is decided by compare-and-set in the registry, and whoever published looks again
         whether his was the last; so the newest one is always published after every older one.
         """
         account = self.account
         while account is not None:
-            now = self.now()
-            wanted = nats_revocations(await self.registry.revocations(), now)
-            version = self.keys.trust.document.version
-            minted = AccountState(jwt=account.mint(wanted, now), revocations=wanted, version=version, form=ACCOUNT_FORM)
-            state = await self.registry.account.change("jwt", minted.unless_same)
+            wanted = nats_revocations(await self.registry.revocations(), self.now())
+            state = await self.registry.account.change("jwt", functools.partial(self._minted, account, wanted, guarded=guarded))
             await account.publish(state.jwt)
             latest = await self.registry.account.get("jwt")
             if latest and latest.record.jwt == state.jwt:
+                self._guard_shown = state.guarded
                 break
-        await self.publish_topics()
+
+    def _minted(self, account: Account, void: dict[str, int], old: AccountState | None, *, guarded: bool | None) -> AccountState:
+        if guarded is None:
+            guarded = old is not None and old.guarded
+        token, version = account.mint(void, self.now(), guarded=guarded), self.keys.trust.document.version
+        return AccountState(jwt=token, revocations=void, version=version, form=ACCOUNT_FORM, guarded=guarded).unless_same(old)
+
+    async def set_guard(self, *, is_on: bool | None) -> None:
+        """Switch the fabric's reply guard; None keeps it as it is. A switch disconnects members and nodes, which return at once.
+
+        Each CDA publishes a decision once, since the one that made it may have been killed before it told the servers.
+        """
+        held = await self.registry.account.get("jwt")
+        state, version = held.record if held else None, self.keys.trust.document.version
+        if self.account is None or (state and state.version > version):
+            return  # our issuing keys may have been replaced, and must not return into the account
+        if is_on not in (None, bool(state and state.guarded)):
+            await self._publish_own(guarded=is_on)
+        elif state and state.guarded != self._guard_shown:
+            if state.version == version:
+                await self.account.publish(state.jwt)  # not minted anew: the clock of a machine that has just started may be wrong
+            if state.version != version or await self.registry.account.get("jwt") != held:
+                await self._publish_own(guarded=None)
+            self._guard_shown = state.guarded
 
     async def upgrade_account(self) -> None:
         """Publish the account if an earlier release has made it. Those whose permissions change are disconnected, and return at once."""

@@ -187,11 +187,13 @@ class AccountState(Record, frozen=True, kw_only=True):
     version: int
     form: int = 0
     """Of what our own version writes into each account; a later one's is not replaced by an earlier one's."""
+    guarded: bool = False
+    """Whether the account diverts requests to `fabric.guard`."""
 
     def unless_same(self, old: AccountState | None) -> AccountState:
         """Keep the old one if it says the same: then no server need be told."""
         same = old is not None and (old.revocations, old.version) == (self.revocations, self.version) and old.form >= self.form
-        return old if old is not None and same else self
+        return old if old is not None and same and old.guarded == self.guarded else self
 
 
 class VolumePlace(msgspec.Struct, frozen=True):

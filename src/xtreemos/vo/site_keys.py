@@ -77,8 +77,11 @@ class SiteKeys(Record, frozen=True, kw_only=True):
             account=self.account,
             name=self.grid.name,
             now=now,
-            scopes=[jwt.Scope(self._role_key(role, roles).public, role, subjects.permissions(role)) for role in names],
+            scopes=[
+                jwt.Scope(self._role_key(role, roles).public, role, subjects.permissions(role, guarded=True)) for role in names
+            ],
             limits=jwt.AccountLimits(),
+            mappings=subjects.guard_mappings(),
             revocations={self._client_key(serial).public: end for serial, end in ends.items()},
         )
 

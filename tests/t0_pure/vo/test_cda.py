@@ -855,6 +855,27 @@ def test_the_list_of_nodes_can_be_asked_for_some_of_them(world):
     run(scene())
 
 
+def test_the_reply_guard_outlives_an_interrupted_switch_and_later_accounts(world, monkeypatch):
+    async def killed(_jwt):
+        raise asyncio.CancelledError
+
+    async def scene():
+        desk, published = world.cda.desk, world.account.published
+        with monkeypatch.context() as patched:
+            patched.setattr(world.account, "publish", killed)
+            with pytest.raises(asyncio.CancelledError):
+                await desk.set_guard(is_on=True)
+        published.clear()
+        for is_on in (None, None, True):
+            await desk.set_guard(is_on=is_on)
+        monkeypatch.setattr("xtreemos.vo.desk.ACCOUNT_FORM", 99)
+        await desk.publish_account()
+        await desk.set_guard(is_on=False)
+        assert ['"guarded": true' in one for one in published] == [True, True, False]
+
+    run(scene())
+
+
 def test_the_nats_account_of_an_earlier_release_is_replaced_once(world, monkeypatch):
     async def scene():
         desk = world.cda.desk

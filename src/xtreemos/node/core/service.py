@@ -23,7 +23,7 @@ from xtreemos.node.address import moving
 from xtreemos.node.component import Component
 from xtreemos.node.config import usable_settings
 from xtreemos.node.context import Node
-from xtreemos.node.core import certificate, growing, replacing
+from xtreemos.node.core import certificate, growing, guarding, replacing
 from xtreemos.node.core.disk import FabricDisk
 from xtreemos.node.core.refused import audit_refused
 from xtreemos.node.jobs.service import guarded
@@ -118,6 +118,7 @@ class CoreService(Component):
         runtime.manage(node.spawn)
         node.spawn(self._serve_providers(runtime), f"identity providers {runtime.vo}")
         node.spawn(self._upgrade_account(runtime), f"account {runtime.vo}")
+        node.spawn(guarding.keep_for_ever(runtime), f"reply guard {runtime.vo}")
 
     async def _upgrade_account(self, runtime: VoRuntime) -> None:
         """A large VO needs the permission to ask single nodes, which each revocation by a core node of an earlier release takes away."""
@@ -146,8 +147,8 @@ class CoreService(Component):
         return await (await runtime.served_cda()).call(name, call.caller, params)
 
     async def _grid_facts(self, call: ServerCall) -> Any:
-        """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before."""
-        return self._facts_of(call.caller.vo)
+        """`grid.facts` of anybody: `{grid, endpoints, fabric, was, now, guard}`, where the VO's core nodes are. `now` is this node's own address, `was` those that it had before. `guard`: its version has the reply guard."""
+        return {**self._facts_of(call.caller.vo), "guard": True}
 
     def _facts_of(self, vo: str) -> dict[str, Any]:
         entry = self._node.vos[vo].entry

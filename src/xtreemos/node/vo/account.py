@@ -23,9 +23,9 @@ class VoAccount:
         self._grid = grid
         self._system = system
 
-    def mint(self, revocations: Mapping[str, int], issued_at: int) -> str:
+    def mint(self, revocations: Mapping[str, int], issued_at: int, *, guarded: bool) -> str:
         """Make the account's JWT: roles as scoped keys, these user keys void."""
-        return mint_vo_account(self._trust(), self._grid, revocations, issued_at)
+        return mint_vo_account(self._trust(), self._grid, revocations, issued_at, guarded=guarded)
 
     async def publish(self, token: str) -> None:
         """Bring it to the servers."""
@@ -57,10 +57,10 @@ class VoAccount:
         return [name for name, is_heard in heard.items() if not is_heard] if heard.get(node) else []
 
 
-def mint_vo_account(trust: Trust, grid: GridSecrets, revocations: Mapping[str, int], issued_at: int) -> str:
+def mint_vo_account(trust: Trust, grid: GridSecrets, revocations: Mapping[str, int], issued_at: int, *, guarded: bool) -> str:
     """Make a VO's account JWT, signed by the grid's operator."""
     document = trust.document
-    scopes = [jwt.Scope(key, role, subjects.permissions(role)) for role, key in document.nats_roles.items()]
+    scopes = [jwt.Scope(key, role, subjects.permissions(role, guarded=guarded)) for role, key in document.nats_roles.items()]
     return jwt.mint_account(
         KeyPair.from_seed(grid.signing_seed),
         account=document.nats_account,
@@ -70,4 +70,5 @@ def mint_vo_account(trust: Trust, grid: GridSecrets, revocations: Mapping[str, i
         limits=jwt.AccountLimits(),
         revocations=revocations,
         exports=subjects.log_exports(),
+        mappings=subjects.guard_mappings() if guarded else None,
     )

@@ -31,7 +31,7 @@ from xtreemos.aem.manager.role import roles_shown
 from xtreemos.aem.manager.signed import Submission, peek_chain, peek_spec, verify_submission
 from xtreemos.aem.scheduling.fairshare import Share, share_of
 from xtreemos.errors import NotFound, RemoteError, TryLater, XosError, errors_in
-from xtreemos.fabric import jwt, subjects
+from xtreemos.fabric import guard, jwt, subjects
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric, Settings
 from xtreemos.fabric.kv import Bucket, Deleted, Entry, WatchEvent, ensure_bucket, open_bucket
@@ -297,7 +297,7 @@ class VoRuntime:
             copies = int(info["config"]["num_replicas"])
             await ensure_job_streams(self.fabric, copies=copies)
         account = VoAccount(lambda: self.issued.trust, grid, system, copies)
-        self.first_account_jwt = account.mint({}, self.issued.trust.document.issued_at)
+        self.first_account_jwt = account.mint({}, self.issued.trust.document.issued_at, guarded=False)
         self.cda = Cda(
             Registry(vo, pub),
             self.secrets,
@@ -473,6 +473,8 @@ class VoRuntime:
 
     async def run(self, spawn: Callable[[Coroutine[Any, Any, Any], str], Any]) -> None:
         """Follow the VO's public bucket and renew credentials, for ever."""
+        if self.is_head:
+            await guard.serve(self.fabric)
         spawn(self._renew_for_ever(), f"renew {self.vo}")
         if not self.member:
             spawn(note_for_ever(self.vo, self.audit, self.ask_cda), f"audit {self.vo}")

@@ -1,0 +1,64 @@
+"""The reply guard: core nodes and heads forward those requests of members and nodes that nats-server answers itself.
+
+The server sends its answer to any reply subject, also to a key of a bucket. So a guarded account maps `subjects.GUARDED` to subjects
+on which only this module listens. README.md explains the design.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import json
+import re
+from typing import Final
+
+from xtreemos.fabric import subjects
+from xtreemos.fabric.connection import Fabric, Message
+from xtreemos.fabric.errors import NoResponders, Unreachable
+from xtreemos.fabric.natsserver import PAYLOAD_BYTES_MAX
+from xtreemos.fabric.stream import TRY_S
+
+SUBMISSIONS_AT_ONCE: Final = 32
+READS_WAITING_MAX: Final = 20_000
+_ID: Final = "Nats-Msg-Id"
+_HEADER_BYTES_MAX: Final = 300
+_BEING_STORED: Final = 10158
+_PLAIN: Final = re.compile(r"[A-Za-z0-9_.-]{1,256}")
+
+
+async def serve(fabric: Fabric) -> None:
+    """Start to forward, for as long as this connection of the role `service` lives."""
+    read, submit = functools.partial(_forward_read, fabric), functools.partial(_forward_submission, fabric)
+    for subject in subjects.PUBLIC_READS:
+        await fabric.subscribe(subjects.TO_GUARD + subject, read, queue=subjects.CDA_QUEUE, pending_max=READS_WAITING_MAX)
+    # No queue group: a dead machine stays in it for 15 s, and would swallow a third of the submissions.
+    await fabric.subscribe(subjects.TO_GUARD + subjects.SUBMIT_FILTER, submit, concurrency=SUBMISSIONS_AT_ONCE)
+
+
+def _is_inbox(reply: str) -> bool:
+    return reply.startswith(subjects.INBOX) and _PLAIN.fullmatch(reply) is not None
+
+
+async def _forward_read(fabric: Fabric, message: Message) -> None:
+    """The server answers the reader directly. Headers are dropped, since the server would obey them with our rights."""
+    if _is_inbox(message.reply):
+        subject = subjects.DIRECT + message.subject.removeprefix(subjects.TO_GUARD)
+        with contextlib.suppress(Unreachable):  # the reader asks again
+            await fabric.publish(subject, message.data, reply=message.reply)
+
+
+async def _forward_submission(fabric: Fabric, message: Message) -> bytes | None:
+    """Return the stream's answer. Every guard forwards each submission, and the stream drops the duplicates by their id."""
+    subject, once = message.subject.removeprefix(subjects.TO_GUARD), message.headers.get(_ID, "")
+    fits = len(message.data) <= PAYLOAD_BYTES_MAX - _HEADER_BYTES_MAX  # else the server would end our connection
+    if not (fits and _is_inbox(message.reply) and _PLAIN.fullmatch(subject) and _PLAIN.fullmatch(once)):
+        return None
+    with contextlib.suppress(Unreachable):  # the member asks again
+        try:
+            answer = await fabric.request(subjects.DIRECT + subject, message.data, TRY_S, headers={_ID: once})
+        except NoResponders:
+            await fabric.publish(message.reply, b"", headers={"Status": "503"})
+        else:
+            if json.loads(answer).get("error", {}).get("err_code") != _BEING_STORED:  # else the guard that came first answers
+                return answer
+    return None

@@ -1,0 +1,12 @@
+"""When the reply guard of a VO is switched."""
+
+import pytest
+
+from xtreemos.node.core.guarding import wanted
+
+
+@pytest.mark.parametrize(
+    ("others", "is_on"), [([], True), ([True, True], True), ([True, None], None), ([True, False], False), ([None, False], False)]
+)
+def test_the_guard_needs_all_core_nodes_and_silence_changes_nothing(others, is_on):
+    assert wanted(others) is is_on

@@ -1,0 +1,171 @@
+"""Members and nodes cannot have the answers of a real nats-server delivered to subjects on which they may not publish."""
+
+import asyncio
+import base64
+import json
+
+import pytest
+
+from kits.nats import NatsGrid, grid_of, running
+from xtreemos.errors import PermissionRefused
+from xtreemos.fabric import guard, subjects
+from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.kv import ensure_bucket, open_bucket
+from xtreemos.fabric.stream import append, ensure_stream, stream_info
+
+pytestmark = pytest.mark.log_warnings(r"the fabric refused")
+
+WAIT_S = 60
+RECORD = "$KV.vo.record"
+SUBMIT, INFO, GET = "jobs.submit.alice.j1", "$JS.API.STREAM.INFO.KV_pub", "$JS.API.STREAM.MSG.GET.KV_pub"
+REQUESTS = [("member", SUBMIT), ("node", INFO), ("node", GET)]
+
+
+async def _furnish(grid):
+    grid.service = await grid.connect("service", "n1")
+    grid.member = await grid.connect("member", "alice")
+    grid.node = await grid.connect("node", "n7")
+    grid.records, grid.pub = await ensure_bucket(grid.service, "vo"), await ensure_bucket(grid.service, "pub")
+    await grid.pub.put("key", b"value")
+    await ensure_stream(grid.service, {"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER], "max_msg_size": 1000})
+
+
+async def _prepare(grid):
+    await grid.set_guard(True)
+    await _furnish(grid)
+    await guard.serve(grid.service)
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    with grid_of(tmp_path_factory, _prepare) as world:
+        yield world
+
+
+@pytest.fixture
+def run(world):
+    return running(world, 2 * WAIT_S)
+
+
+async def _work(grid):
+    """Submit and read as honest clients do. Earlier requests have taken the same path."""
+    await append(grid.member, SUBMIT, b"job", timeout_s=WAIT_S)
+    assert (await (await open_bucket(grid.node, "pub", follow=True)).get("key")).value == b"value"
+
+
+async def _arrives(grid, target, sending):
+    """Tell whether `sending` causes a message on `target`."""
+    heard = await grid.service.listen(target)
+    await grid.service.confirm()
+    await sending
+    await _work(grid)
+    await grid.service.confirm()
+    await heard.close()
+    return heard.has_waiting
+
+
+@pytest.mark.parametrize("target", [RECORD, "kv.pub.key", "$JS.API.STREAM.PURGE.KV_vo", "node.n8.jobs", "guard.jobs.submit.bob.j1"])
+@pytest.mark.parametrize(("role", "subject"), REQUESTS)
+def test_the_server_answers_into_inboxes_only(run, role, subject, target):
+    async def claim(grid):
+        await grid.records.put("record", b"whole")
+        sending = getattr(grid, role).publish(subject, b"{}", reply=target, headers={"Nats-Msg-Id": "a"})
+        assert not await _arrives(grid, target, sending)
+        assert (await grid.records.get("record")).value == b"whole"
+
+    run(claim)
+
+
+@pytest.mark.parametrize(("role", "subject"), [*REQUESTS, ("member", "nodes.query")])
+def test_the_server_sends_no_trace_to_a_forbidden_subject(run, role, subject):
+    async def claim(grid):
+        headers = {"Nats-Msg-Id": "a", "Nats-Trace-Dest": RECORD}
+        assert not await _arrives(grid, RECORD, getattr(grid, role).publish(subject, b"{}", reply="_INBOX.x", headers=headers))
+
+    run(claim)
+
+
+@pytest.mark.parametrize(("role", "subject"), REQUESTS)
+def test_a_request_in_the_same_packet_as_the_login_is_guarded_too(run, role, subject):
+    """The server decides once for each packet whether its client has mappings."""
+
+    async def send(grid):
+        port, credentials = grid.servers[0].config.client_port, grid.credentials(role, "alice")
+        reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=grid.context)
+        nonce = json.loads((await reader.readline()).removeprefix(b"INFO"))["nonce"]
+        signature = base64.b64encode(credentials.key.sign(nonce.encode())).decode()
+        login = json.dumps({"jwt": credentials.token, "sig": signature, "verbose": False})
+        writer.write(f"CONNECT {login}\r\nPUB {subject} {RECORD} 2\r\n{{}}\r\nPING\r\n".encode())
+        await reader.readuntil(b"PONG")
+        writer.transport.abort()
+
+    async def claim(grid):
+        assert not await _arrives(grid, RECORD, send(grid))
+
+    run(claim)
+
+
+@pytest.mark.parametrize(
+    ("role", "subject"),
+    [
+        *((role, f"direct.{subject}") for role, subject in REQUESTS),
+        ("member", "jobs.submit.bob.j1"),
+        ("member", "guard.jobs.submit.bob.j1"),
+        ("member", GET),
+        ("node", SUBMIT),
+        ("node", "guard.$JS.API.STREAM.MSG.GET.KV_vo"),
+    ],
+)
+def test_the_guard_gives_nobody_a_further_subject(run, role, subject):
+    async def claim(grid):
+        with pytest.raises(PermissionRefused):
+            await getattr(grid, role).request(subject, b"{}", WAIT_S)
+
+    run(claim)
+
+
+def test_a_streams_refusal_reaches_the_member(run):
+    async def claim(grid):
+        with pytest.raises(ApiError, match="exceeds"):
+            await append(grid.member, SUBMIT, bytes(2000), timeout_s=WAIT_S)
+
+    run(claim)
+
+
+def test_the_guard_is_switched_on_and_off_under_connected_clients(tmp_path):
+    async def switch(grid, is_on):
+        links = {one: one.state.links for one in (grid.member, grid.node)}
+        await grid.set_guard(is_on)
+        for fabric, before in links.items():
+            async for state in fabric.states():
+                if state.links > before:
+                    break
+
+    async def main():
+        async with asyncio.timeout(2 * WAIT_S), NatsGrid(tmp_path) as grid:
+            await _furnish(grid)
+            await switch(grid, True)
+            assert (await grid.pub.get("key")).value == b"value", "a core node needs no guard"
+            await guard.serve(grid.service)
+            assert not await _arrives(grid, RECORD, grid.node.publish(INFO, b"", reply=RECORD))
+            await switch(grid, False)
+            await _work(grid)
+
+    asyncio.run(main())
+
+
+def test_three_guards_store_a_submission_once_although_a_fourth_hangs(tmp_path):
+    async def main():
+        async with asyncio.timeout(4 * WAIT_S), NatsGrid(tmp_path, servers=3) as grid:
+            await grid.set_guard(True)
+            cores = [await grid.connect("service", f"n{at}", server=at) for at in range(3)]
+            config = {"name": subjects.SUBMIT_STREAM, "subjects": [subjects.SUBMIT_FILTER]}
+            await ensure_stream(cores[0], config, copies=3, timeout_s=WAIT_S)
+            await cores[0].listen("guard.>", queue=subjects.CDA_QUEUE)
+            for core in cores:
+                await guard.serve(core)
+            member = await grid.connect("member", "alice")
+            assert [await append(member, SUBMIT, b"job", timeout_s=WAIT_S) for _ in range(20)] == list(range(1, 21))
+            assert (await stream_info(cores[0], subjects.SUBMIT_STREAM))["state"]["messages"] == 20
+
+    asyncio.run(main())
