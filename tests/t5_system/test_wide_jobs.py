@@ -8,22 +8,18 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 
 import pytest
 
-from kits.grid import LABS, own_lab, until
+from kits.grid import own_lab, until
+from kits.wide import OWN, start_agent
 from xtreemos.foundation.tools import native
 
 pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="needs a lab: XOS_WIDE=1"), pytest.mark.timeout(600)]
 
-OWN = "export XOS_AGENT_DIR=/tmp/wide"
-AGENT = """
-from xtreemos.aem.agent import __main__ as agent
-from xtreemos.aem.agent.runs import core, parallel
+FIVE_PARTS = """
 core.parts_of = lambda *job: [one for one in parallel.parts_of(*job) if one.part.index in (0, 15, 255, 4091, 4092)]
 parallel.choose = lambda *_: ["n1", "n2", "n1", "n2", "n1"]
-agent.main()
 """
 PROGRAM = "echo up $XOS_PART; until [ -s end$XOS_PART ]; do sleep 1; done; exit $(cat end$XOS_PART)"
 ABSENT_CHILDREN = {"p255": 10, "p15": 15, "p0": 15}
@@ -38,9 +34,7 @@ def two():
             grid.out("xos up --restart", user=None, node=node, timeout_s=200)
         until(lambda: grid.sh("xos run --nodes 2 -- true").returncode == 0, "both are back", 100)
         grid.out(f"cp {native('part_wide')} rsh")  # a program beside a part has its network, but not its files
-        password = json.loads((LABS / grid.name / "users.json").read_text())["alice"]
-        agent = f"{sys.executable} -c '{AGENT}' --grid /var/lib/xtreemos --vo demo --user alice --attached"
-        grid.out(f"{OWN}; setsid -f {agent} 2>&1 | head -1", stdin=f"{password}\n".encode())
+        start_agent(grid, FIVE_PARTS)
         begin(grid, f"xos run -n --nodes 4093 --each --lose-part -- sh -c '{PROGRAM}'")
         yield grid
 

@@ -611,7 +611,8 @@ class NodePool:
             await self._prepare()
         one = self._addresses.get(node)
         if one is None:
-            await self.ask(f"node=='{node}'", 1, GATHER_S)
+            async with self._dials:  # a part may call thousands of others at once, and their answers would all be late
+                await self.ask(f"node=='{node}'", 1, GATHER_S)
             one = self._addresses.get(node)
         if one is None:
             raise rpc.NoConnection(f"node {node} does not answer", "see `xos nodes`")

@@ -40,7 +40,7 @@ def tune(sock: socket.socket) -> None:
 
 
 class Carrier:
-    """Of one part, until `close`. It takes over the pool and the descriptors: `tun`, and `network`, by which `direct` knows the part's network."""
+    """Of one part, until `close`. It takes over the descriptors: `tun`, and `network`, by which `direct` knows the part's network."""
 
     def __init__(self, tun: int, network: int, *, part: Part, user: str, roster: Roster, pool: NodePool, direct: Direct) -> None:
         self.roster = roster
@@ -51,7 +51,7 @@ class Carrier:
         self._network = network
         self._is_cut_off = False
         self._user = user
-        self._pool = pool
+        self.pool = pool
         self._links: dict[int, ClientCall] = {}
         self._waiting: dict[int, list[bytes]] = {}
         self._busy_s = 0.0
@@ -108,7 +108,7 @@ class Carrier:
 
         async def tell_one(to: int) -> None:
             try:
-                await self._pool.call(roster.nodes[to], "part.news", {**self._asked(to), **news}, TELL_S)
+                await self.pool.call(roster.nodes[to], "part.news", {**self._asked(to), **news}, TELL_S)
             except XosError as error:
                 log.debug("part %d of %s hears no news: %s", to, self.part.of, error)
 
@@ -156,7 +156,7 @@ class Carrier:
         """Connect, and stay until that ends; the next packet begins anew."""
         node = self.nodes[to]
         try:
-            with contextlib.closing(await self._pool.open(node, "part.link", self._asked(to))) as call:
+            with contextlib.closing(await self.pool.open(node, "part.link", self._asked(to))) as call:
                 offer = (await call.receive()).body.get("direct")
                 if self.nodes[to] == node:
                     self._links[to] = call
@@ -201,4 +201,3 @@ class Carrier:
         self._tun = -1
         await self._beside.close()
         os.close(self._network)
-        await self._pool.close()

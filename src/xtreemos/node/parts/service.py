@@ -147,8 +147,17 @@ class Parts(JobHook, Component):
             await carrier.close(Move(carrier.part.index, running.attempt + 1, to.node) if to else None)
         finally:
             del self._carriers[running.key], self._ending[running.key], self._carried[running.key]
+        if self._pool_of(running, carrier.part) is None:
+            await carrier.pool.close()
         async with self._carriers_changed:
             self._carriers_changed.notify_all()
+
+    def _pool_of(self, running: Running, part: Part) -> NodePool | None:
+        """Return the connections that a job's parts here share, if any: each is pinged, and a node accepts few of another."""
+        for key, other in self._carried.items():
+            if (other.vo, other.user, self._carriers[key].part.of) == (running.vo, running.user, part.of):
+                return self._carriers[key].pool
+        return None
 
     async def _carry(self, running: Running, part: Part, roster: Roster) -> None:
         runtime = self._vos.get(running.vo)
@@ -156,7 +165,7 @@ class Parts(JobHook, Component):
             return
         self._note(running, part.count, roster)
         tun = self._tuns.pop(running.netns) if running.netns in self._tuns else self._open_tun(running.netns)
-        pool = NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), tune=tune)
+        pool = self._pool_of(running, part) or NodePool(runtime.issued.trust, lambda: runtime.issued.identity, gather_for(runtime), tune=tune)
         network = os.open(running.netns, os.O_RDONLY | os.O_CLOEXEC)  # its path goes with the part, before its last packets have
         folder = self._jobs.paths.jobs / running.key
         ranges = layout.ranges_of(part, self._jobs.ranges)

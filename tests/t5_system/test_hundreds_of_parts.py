@@ -1,0 +1,66 @@
+"""A job of 300 parts, each in a real sandbox; `make soak CASE=wide-jobs`.
+
+A job has one part on each node, and a lab has no room for 300 nodes. So the agent of these tests uses each of ten nodes 30 times.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+import pytest
+
+from kits.grid import own_lab, until
+from kits.wide import OWN, start_agent
+
+pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="needs a lab: XOS_WIDE=1"), pytest.mark.timeout(900)]
+
+NODES, PARTS = 10, 300
+WAIT_S = 400
+CHOICE = f"""parallel.choose = lambda *_: [f"n{{1 + index % {NODES}}}" for index in range({PARTS})]"""
+PROGRAM = f"""
+echo $XOS_PART reaches $($XOS_RSH -n p$(({PARTS - 1} - XOS_PART)) hostname)
+if [ $XOS_PART = {PARTS - 1} ]; then
+    for part in $(cat $XOS_HOSTFILE); do echo last reaches $($XOS_RSH -n $part hostname); done
+fi
+trap "exit 0" USR1
+echo $XOS_PART waits
+sleep 1000 & wait
+"""
+
+
+@pytest.fixture(scope="module")
+def ten():
+    with own_lab(f"t5-{os.getpid()}-hundreds", "--nodes", str(NODES), "--core", "1", timeout_s=WAIT_S) as grid:
+        until(lambda: grid.sh(f"xos run --nodes {NODES} -- true").returncode == 0, "all nodes take parts", WAIT_S)
+        start_agent(grid, CHOICE)
+        yield grid
+
+
+def wait_no_parts(grid):
+    until(lambda: not [row for row in grid.ps() if row["state"] == "running"], "no part is left", WAIT_S)
+
+
+def test_all_parts_start_reach_each_other_get_a_signal_and_end(ten):
+    out, err, code = (ten.file("n1", f"/tmp/wide/{name}") for name in ("out", "err", "code"))
+    command = f"xos run -n --nodes {PARTS} --each -- sh -c '{PROGRAM}' >$d/out 2>$d/err & echo $! >$d/pid; wait $!; echo $? >$d/code"
+    began_s = time.monotonic()
+    ten.out(f"{OWN}; d=/tmp/wide; rm -f $d/code; : >$d/out; ({command}) &>/dev/null </dev/null &")
+    for what, count in (("the first part has", 1), ("all parts have", PARTS)):
+        until(lambda count=count: code.exists() or out.read_text().count("waits") >= count, f"{what} printed", WAIT_S)
+        assert not code.exists(), err.read_text()
+        print(f"{what} printed after {time.monotonic() - began_s:.0f} s")
+    lines = [(f"{index} reaches p{PARTS - 1 - index}", f"last reaches p{index}", f"{index} waits") for index in range(PARTS)]
+    assert sorted(out.read_text().splitlines()) == sorted(line for three in lines for line in three), err.read_text()
+    until(lambda: {row["part"] for row in ten.ps() if row["state"] == "running"} == set(range(PARTS)), "all are listed", WAIT_S)
+    ten.out("kill -USR1 $(cat /tmp/wide/pid)")
+    assert until(lambda: code.exists() and code.read_text(), "the job has ended", WAIT_S) == "0\n", err.read_text()
+    print(f"the job has ended after {time.monotonic() - began_s:.0f} s; {err.read_text()[:2000]}")
+    wait_no_parts(ten)
+
+
+def test_the_failure_of_a_high_part_ends_all_others(ten):
+    done = ten.sh(f"{OWN}; xos run -n --nodes {PARTS} --each -- sh -c '[ $XOS_PART = 290 ] && exit 7; sleep 1000'", timeout_s=WAIT_S)
+    assert done.returncode == 7, done
+    assert b"part p290 on node n1 has ended with exit code 7; the job ends" in done.stderr
+    wait_no_parts(ten)
