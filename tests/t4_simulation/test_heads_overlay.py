@@ -141,9 +141,8 @@ async def test_a_new_site_and_a_restarted_head_take_part_within_seconds(world):
     world.add("c", heads=3, gpus=8)
     await world.start()
     assert [(one.site, one.matching) for one in await world.at("a1").find_sites("gpus>=8", 2)] == [("c", 2)]
-    assert await world.at("a1").find_sites("gpus>=8", 2, without=["c"]) == []
     assert world.at("c3").gossip.peer.own.kinds == world.at("c1").gossip.peer.own.kinds
-    world.at("c1").announce("queued=alice")
+    world.at("c1").add_words(lambda: ["queued=alice"])
     await asyncio.sleep(2)
     world.stop("a1", "b1")
     await world.start(settle_s=0)

@@ -43,7 +43,9 @@ def wait_no_parts(grid):
 
 def test_all_parts_start_reach_each_other_get_a_signal_and_end(ten):
     out, err, code = (ten.file("n1", f"/tmp/wide/{name}") for name in ("out", "err", "code"))
-    command = f"xos run -n --nodes {PARTS} --each -- sh -c '{PROGRAM}' >$d/out 2>$d/err & echo $! >$d/pid; wait $!; echo $? >$d/code"
+    command = (
+        f"xos run -n --nodes {PARTS} --each -- sh -c '{PROGRAM}' >$d/out 2>$d/err & echo $! >$d/pid; wait $!; echo $? >$d/code"
+    )
     began_s = time.monotonic()
     ten.out(f"{OWN}; d=/tmp/wide; rm -f $d/code; : >$d/out; ({command}) &>/dev/null </dev/null &")
     for what, count in (("the first part has", 1), ("all parts have", PARTS)):
@@ -60,7 +62,9 @@ def test_all_parts_start_reach_each_other_get_a_signal_and_end(ten):
 
 
 def test_the_failure_of_a_high_part_ends_all_others(ten):
-    done = ten.sh(f"{OWN}; xos run -n --nodes {PARTS} --each -- sh -c '[ $XOS_PART = 290 ] && exit 7; sleep 1000'", timeout_s=WAIT_S)
+    done = ten.sh(
+        f"{OWN}; xos run -n --nodes {PARTS} --each -- sh -c '[ $XOS_PART = 290 ] && exit 7; sleep 1000'", timeout_s=WAIT_S
+    )
     assert done.returncode == 7, done
     assert b"part p290 on node n1 has ended with exit code 7; the job ends" in done.stderr
     wait_no_parts(ten)

@@ -127,11 +127,6 @@ def parallel_fact(count: int) -> str:
     return WIDE_FACT if count > NARROW_PARTS_MAX else "parallel"
 
 
-def without(nodes: Sequence[str], index: int) -> list[str]:
-    """Return the nodes of a job's parts when one of these is gone. Its number is not used again."""
-    return ["" if at == index else node for at, node in enumerate(nodes)]
-
-
 def merged(known: Sequence[str], told: Sequence[str]) -> list[str]:
     """Return what two lists of the nodes of a job's parts say together of which ones there are. Moves: see `roster`."""
     return [*(ours and theirs and ours for ours, theirs in zip(known, told, strict=False)), *known[len(told) :], *told[len(known) :]]

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from xtreemos.aem.jobspec import PARTS_MAX, merged, without
+from xtreemos.aem.jobspec import PARTS_MAX, merged
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.names import check_node
 
@@ -71,8 +71,8 @@ class Roster(msgspec.Struct, frozen=True):
         return Roster(tuple("" if index in gone else node for index, node in enumerate(self.nodes)), self.moves)
 
     def without(self, index: int) -> Roster:
-        """Return it with a part gone."""
-        return Roster(tuple(without(self.nodes, index)), self.moves)
+        """Return it with a part gone. Its number is not used again."""
+        return self.without_all({index})
 
     def to_wire(self) -> dict[str, Any]:
         """Return `{nodes, moves}`."""

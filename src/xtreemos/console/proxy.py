@@ -14,6 +14,7 @@ from yarl import URL
 
 from xtreemos.console import guards, views
 from xtreemos.errors import TryLater, Unreachable, UsageError
+from xtreemos.foundation.cancelling import until_one_ends
 
 REQUESTS_MAX: Final = 128
 MESSAGE_BYTES_MAX: Final = 32 << 20
@@ -77,7 +78,7 @@ class Proxy:
         work = asyncio.ensure_future(carry(request, URL(self._base + request.raw_path, encoded=True), headers))
         self._open += 1
         try:
-            await views.until_one_ends(work, _fail_when_gone(request))
+            await until_one_ends(work, _fail_when_gone(request))
             return work.result()
         except aiohttp.WSServerHandshakeError as error:
             return web.Response(status=error.status if error.status >= 400 else 502, text="The WebSocket was refused.")
@@ -112,7 +113,7 @@ class Proxy:
             )
             await near.prepare(request)
             endings: list[tuple[int, bytes]] = []
-            await views.until_one_ends(_pump(near, far, endings, self._used), _pump(far, near, endings, lambda: None))
+            await until_one_ends(_pump(near, far, endings, self._used), _pump(far, near, endings, lambda: None))
             code, reason = endings[0] if endings else (aiohttp.WSCloseCode.GOING_AWAY, b"")
             await asyncio.gather(near.close(code=code, message=reason), far.close(code=code, message=reason))
             return near

@@ -12,7 +12,7 @@ import functools
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Final, Generic, TypeVar
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -22,7 +22,7 @@ from xtreemos.console.rendering import render, sentence
 from xtreemos.console.session import SESSION, Message, Session
 from xtreemos.console.snapshots import rest_s
 from xtreemos.errors import NotLoggedIn, PermissionRefused, TryLater, Unreachable, UsageError, XosError
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import until_one_ends
 
 PAGE_ROWS: Final = 50
 SOCKETS_MAX: Final = 32
@@ -98,16 +98,6 @@ async def accepted(request: web.Request) -> AsyncIterator[web.WebSocketResponse]
             yield socket
     finally:
         sockets.discard(socket)
-
-
-async def until_one_ends(*works: Awaitable[Any]) -> None:
-    """Run all until the first has ended, and raise its error."""
-    tasks = [asyncio.ensure_future(work) for work in works]
-    try:
-        for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
-            task.result()
-    finally:
-        await cancel_all(tasks)
 
 
 def redirect(request: web.Request, location: str) -> web.Response:

@@ -23,12 +23,12 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import msgspec
 
 from xtreemos.errors import ConnectionLost as ConnectionLost  # noqa: PLC0414  # callers find it here
-from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unreachable, XosError
+from xtreemos.errors import InternalError, NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpclink import Buffer, Link
@@ -41,6 +41,8 @@ from xtreemos.foundation.listener import accept_each
 from xtreemos.foundation.peers import peer_ids
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 CALLS_MAX = 4096  # open calls on one connection
 HANDSHAKE_S = 10.0
@@ -706,6 +708,14 @@ class Server:
         self._close()
         for peer in list(self.peers):
             peer.close()
+
+
+def params_as(call: ServerCall, kind: type[T]) -> T:
+    """Return the parameters of a call as a `kind`. Raises UsageError."""
+    try:
+        return msgspec.convert(call.params, kind)
+    except msgspec.ValidationError as error:
+        raise UsageError(f"bad parameters: {error}") from error
 
 
 def _who(caller: Caller) -> tuple[object, ...]:

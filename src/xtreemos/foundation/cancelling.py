@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any, TypeVar
@@ -45,6 +46,24 @@ async def side_by_side(work: Callable[[T], Awaitable[R]], items: Iterable[T], wi
         return await asyncio.gather(*tasks)
     finally:
         await cancel_all(task for task in tasks if not task.done())
+
+
+async def until_one_ends(*works: Awaitable[Any]) -> None:
+    """Run all until the first has ended, and raise its error."""
+    tasks = [asyncio.ensure_future(work) for work in works]
+    try:
+        for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
+            task.result()
+    finally:
+        await cancel_all(tasks)
+
+
+async def wait_and_clear(event: asyncio.Event, timeout_s: float | None) -> None:
+    """Wait for an event or a timeout."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await event.wait()
+    event.clear()
 
 
 def _log_failure(task: asyncio.Task[Any]) -> None:

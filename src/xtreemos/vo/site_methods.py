@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Annotated, Any, Final
 
@@ -12,6 +11,7 @@ from xtreemos import names
 from xtreemos.errors import NotFound, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.errors import KeyExists, RevisionMismatch
+from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.vo import site_states, sites, standing
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import AlreadyThere, NoSuchMember, NotAllowed
@@ -138,15 +138,14 @@ class SiteMethods:
         return await site_states.states_of(self._desk.ask_node, site, heads, await self._nodes(heads))
 
     async def _volunteers(self, site: str) -> tuple[str, ...]:
-        machines, turn = await self._machines(site), asyncio.Semaphore(ASKED_AT_ONCE)
+        machines = await self._machines(site)
         if not machines:
             raise NotFound(f"no machine apart from core nodes is at site {site}", f"first: xos vo resource set NODE --site {site}")
 
         async def ask(node: PublicNode) -> tuple[str, HeadState]:
-            async with turn:
-                return node.name, await self._state(node, site)
+            return node.name, await self._state(node, site)
 
-        states = await asyncio.gather(*map(ask, machines))
+        states = await side_by_side(ask, machines, ASKED_AT_ONCE)
         if not (found := tuple(name for name, state in states if state.agrees)):
             others = [f"{name}: {state.trouble}" for name, state in states if not state.trouble.startswith(sites.NOT_AGREED)]
             why = f" ({'; '.join(others[:3])})" if others else ""

@@ -13,7 +13,7 @@ from xtreemos.names import check_user
 from xtreemos.vo import budgets
 from xtreemos.vo.desk import Desk, Method, kinds
 from xtreemos.vo.errors import NoSuchMember, NotAllowed
-from xtreemos.vo.model import StandingOn
+from xtreemos.vo.model import ClusterNames, StandingOn, VoImages
 from xtreemos.vo.sessions import NoParams
 
 
@@ -27,6 +27,15 @@ class MemberParams(msgspec.Struct, forbid_unknown_fields=True):
     """A member."""
 
     user: str
+
+
+def answer_of(
+    own: StandingOn | None, *, images: VoImages | None, clusters: ClusterNames | None, is_closing: bool, spent: str
+) -> dict[str, Any]:
+    """Return the answer to `standing_on`, for the CDA and for the heads of sites."""
+    answer: dict[str, Any] = {"where": own.where if own else ""} | ({"image": images.default} if images else {})
+    answer |= {"clusters": list(clusters.names)} if clusters else {}
+    return answer | ({"closing": True} if is_closing else {}) | ({"spent": spent} if spent else {})
 
 
 async def _spent(desk: Desk, user: str) -> str:
@@ -66,9 +75,13 @@ def table(desk: Desk) -> dict[str, Method]:
             _spent(desk, caller.name),
             desk.registry.cluster_names.get("vo"),
         )
-        answer: dict[str, Any] = {"where": held.record.where if held else ""} | ({"image": images.record.default} if images else {})
-        answer |= {"clusters": list(clusters.record.names)} if clusters else {}
-        return answer | ({"closing": True} if closing else {}) | ({"spent": spent} if spent else {})
+        return answer_of(
+            held.record if held else None,
+            images=images.record if images else None,
+            clusters=clusters.record if clusters else None,
+            is_closing=closing is not None,
+            spent=spent,
+        )
 
     async def set_standing_on(caller: Caller, params: StandingParams) -> dict[str, Any]:
         """Set the standing `--on` of the calling log-in's user; answers `{where}`. Raises BadQuery, UnknownAttribute."""

@@ -21,8 +21,8 @@ from xtreemos.aem.agent.ghost.ports import Hello
 from xtreemos.aem.agent.runs.named import mark_arrays
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import NotFound, UsageError
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.errors import NotFound
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 
 log = logging.getLogger(__name__)
 
@@ -50,10 +50,7 @@ def handlers(api: JobsApi) -> dict[str, Handler]:
 
     def served(method: Callable[[JobsApi, Params, ServerCall], Awaitable[Any]]) -> Handler:
         async def serve(call: ServerCall) -> Any:
-            try:
-                params = msgspec.convert(call.params, Params)
-            except msgspec.ValidationError as error:
-                raise UsageError(f"bad parameters: {error}") from error
+            params = params_as(call, Params)
             return msgspec.to_builtins(await method(api, params, call))
 
         return serve

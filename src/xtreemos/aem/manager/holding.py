@@ -115,10 +115,6 @@ def _waits(job: Job, nodes: Nodes, now_s: float) -> dict[str, _Wait]:
     return {name: wait for wait, name in found}
 
 
-def _width(job: Job) -> int:
-    return 1 if job.parts is None else job.parts.count
-
-
 def _competes(job: Job, node: NodeView, blocked: Job) -> bool:
     """Tell whether a job that is about to start on a node takes room that a blocked job needs. Parts may start on any node."""
     if job.parts is not None:
@@ -180,7 +176,7 @@ class Holding:
         """Hold nodes for the `blocked` jobs, in their order, which `job` would overtake on `node`. Tell whether a hold is new."""
         users, count, wanted = {one.user for one in self.waiting()}, len(self._holds), set[str]()
         for one in blocked:
-            if one.user in users or (_width(one) > 1 and now_s < self._allowances[one.user].paused_until_s):
+            if one.user in users or (one.width > 1 and now_s < self._allowances[one.user].paused_until_s):
                 continue
             if one not in self._denied and _competes(job, node, one):
                 waits = _waits(one, nodes, now_s)
@@ -188,7 +184,7 @@ class Holding:
                     self._holds[one] = _Claim(dict.fromkeys(chosen), now_s + REVIEW_S)
                     users.add(one.user)
                 else:
-                    self._denied[one] = _Claim(dict.fromkeys(waits) if len(waits) >= _width(one) else {}, now_s + RETRY_S)
+                    self._denied[one] = _Claim(dict.fromkeys(waits) if len(waits) >= one.width else {}, now_s + RETRY_S)
             if one in self._denied:
                 wanted.update(self._denied[one].nodes)
         return len(self._holds) > count
@@ -196,8 +192,8 @@ class Holding:
     def _first_free(self, job: Job, names: Iterable[str]) -> list[str]:
         """Return as many of these nodes as a job needs, among those that no other job holds; [] if there are too few."""
         taken = {name for other, hold in self._holds.items() if other is not job for name in hold.nodes}
-        chosen = [name for name in names if name not in taken][: _width(job)]
-        return chosen if len(chosen) == _width(job) else []
+        chosen = [name for name in names if name not in taken][: job.width]
+        return chosen if len(chosen) == job.width else []
 
     def granted(self, job: Job, node: NodeView) -> None:
         """Note that a foreground job has got its turn on a node."""
@@ -217,7 +213,7 @@ class Holding:
         """End the hold of a job that has got all its room."""
         if self._holds.pop(job, None) is not None:
             self._denied.clear()
-            if _width(job) > 1:
+            if job.width > 1:
                 self._allowances.pop(job.user, None)
 
     def parts_found_no_room(self, job: Job, now_s: float) -> None:
@@ -235,7 +231,7 @@ class Holding:
             if is_queued(job) and (now_s >= hold.until_s or not all(name in nodes for name in hold.nodes)):
                 hold.nodes = dict.fromkeys(self._better(job, list(hold.nodes), _waits(job, nodes, now_s)))
                 hold.until_s = now_s + REVIEW_S
-            if not (is_queued(job) and hold.nodes and (_width(job) == 1 or self._allowances[job.user].spend(passed_s, now_s))):
+            if not (is_queued(job) and hold.nodes and (job.width == 1 or self._allowances[job.user].spend(passed_s, now_s))):
                 del self._holds[job]
                 self._denied.clear()
 

@@ -1233,7 +1233,7 @@ class Machine:
             is_done = self._sites.origin.kill(job, signal, tree=tree, ends_it=ends_it, reply=event.reply, view=self.view(job))
             return self.view(job) if is_done else None
         if (job.row.state is State.QUEUED or job.unsent) and ends_it:
-            self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
+            self._end(job, Outcome.KILLED, job.killed_early)
         elif signal == model.SIGKILL:
             self._cancel(job)
         elif ((not job.confirmed and not job.row.arrives) or self._is_away(job) or self._starting.is_starting(job)) and ends_it:
@@ -1256,7 +1256,7 @@ class Machine:
     def _call_off_guest(self, job: Job, signal: int) -> None:
         """Call off a job for its origin, which repeats that wish."""
         if job.row.state is State.QUEUED or job.unsent:
-            self._end(job, Outcome.KILLED, "killed before it started" + (" again" if job.row.restarts else ""))
+            self._end(job, Outcome.KILLED, job.killed_early)
         elif signal == model.SIGKILL:
             self._cancel(job)
         elif not job.row.cancelled:

@@ -198,6 +198,16 @@ class Job:
         """Whether `why_nowhere` may find a reason."""
         return bool(self.without_folder or self.without_image or self.cannot_restore)
 
+    @property
+    def width(self) -> int:
+        """The number of nodes that it needs at once."""
+        return 1 if self.parts is None else self.parts.count
+
+    @property
+    def killed_early(self) -> str:
+        """The reason in its row if it is killed while it waits."""
+        return "killed before it started" + (" again" if self.row.restarts else "")
+
     def is_refused_for_good(self, node: str) -> bool:
         """Tell whether a node lacks the job's folder or image, or cannot restore it."""
         return node in self.without_folder or node in self.without_image or node in self.cannot_restore

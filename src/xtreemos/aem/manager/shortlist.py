@@ -26,7 +26,7 @@ def shortlist(
     table: NodeTable, job: Job, request: Request, *, held: Mapping[str, Job], now_s: float, ahead: Callable[[Job, NodeView], int]
 ) -> Shortlist:
     """Return the nodes for `request`, which is the job's or that of one of its parts. For the other arguments see `placement.choose`."""
-    live, count = table.live, 1 if job.parts is None else job.parts.count
+    live, count = table.live, job.width
     if request.node is not None:
         return Shortlist({request.node: live[request.node]} if request.node in live else {})
     exact = request._replace(job=job.row.job) if job.row.attempt else request

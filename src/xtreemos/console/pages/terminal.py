@@ -15,6 +15,7 @@ from xtreemos.console.pages.run import SIZES, options_of
 from xtreemos.console.session import SESSION, Session
 from xtreemos.console.terminals import Terminal, Terminals, Viewer
 from xtreemos.errors import NotFound, XosError
+from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.tools import native, xos_path
 
 routes = web.RouteTableDef()
@@ -75,7 +76,7 @@ async def _close(request: web.Request) -> web.Response:
 async def _connect(request: web.Request, terminal: Terminal) -> web.WebSocketResponse:
     async with views.accepted(request) as socket:
         with terminal.viewed() as viewer:
-            await views.until_one_ends(_send(socket, viewer), _receive(socket, terminal), _watch(socket, request.app[SESSION]))
+            await until_one_ends(_send(socket, viewer), _receive(socket, terminal), _watch(socket, request.app[SESSION]))
     return socket
 
 

@@ -32,6 +32,7 @@ from xtreemos.console.shared.door import Door
 from xtreemos.console.shared.signins import CALL_S, SIGN_INS, SignIns
 from xtreemos.errors import NotLoggedIn, XosError
 from xtreemos.fabric import rpc
+from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.daemon import take_descriptors
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.listener import accept_each
@@ -142,9 +143,7 @@ async def _run(path: Path, origin: Origin) -> None:
         if origin.has_tls:
             door.use_certificate(await xosd.call("console.certificate", {}, timeout_s=CALL_S))
         async with serving(SignIns(xosd, str(origin)), door, listener):
-            await views.until_one_ends(
-                xosd.call("console.serve", {}), *([_follow_certificate(xosd, door)] if origin.has_tls else [])
-            )
+            await until_one_ends(xosd.call("console.serve", {}), *([_follow_certificate(xosd, door)] if origin.has_tls else []))
 
 
 def main() -> None:

@@ -10,11 +10,11 @@ from typing import Any, Final
 import aiohttp
 from aiohttp import web
 
-from xtreemos.console import guards, views
+from xtreemos.console import guards
 from xtreemos.console.proxy import Proxy
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, until_one_ends
 from xtreemos.foundation.clocks import boot_clock_s
 
 IDLE_S: Final = 30 * 60.0
@@ -94,7 +94,7 @@ class SignIns:
     async def _keep(self, sign_in: SignIn, call: rpc.ClientCall) -> None:
         try:
             with contextlib.closing(call), contextlib.suppress(XosError):  # xosd has ended, and so does the front
-                await views.until_one_ends(call.result(), sign_in.wait_idle(), sign_in.signed_out.wait())
+                await until_one_ends(call.result(), sign_in.wait_idle(), sign_in.signed_out.wait())
         finally:
             del self.by_tag[sign_in.tag]
             await asyncio.gather(sign_in.pages.close(), sign_in.apps.close())

@@ -21,6 +21,7 @@ from xtreemos.console.session import Session
 from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import portable
+from xtreemos.foundation.cancelling import until_one_ends
 from xtreemos.foundation.keyring import KeyringFailed, join_new_session
 from xtreemos.foundation.paths import agent_dir, find_grid_dir
 
@@ -56,7 +57,7 @@ async def _serve(line: socket.socket) -> None:
             held.callback(loop.remove_reader, ended)
 
         xosd = rpc.over_unix(line, {"start": start}, ours_odd=False, label="xosd")
-        await views.until_one_ends(asyncio.shield(xosd.lost), stop.wait())
+        await until_one_ends(asyncio.shield(xosd.lost), stop.wait())
         signal.alarm(END_S)
 
 

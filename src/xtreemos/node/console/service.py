@@ -18,9 +18,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from xtreemos.errors import NotFound, PermissionRefused, TryLater, UsageError, XosError
+from xtreemos.errors import NotFound, PermissionRefused, TryLater, XosError
 from xtreemos.fabric import rpc
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.accounts import Account
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.clocks import boot_clock_s
@@ -182,10 +182,7 @@ class Consoles(Component):
 
     def _read(self, call: ServerCall) -> tuple[Request, VoRuntime]:
         self._setting()
-        try:
-            request = msgspec.convert(call.params, Request)
-        except msgspec.ValidationError as error:
-            raise UsageError(f"bad parameters: {error}") from error
+        request = params_as(call, Request)
         runtime = self._node.vos.get(request.vo)
         if runtime is None or runtime.is_out or request.root not in (None, runtime.entry.root_sha256):
             raise NotFound("this console does not serve that VO", "ask the VO's administrators for the address of theirs")

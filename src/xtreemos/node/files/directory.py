@@ -23,6 +23,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.node.files import site_directory
 from xtreemos.node.files.heartbeats import Heartbeats, record_of
+from xtreemos.node.sites.copying import LOCAL
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.xtreemfs import heartbeat, standing
 from xtreemos.xtreemfs.directory import CLOCK_KEY, AnyRecord, State, key_of, with_record
@@ -184,7 +185,7 @@ class DirService:
             raise PermissionRefused(f"{key[:80]} is no record of a metadata server on node {self._node}")
         if record.site:
             site_directory.check_own(runtime, record)
-            key = site_directory.LOCAL + key
+            key = LOCAL + key
         elif runtime.secrets is None:
             raise PermissionRefused(f"node {self._node} is no core node of VO {runtime.vo}", "metadata servers run on core nodes")
         return {"held": await change(runtime, key, None if was is None else bytes(was), value)}
@@ -284,7 +285,7 @@ async def change(runtime: VoRuntime, key: str, was: bytes | None, value: bytes) 
         TryLater: the other core nodes do not answer, and nothing was written. Unreachable: not known whether it was, unless it is `definite`.
     """
     known = None if was is None else msgspec.json.decode(was, type=MrcRecord)
-    is_local = key.startswith(site_directory.LOCAL)
+    is_local = key.startswith(LOCAL)
     while True:
         try:
             async with asyncio.timeout(READ_S):

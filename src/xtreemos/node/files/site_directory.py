@@ -27,6 +27,7 @@ from xtreemos.fabric.errors import KeyExists, RevisionMismatch
 from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.rpc import ServerCall
 from xtreemos.names import check_node
+from xtreemos.node.sites.copying import LOCAL
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode, Record
 from xtreemos.vo.sites import CORE_SITE, Site
@@ -35,7 +36,6 @@ from xtreemos.xtreemfs.model import MrcRecord, VolumeRecord
 
 log = logging.getLogger(__name__)
 
-LOCAL: Final = "local."
 SERVER: Final = "sitemrc."
 RECORD_BYTES_MAX: Final = 16 * 1024
 RETRY_S: Final = 2.0

@@ -16,8 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.errors import UsageError, XosError
+from xtreemos.errors import XosError
 from xtreemos.fabric import rpc
+from xtreemos.fabric.rpc import params_as
 from xtreemos.foundation.daemon import run_server
 from xtreemos.foundation.paths import GRID_FILES, NodePaths
 from xtreemos.foundation.reaping import is_ending
@@ -128,10 +129,7 @@ class Process:
 
     async def _open(self, call: rpc.ServerCall) -> Any:
         """`images.open` of root, with a `Wanted`; answers an `Opened`."""
-        try:
-            wanted = msgspec.convert(call.params, Wanted)
-        except msgspec.ValidationError as error:
-            raise UsageError(f"bad parameters: {error}") from error
+        wanted = params_as(call, Wanted)
         slot = await self._slots.open(wanted.uid, wanted.image, self._limit_bytes)
         return msgspec.to_builtins(Opened(slot.record.name, slot.layout, slot.catalog.config))
 

@@ -58,20 +58,19 @@ class SiteDirectory:
         self._announcing = Announcing(runtime, self.gossip, self._heads, self._tasks)
         self._joined = asyncio.Event()
         """Set when the first exchanges have had their time. A search with empty tables would say that nothing matches."""
-        self._announced: set[str] = set()
         self._of_nodes: set[str] = set()
         self._sources: list[Callable[[], Iterable[str]]] = []
 
     # -- for other components --------------------------------------------------------------------------------------------
 
-    async def find_sites(self, where: str | None, count: int, *, without: Iterable[str] = ()) -> list[SiteOffer]:
+    async def find_sites(self, where: str | None, count: int) -> list[SiteOffer]:
         """Return other sites with nodes that match, the most room first, until `count` nodes have room. Raises BadQuery."""
         if not self._runtime.sites:
             return []
         await self._wait_joined()
         question = wire.Question(where or "", max(1, min(count, wire.NODES_MAX)))
         searching = Searching(self._runtime, self.gossip, self._search_for(question), question)
-        await searching.run(self._tasks, frozenset(without))
+        await searching.run(self._tasks)
         return sorted(searching.offers, key=lambda one: (-one.free, -one.matching, one.site))
 
     async def sites_with(self, word: str) -> list[str]:
@@ -86,17 +85,6 @@ class SiteDirectory:
     def silent_for(self, where: str) -> list[str]:
         """Return the sites that a query names and whose last call has failed. Raises BadQuery."""
         return sorted(self.gossip.suspects.keys() & (self._named_sites(parse(where)) or ()))
-
-    def announce(self, word: str) -> None:
-        """Say that this site has a word, until `withdraw` or the end of this process."""
-        if word not in self._announced:
-            self._announced.add(word)
-            if self._runtime.sites:
-                self._announcing.send_due(self._words())
-
-    def withdraw(self, word: str) -> None:
-        """Let a word expire."""
-        self._announced.discard(word)
 
     def add_words(self, source: Callable[[], Iterable[str]]) -> None:
         """Announce whatever `source` returns. It is called every second and for each lookup, so it must be fast."""
@@ -192,7 +180,7 @@ class SiteDirectory:
         return self._runtime.manager is not None and self._runtime.manager.leads
 
     def _words(self) -> set[str]:
-        return self._announced.union(self._of_nodes, *(source() for source in self._sources))
+        return self._of_nodes.union(*(source() for source in self._sources))
 
     def _read_nodes(self) -> None:
         manager = self._runtime.manager

@@ -7,8 +7,6 @@ import time
 from dataclasses import dataclass
 from typing import Any, Final
 
-import msgspec
-
 from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.sites import has_room, is_plausible
 from xtreemos.errors import XosError
@@ -66,15 +64,15 @@ class Searching:
         self.is_complete = False
         """Whether no site was left to ask."""
 
-    async def run(self, tasks: Tasks, without: frozenset[str] = frozenset()) -> None:
-        """Search until the demand is met, no site is left, or SEARCH_S is over. The sites in `without` only show the way.
+    async def run(self, tasks: Tasks) -> None:
+        """Search until the demand is met, no site is left, or SEARCH_S is over.
 
         Calls that are still open end in `tasks`: cancelling one would close its connection, and hide that its site is dead.
         """
         end_s, demand = time.monotonic() + SEARCH_S, self._demand
         due_s: dict[asyncio.Task[None], float] = {}
         while not demand.is_met and not demand.is_given_up and (now_s := time.monotonic()) < end_s:
-            wave = {site: tasks.start(self._ask(site, site in without), f"ask site {site}") for site in self._search.wave()}
+            wave = {site: tasks.start(self._ask(site), f"ask site {site}") for site in self._search.wave()}
             suspects = self._gossip.suspects if self._search.space else ()  # a site that the query names gets its full time
             due_s |= {task: now_s + SUSPECT_WAIT_S if site in suspects else end_s for site, task in wave.items()}
             due_s = {task: at_s for task, at_s in due_s.items() if not task.done() and at_s > now_s}
@@ -87,8 +85,8 @@ class Searching:
                 self.is_complete = True
                 return
 
-    async def _ask(self, site: str, is_guide: bool) -> None:
-        step = msgspec.structs.replace(self._step, question=None) if is_guide else self._step
+    async def _ask(self, site: str) -> None:
+        step = self._step
         try:
             answer = wire.read(await self._runtime.ask_site(site, "rss.step", wire.written(step), timeout_s=CALL_S), wire.Stepped)
         except XosError as error:

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from xtreemos.aem.manager.client import JobsClient
-from xtreemos.errors import PermissionRefused, UsageError, XosError
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.errors import PermissionRefused, XosError
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.foundation.filescope import Scope
 from xtreemos.foundation.placed import Question
 from xtreemos.names import check_service
@@ -71,10 +71,7 @@ class Authority(Component):
         The proof is for the caller, or for `node`: a service's node asks so about an older node that has shown it a ticket.
         """
         runtime = self._core(call)
-        try:
-            asked = msgspec.convert(call.params, Asked)
-        except msgspec.MsgspecError as error:
-            raise UsageError(f"bad parameters: {error}") from error
+        asked = params_as(call, Asked)
         node, name = asked.node or call.caller.name, asked.name if asked.name == OWN_PORTS else check_service(asked.name)
         try:
             origin, scope = await _origin(runtime, asked, node)

@@ -13,11 +13,11 @@ import msgspec
 from xtreemos.errors import XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import cancel_all, wait_and_clear
 from xtreemos.node.context import Node
 from xtreemos.node.sites import server
 from xtreemos.node.sites.files import HeadFiles, obstacle
-from xtreemos.node.sites.head import Head, wait_and_clear
+from xtreemos.node.sites.head import Head
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import sites
 from xtreemos.vo.errors import Revoked

@@ -25,7 +25,7 @@ from xtreemos.fabric.lease import Lease
 from xtreemos.fabric.link import Message
 from xtreemos.fabric.natsserver import ServerConfig
 from xtreemos.fabric.sysaccount import SystemAccount
-from xtreemos.foundation.cancelling import cancel_all
+from xtreemos.foundation.cancelling import until_one_ends, wait_and_clear
 from xtreemos.foundation.paths import ROUTE_PORT
 from xtreemos.node.context import Node
 from xtreemos.node.core import certificate, replacing
@@ -221,13 +221,9 @@ class Head:
         source = await open_bucket(core, subjects.PUBLIC_BUCKET, follow=True)
         self._troubles.pop("copying the registry", None)
         await lease.acquire_wait()
-        ends = (copying.copy_for_ever(source, pub), lease.lost.wait(), _wait_state(core, connected=False))
-        tasks = [asyncio.ensure_future(one) for one in ends]
         try:
-            for task in (await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED))[0]:
-                task.result()
+            await until_one_ends(copying.copy_for_ever(source, pub), lease.lost.wait(), _wait_state(core, connected=False))
         finally:
-            await cancel_all(tasks)
             with contextlib.suppress(TimeoutError):  # then it expires
                 await asyncio.wait_for(lease.release(), AGAIN_S)
 
@@ -252,14 +248,6 @@ class Head:
                 await wait_and_clear(changed, PUSH_S)
         finally:
             runtime.watchers.discard(hear)
-
-
-async def wait_and_clear(event: asyncio.Event, timeout_s: float | None) -> None:
-    """Wait for an event or a timeout."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    event.clear()
 
 
 async def _wait_state(fabric: Fabric, *, connected: bool) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.node.vo.runtime import VoRuntime
-from xtreemos.vo import budgets, isolation, machines, sites
+from xtreemos.vo import budgets, isolation, machines, sites, standing
 from xtreemos.vo.model import Budget, ClusterNames, R, Service, StandingOn, VoImages
 
 
@@ -23,17 +23,16 @@ def _images(runtime: VoRuntime) -> VoImages:
 
 
 def _standing_on(runtime: VoRuntime, user: str) -> dict[str, Any]:
-    standing, now = _record(runtime, f"standing.{user}", StandingOn), int(time.time())
+    own, now = _record(runtime, f"standing.{user}", StandingOn), int(time.time())
     holders = (user, *(runtime.users[user].groups if user in runtime.users else ()))
     held = filter(None, (_record(runtime, f"budget.{holder}", Budget) for holder in holders))
-    clusters = _record(runtime, "clusters.vo", ClusterNames)
-    return {
-        **({"clusters": list(clusters.names)} if clusters else {}),
-        "where": standing.where if standing else "",
-        "image": _images(runtime).default,
-        "closing": runtime.closing is not None,
-        "spent": next((budgets.in_words(one, user) for one in held if budgets.level_of(one, now) >= budgets.SPENT), ""),
-    }
+    return standing.answer_of(
+        own,
+        images=_images(runtime),
+        clusters=_record(runtime, "clusters.vo", ClusterNames),
+        is_closing=runtime.closing is not None,
+        spent=next((budgets.in_words(one, user) for one in held if budgets.level_of(one, now) >= budgets.SPENT), ""),
+    )
 
 
 def _services(runtime: VoRuntime, _user: str) -> dict[str, Any]:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from cryptography import x509
 
-from xtreemos.errors import TryLater, UsageError
+from xtreemos.errors import TryLater
 from xtreemos.fabric import subjects
 from xtreemos.fabric.kv import Bucket
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.node.component import Component
 from xtreemos.node.context import Node
 from xtreemos.node.jobs.service import NotForYou, guarded
@@ -21,15 +21,6 @@ from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo import site_states
 from xtreemos.vo.site_access import SiteToken, TokenRequest
 from xtreemos.vo.sites import CORE_SITE, TROUBLE_CHARS_MAX, HeadState
-
-T = TypeVar("T")
-
-
-def _params(call: ServerCall, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(call.params, kind)
-    except msgspec.ValidationError as error:
-        raise UsageError(f"bad parameters: {error}") from error
 
 
 class Sites(Component):
@@ -81,7 +72,7 @@ class Sites(Component):
 
     async def _token(self, call: ServerCall) -> Any:
         """`site.token {id, certificate, inbox_secret, has_left?}` of a member, a job, or a node that is or was in this site: `{token, seed, ca}` for the site's fabric. The token ends with the caller's certificate."""
-        head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], _params(call, TokenRequest)
+        head, runtime, asked = self._serving(call), self._node.vos[call.caller.vo], params_as(call, TokenRequest)
         if asked.id != head.site.id:
             raise TryLater(f"node {runtime.node} is a head of another fabric now", "")
         if call.caller.kind == "node":

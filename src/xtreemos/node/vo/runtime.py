@@ -170,7 +170,6 @@ class VoRuntime:
         """On a node of another site it rests unless it is held: for topics, former jobs, and a head's copy of the registry."""
         self._site_access: SiteAccess | None = None
         self._site_nodes: frozenset[str] | None = None
-        self._has_manager = asyncio.Event()
         self.port = FabricPort(fabric)
         """For a core node's questions to the manager. Each port subscribes for as long as the connection lives, so all share this one."""
         self.secrets = secrets
@@ -339,13 +338,6 @@ class VoRuntime:
             peers=self.managers,
             clock_s=boot_clock_s,
         )
-        self._has_manager.set()
-        return self.manager
-
-    async def wait_manager(self) -> ManagerDriver:
-        """Return this head's candidate for the manager as soon as it exists."""
-        await self._has_manager.wait()
-        assert self.manager is not None
         return self.manager
 
     async def ask_node(self, node: PublicNode, method: str, params: Mapping[str, Any]) -> Any:

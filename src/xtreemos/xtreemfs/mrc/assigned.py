@@ -6,7 +6,6 @@ The core node has checked the user, the name and the VO's rules. Its record stay
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import time
 from typing import Final
@@ -14,6 +13,7 @@ from typing import Final
 import msgspec
 
 from xtreemos.errors import XosError
+from xtreemos.foundation.cancelling import wait_and_clear
 from xtreemos.xtreemfs.model import TopFolder, VolumeRecord
 from xtreemos.xtreemfs.mrc.machine import commands as do
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -35,7 +35,6 @@ class AssignedVolumes:
         core, changed, seen = self._core, asyncio.Event(), self._core.directory.state.volumes
         core.directory.on_change(lambda state: changed.set() if state.volumes is not seen else None)
         while True:
-            changed.clear()
             seen = core.directory.state.volumes
             for record in seen.values():
                 if record.pending is not None and not record.removed and (record.site, record.mrc) == (core.site, core.group):
@@ -43,9 +42,7 @@ class AssignedVolumes:
                         await self._create(record, record.pending)
                     except XosError as error:
                         log.warning("the assigned volume %s is not ready: %s", record.name, error)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_S):
-                    await changed.wait()
+            await wait_and_clear(changed, RETRY_S)
 
     async def _create(self, record: VolumeRecord, top: TopFolder) -> None:
         core = self._core

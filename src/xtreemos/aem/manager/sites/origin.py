@@ -242,7 +242,7 @@ class Origin:
 
     def _take_back(self, link: _Link, job: Job, update: Update) -> None:
         if job.row.cancelled:
-            self._table.end(job, Outcome.KILLED, "killed before it started" + " again" * bool(job.row.restarts))
+            self._table.end(job, Outcome.KILLED, job.killed_early)
             return
         if job.row.job not in link.recalled or update.state == "unfit":
             self.slices.declined(job, link.site, update)

@@ -74,10 +74,6 @@ def _kind(job: Job) -> Hashable:
     return job.row.job if job.row.losses or job.row.restarts else job.row.seq
 
 
-def _width(job: Job) -> int:
-    return 1 if job.parts is None else job.parts.count
-
-
 def query_of(job: Job) -> str:
     """Return the query for the nodes that are of the right kind and size for a job."""
     where, size = job.request.where, job.part.resources
@@ -89,7 +85,7 @@ def _suits(job: Job, nodes: Mapping[str, NodeView]) -> bool:
     """Tell whether enough of these nodes could run a job some day."""
     refusals = (node.verdict(job.part).refusal for name, node in nodes.items() if not job.is_refused_for_good(name))
     suitable = (None for refusal in refusals if refusal is None or not refusal.is_permanent)
-    return len(list(itertools.islice(suitable, _width(job)))) == _width(job)
+    return len(list(itertools.islice(suitable, job.width))) == job.width
 
 
 class Slices:
@@ -137,7 +133,7 @@ class Slices:
             self.found(key, [Found(site, (node,), 1, 0)] if site else [])
         else:
             self._searching.add(key)
-            self._table.send(FindSites(key, query_of(job), max(NODES_WANTED, _width(job))))
+            self._table.send(FindSites(key, query_of(job), max(NODES_WANTED, job.width)))
 
     def found(self, key: Hashable, sites: Sequence[Found]) -> None:
         """Take the result of a search."""
@@ -145,7 +141,7 @@ class Slices:
         if (line := self._lines.get(key)) is None:
             return
         line.search_s, line.pause_s = self._table.now_s() + line.pause_s, min(2 * line.pause_s, SEARCH_S[1])
-        job, width = line.sample, _width(line.sample)
+        job, width = line.sample, line.sample.width
         line.found = {one.site: one for one in sites if one.matching >= width and self._may_see(one, job)}
         line.silent = self._table.peers.silent_for(job.request.where or "")
         willing = [one for one in line.found.values() if not self._has_declined(line, job, one.site)]

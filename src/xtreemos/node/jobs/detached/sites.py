@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import hashlib
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 import msgspec
 
@@ -15,7 +15,7 @@ from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.aem.manager.sites import calls, wire
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import subjects
-from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.fabric.rpc import Handler, ServerCall, params_as
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.service import NotForYou, guarded
 from xtreemos.node.rss.directory import SiteDirectory
@@ -25,7 +25,6 @@ from xtreemos.node.vo.runtime import VoRuntime
 OF_USERS: Final = ("list", "status", "wait", "kill", "submission")
 OF_HEADS: Final = ("placed", "whereabouts", "serving")
 """The manager's methods that may be asked from another site."""
-T = TypeVar("T")
 
 
 class _Asked(msgspec.Struct, frozen=True):
@@ -42,13 +41,6 @@ class _Sent(msgspec.Struct, frozen=True, rename={"sender": "from"}):
 
 class _Submitted(msgspec.Struct, frozen=True):
     record: bytes
-
-
-def _params(call: ServerCall, kind: type[T]) -> T:
-    try:
-        return msgspec.convert(call.params, kind)
-    except msgspec.ValidationError as error:
-        raise UsageError(f"bad parameters: {error}") from error
 
 
 def _words(runtime: VoRuntime) -> list[str]:
@@ -86,7 +78,7 @@ class SiteJobs(Component):
     async def _jobs(self, call: ServerCall) -> Any:
         """`site.jobs {from, to, message}` of a head: a message of its site's job manager; returns the answer of this site's. Heads only."""
         runtime = self._head(call)
-        sent, managers = _params(call, _Sent), runtime.managers
+        sent, managers = params_as(call, _Sent), runtime.managers
         if wire.name_of(sent.sender) != runtime.headed_by(call.caller):
             raise NotForYou(f"{call.caller} is no head of site {wire.name_of(sent.sender)[:64]}")
         if not managers.exists(sent.sender) or sent.to != managers.key_of(runtime.site):
@@ -99,7 +91,7 @@ class SiteJobs(Component):
 
     async def _ask(self, call: ServerCall) -> Any:
         """`site.ask {subject, data, timeout_s?}` of a user, about their jobs, or of a head, about placements: the job manager's answer. Heads only."""
-        runtime, asked = self._head(call), _params(call, _Asked)
+        runtime, asked = self._head(call), params_as(call, _Asked)
         name, methods = (call.caller.name, OF_USERS) if call.caller.kind == "user" else (SYSTEM, OF_HEADS)
         if asked.subject not in [subjects.question(name, method) for method in methods]:
             raise NotForYou(f"{call.caller} may not ask {asked.subject[:100]}")
@@ -107,7 +99,7 @@ class SiteJobs(Component):
 
     async def _submit(self, call: ServerCall) -> Any:
         """`site.submit {record}` of a user: appends their signed submission to this site's log, and returns its place there. Heads only."""
-        runtime, record = self._head(call), _params(call, _Submitted).record
+        runtime, record = self._head(call), params_as(call, _Submitted).record
         spec = peek_spec(record)
         if spec.user != call.caller.name:
             raise NotForYou(f"{call.caller} may not submit a job of {spec.user}")
