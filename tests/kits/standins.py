@@ -35,7 +35,7 @@ from xtreemos.aem.manager.model import Capacity
 from xtreemos.errors import TryLater
 from xtreemos.fabric import kv, rpc, stream, subjects
 from xtreemos.fabric.caller import Caller
-from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.connection import Fabric, Settings
 from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.link import Link
 from xtreemos.foundation.cancelling import cancel_all
@@ -79,6 +79,8 @@ def be_patient(patch) -> None:
     for module, names in limits.items():
         for name in names.split():
             patch.setattr(module, name, 600)
+    deadline_s = Fabric._deadline_s  # of every request and every wait for a link, whose limits are default arguments
+    patch.setattr(Fabric, "_deadline_s", lambda fabric, timeout_s: deadline_s(fabric, max(timeout_s, WAIT_S)))
 
 
 def disk_of(name: str) -> OsdRecord:
@@ -306,11 +308,22 @@ class StandIn:
             task.result()
 
 
+class _PatientNats(NatsGrid):
+    """No client loses its link when the machine stalls: neither nodes, nor members, nor the system account."""
+
+    def __init__(self, folder: Path, ping_s: float) -> None:
+        super().__init__(folder)
+        self._ping_s = ping_s
+
+    def settings(self, role: str, name: str, **more: Any) -> Settings:
+        return dataclasses.replace(super().settings(role, name, **more), ping_s=self._ping_s, connect_s_max=30)
+
+
 class StandIns:
     """A VO. `nodes` are those that run: `core`, `s1`, `s2` and so on. `pub` is the bucket, for a test's own writes."""
 
-    def __init__(self, nats: NatsGrid, ping_s: float) -> None:
-        self.nats, self.folder, self._ping_s = nats, nats.folder, ping_s
+    def __init__(self, nats: NatsGrid) -> None:
+        self.nats, self.folder = nats, nats.folder
         self.counts = Counts()
         self.nodes: dict[str, StandIn] = {}
         self.growing = asyncio.Lock()
@@ -345,7 +358,7 @@ class StandIns:
 
     async def _connect(self, name: str, round_trip_s: float | None = None) -> StandIn:
         role, line = "service" if name == CORE else "node", None
-        settings = dataclasses.replace(self.nats.settings(role, name), ping_s=self._ping_s, connect_s_max=30)
+        settings = self.nats.settings(role, name)
         if round_trip_s is not None:
             line = Line(self.nats.servers[0].config.client_port, round_trip_s)
             settings = dataclasses.replace(settings, servers=(await line.listen(),))
@@ -401,8 +414,8 @@ async def standins(folder: Path, size: int, *, ping_s: float = 60) -> AsyncItera
     """Run a VO of `size` nodes, the core node included. The product's `ping_s` is 1; with that, a stalled test loses its links."""
     _soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(_soft, min(hard, 4 * size + 200)), hard))
-    async with NatsGrid(folder) as nats:
-        grid = StandIns(nats, ping_s)
+    async with _PatientNats(folder, ping_s) as nats:
+        grid = StandIns(nats)
         patient = mock.patch("xtreemos.node.vo.runtime.LEASE_S", 600)  # the manager shares its event loop with all nodes
         with patient, mock.patch("xtreemos.fabric.connection.Link", _counted_link(grid)):
             try:

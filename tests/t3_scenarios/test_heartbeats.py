@@ -13,6 +13,8 @@ from xtreemos.node.files import directory, heartbeats
 from xtreemos.vo.sites import Site
 from xtreemos.xtreemfs import heartbeat
 
+pytestmark = pytest.mark.timeout(600)
+
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
