@@ -5,6 +5,7 @@ The user can change anything there. So no link in it is followed, and nothing in
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import ctypes
 import errno
@@ -19,6 +20,8 @@ from xtreemos.foundation import filescope
 from xtreemos.foundation.paths import NodePaths
 
 ASK_S: Final = 30.0
+LOOK_S: Final = 0.1
+LOOKS_MAX: Final = 100
 MODE: Final = 0o700
 POLICY: Final = {"copies": 2, "nights": 0}
 
@@ -84,10 +87,11 @@ async def folder_of(paths: NodePaths, whose: Whose, *, make: bool) -> Path | Non
     except RemoteError as error:
         if error.code != errno.errorcode[errno.EEXIST]:
             raise
-    found = await _find(paths, whose, name)  # another job had it made in this moment
-    if found is None:
-        raise TryLater(f"volume {name} is being made", "try again")
-    return found
+    for _ in range(LOOKS_MAX):  # another job or part has just had it made, and this node may hear of that later
+        if (found := await _find(paths, whose, name)) is not None:
+            return found
+        await asyncio.sleep(LOOK_S)
+    raise TryLater(f"volume {name} is being made", "try again")
 
 
 async def shelves_of(paths: NodePaths, whose: Whose) -> list[Whose]:
