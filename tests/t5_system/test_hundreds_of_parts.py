@@ -1,10 +1,12 @@
 """A job of 300 parts, each in a real sandbox; `make soak CASE=wide-jobs`.
 
 A job has one part on each node, and a lab has no room for 300 nodes. So the agent of these tests uses each of ten nodes 30 times.
+It starts ten parts at a time, so that a node starts about one at a time, as in a real job. All nodes share this machine's cores.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import time
 
@@ -17,15 +19,23 @@ pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="needs a
 
 NODES, PARTS = 10, 300
 WAIT_S = 400
-CHOICE = f"""parallel.choose = lambda *_: [f"n{{1 + index % {NODES}}}" for index in range({PARTS})]"""
+CHOICE = f"""
+import functools
+def choose(pool, request, found, count, *more, real=parallel.choose):
+    nodes = real(pool, request, found, {NODES}, *more)
+    return sorted(nodes) * (count // {NODES}) if isinstance(nodes, list) else nodes
+parallel.choose, parallel.GATHER_S = choose, 30
+parallel.side_by_side = functools.partial(parallel.side_by_side, window={NODES})
+"""
 PROGRAM = f"""
 echo $XOS_PART reaches $($XOS_RSH -n p$(({PARTS - 1} - XOS_PART)) hostname)
 if [ $XOS_PART = {PARTS - 1} ]; then
     for part in $(cat $XOS_HOSTFILE); do echo last reaches $($XOS_RSH -n $part hostname); done
 fi
-trap "exit 0" USR1
+sleep 1000 &
+trap "kill $!; exit 0" USR1
 echo $XOS_PART waits
-sleep 1000 & wait
+wait
 """
 
 
@@ -37,8 +47,13 @@ def ten():
         yield grid
 
 
-def wait_no_parts(grid):
-    until(lambda: not [row for row in grid.ps() if row["state"] == "running"], "no part is left", WAIT_S)
+def wait_parts_on_each(grid, count):
+    """`xos ps` would search this one kernel's sockets for each part, which takes longer than it waits."""
+
+    def running():
+        return [row["running"] for row in json.loads(grid.sh("xos nodes --json").stdout or "[]")]
+
+    until(lambda: running() == [count] * NODES, f"each node runs {count} parts", WAIT_S)
 
 
 def test_all_parts_start_reach_each_other_get_a_signal_and_end(ten):
@@ -54,17 +69,17 @@ def test_all_parts_start_reach_each_other_get_a_signal_and_end(ten):
         print(f"{what} printed after {time.monotonic() - began_s:.0f} s")
     lines = [(f"{index} reaches p{PARTS - 1 - index}", f"last reaches p{index}", f"{index} waits") for index in range(PARTS)]
     assert sorted(out.read_text().splitlines()) == sorted(line for three in lines for line in three), err.read_text()
-    until(lambda: {row["part"] for row in ten.ps() if row["state"] == "running"} == set(range(PARTS)), "all are listed", WAIT_S)
+    wait_parts_on_each(ten, PARTS // NODES)
     ten.out("kill -USR1 $(cat /tmp/wide/pid)")
     assert until(lambda: code.exists() and code.read_text(), "the job has ended", WAIT_S) == "0\n", err.read_text()
-    print(f"the job has ended after {time.monotonic() - began_s:.0f} s; {err.read_text()[:2000]}")
-    wait_no_parts(ten)
+    print(f"the job has ended after {time.monotonic() - began_s:.0f} s")
+    wait_parts_on_each(ten, 0)
 
 
 def test_the_failure_of_a_high_part_ends_all_others(ten):
     done = ten.sh(
         f"{OWN}; xos run -n --nodes {PARTS} --each -- sh -c '[ $XOS_PART = 290 ] && exit 7; sleep 1000'", timeout_s=WAIT_S
     )
-    assert done.returncode == 7, done
+    assert done.returncode == 7, done.stderr.decode()
     assert b"part p290 on node n1 has ended with exit code 7; the job ends" in done.stderr
-    wait_no_parts(ten)
+    wait_parts_on_each(ten, 0)

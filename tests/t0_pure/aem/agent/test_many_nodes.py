@@ -81,6 +81,24 @@ def test_an_unused_connection_is_closed_without_pings_only_among_many_nodes(monk
     asyncio.run(main())
 
 
+def test_a_pool_that_calls_many_unknown_nodes_looks_up_few_at_a_time():
+    asking, counts = set(), []
+
+    async def gather(where, *_words, **_named):
+        asking.add(where)
+        await asyncio.sleep(0)
+        counts.append(len(asking))
+        asking.remove(where)
+        return []
+
+    async def main():
+        pool = nodes.NodePool(None, None, gather)
+        await asyncio.gather(*(pool.peer(f"n{at}") for at in range(300)), return_exceptions=True)
+
+    asyncio.run(main())
+    assert (len(counts), max(counts)) == (300, nodes.DIALS_MAX)
+
+
 @pytest.mark.parametrize(("is_large", "searches"), [(False, 120), (True, 8)])
 def test_a_busy_node_of_a_large_vo_searches_ever_more_seldom(is_large, searches):
     job = SimpleNamespace(key="j", vo="demo", attempt=1, part=None, state="running", exit=None, is_leaving=False)

@@ -12,7 +12,7 @@ from kits.lightparts import TRIP_S, LightGrid, code_of
 from kits.virtualtime import run_virtual
 from xtreemos.aem.jobspec import PARTS_MAX, WIDE_FACT
 from xtreemos.aem.roster import gone_in
-from xtreemos.errors import UsageError
+from xtreemos.errors import EXIT_UNREACHABLE, ConnectionLost, UsageError
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.node.jobs.refusals import NodeFull
 
@@ -53,6 +53,25 @@ def test_a_wide_job_replaces_the_nodes_that_refuse_and_starts_no_part_twice():
             grid.nodes[at].refusal = NodeFull("it is full")
         await grid.start(WIDE).wait_started()
         assert grid.counts == {"query": 1, "run.start": WIDE + 3, "part.join": WIDE}
+
+    run_virtual(main())
+
+
+@pytest.mark.parametrize(("breaks", "code"), [(3, 0), (1000, EXIT_UNREACHABLE)])
+def test_a_wide_job_survives_a_connection_that_breaks_while_its_parts_are_joined(breaks, code):
+    async def main():
+        grid = LightGrid(WIDE)
+        serve, errors = grid.nodes[7].serve, [ConnectionLost("it has ended")] * breaks
+
+        async def breaking(call):
+            if call.method == "part.join" and errors:
+                raise errors.pop()
+            return await serve(call)
+
+        grid.nodes[7].serve = breaking
+        await (run := grid.start(WIDE)).wait_started()
+        grid.end_all()
+        assert (await code_of(run), grid.nodes[7].joined.is_set()) == (code, not code)
 
     run_virtual(main())
 

@@ -44,6 +44,7 @@ log = logging.getLogger(__name__)
 DRIVER = "/run/xos/app/bin/xos"
 LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
+JOIN_TRIES = 10
 CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must not try again at the same moment
 TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
@@ -304,9 +305,7 @@ class ParallelRun:
             if self._driver is not None:
                 self._beside.start(self._driver.report(how="started"), f"report the start of {self.token}")
             roster = self._roster().to_wire()
-            await side_by_side(
-                lambda run: self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S), self._runs.values()
-            )
+            await side_by_side(lambda index: self._join(index, roster), self._runs)
         except XosError as error:
             self._how = self._how or {"how": "lost" if self._living and error.retry else "refused", "reason": error.message}
             await self._fail(error)
@@ -315,6 +314,23 @@ class ParallelRun:
             await self._fail(InternalError(f"the job could not be started: {error!r}", "report this as a bug"))
         else:
             self._is_placed.set()
+
+    async def _join(self, index: int, roster: Mapping[str, Any]) -> None:
+        """Tell a part's node where all parts are. A wide job repeats a failed call: among thousands, some connection breaks.
+
+        The call for a restored part is not repeated, because only the first one lets the part run.
+        """
+        run = self._runs[index]
+        for tries_left in reversed(range(JOIN_TRIES if self._is_wide and not run.spec.resume else 1)):
+            try:
+                await self._pool.call(run.node, "part.join", {"job": run.token, **roster}, JOIN_S)
+            except Unreachable:
+                if not tries_left:
+                    raise
+                await asyncio.sleep(TELL_AGAIN_S)
+                if index in self._living or self._records[index].get("lost"):  # else it has run, and only the answer was lost
+                    continue
+            return
 
     async def _fail(self, error: XosError) -> None:
         if self._outcome is None:
