@@ -68,6 +68,16 @@ if __name__ == "__main__":
     print("shared", memory.buf[1])
     memory.unlink()
 """
+RECORDS = """
+import asyncio
+from xtreemos.cli import context
+from xtreemos.fabric import rpc
+async def main():
+    call = (await rpc.connect_unix(context.node_paths().admin_socket)).open("dir.watch", {"vo": "demo"})
+    while (event := (await call.receive()).body) != "synced":
+        print(event[0])
+asyncio.run(main())
+"""
 
 
 def _join(lab, node):
@@ -205,6 +215,11 @@ def test_retry_repeats_a_lost_child_unless_its_output_is_data(hall):
 
 
 def test_a_volume_outlives_its_daemon_and_expires_with_its_machine(hall):
+    def records():
+        return hall.out(f"{hall.python} -", node="n3", user=None, stdin=RECORDS.encode())
+
+    _output(hall, ended := _submit(hall, "true"))
+    assert ended in records()
     living = _submit(hall, "cp /usr/bin/printenv late; until [ -e go ]; do sleep 1; done; ./late XOS_JOB; :", "--node n2")
     until(lambda: hall.row(living)["state"] == "running", "the job runs")
     hall.out(f"kill -9 {hall.pid('n2', 'xosd')}", node="n2", user=None)
@@ -213,6 +228,7 @@ def test_a_volume_outlives_its_daemon_and_expires_with_its_machine(hall):
     hall.lab("kill", "n4")
     until(lambda: lost not in _volumes(hall), "the lease has expired", 2 * volatile.LEASE_S)
     assert living in _volumes(hall)
+    assert ended not in records()
     hall.out("touch go")
     assert living not in _output(hall, living)
     until(lambda: living not in _volumes(hall), "the new daemon has removed the volume")
