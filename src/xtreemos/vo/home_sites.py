@@ -25,12 +25,6 @@ class HomeSiteParams(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     site: str | None = None
 
 
-async def _is_admin(desk: Desk, caller: Caller) -> bool:
-    """A certificate may be 12 h old, so the registry has to agree."""
-    held = await desk.registry.users.get(caller.name) if caller.has_role("admin") else None
-    return held is not None and held.record.state == "active" and "admin" in held.record.roles
-
-
 async def _check_site(desk: Desk, name: str) -> None:
     held = await desk.registry.sites.get(sites.check_name(name))
     if held is None:
@@ -48,7 +42,7 @@ def table(desk: Desk) -> dict[str, Method]:
     async def run(caller: Caller, params: HomeSiteParams) -> dict[str, Any]:
         """Show or choose the site at which a member's next home is created; answers `{user, site}`."""
         user = names.check_user(params.user or caller.name)
-        if caller.job or (user != caller.name and not await _is_admin(desk, caller)):
+        if caller.job or (user != caller.name and not await desk.administers(caller)):
             raise NotAllowed(f"only {user} or an administrator chooses the site of that home", "do that where you are logged in")
         if (member := await registry.users.get(user)) is None or member.record.state == "removed":
             raise NoSuchMember(f"VO {desk.vo} has no member {user}", "see `xos vo members`")
