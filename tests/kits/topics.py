@@ -49,7 +49,7 @@ class TopicsGrid(NatsGrid):
         token = jwt.mint_account(
             self.operator,
             account=(account or self.topics).public,
-            name="topics",
+            name=f"topics-{time.monotonic_ns()}",  # the server ignores an identical token, so a result would depend on the second
             now=now,
             limits=topiclinks.LIMITS,
             revocations={"*": void_at} if void_at else None,

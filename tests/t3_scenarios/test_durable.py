@@ -213,7 +213,8 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
             await grid.publish_topics(links=topiclinks.take_back(ours, "sim", "bio", now))
             assert await hearers() == []
             await grid.publish_topics(links=topiclinks.give(ours, "sim", "chem", keys["chem"].public, signer=grid.topics, now=now))
-            assert await comes_to(["chem", "bio"]), "their halves still hold"
+            await accept("chem")  # the server dropped this import when chem's account changed while the share was ended
+            assert await comes_to(["chem", "bio"]), "the half of bio still holds"
             await grid.publish_topics(account=keys["bio"])
             assert await hearers() == ["chem"]
         finally:

@@ -58,7 +58,7 @@ def imports(links: TopicLinks, own: str) -> list[dict[str, Any]]:
 
 
 def give(links: TopicLinks, word: str, vo: str, account: str, *, signer: KeyPair, now: int) -> TopicLinks:
-    """Share a word with the VO whose topics have `account`. If it was shared before, the other half holds again."""
+    """Share a word with the VO whose topics have `account`. If it was shared before, the same activation is valid again."""
     before = next((one for one in links.given if (one.word, one.account) == (word, account)), None)
     activation = before.activation if before else jwt.mint_activation(signer, importer=account, subject=f"{word}.>", now=now)
     share = TopicShare(word=word, vo=vo, account=account, activation=activation)

@@ -65,9 +65,11 @@ def table(desk: Desk) -> dict[str, Method]:
                 f"VO {vo} does not share {word} with {desk.vo}",
                 f"an administrator there says: xos topics share {word} --with {desk.vo}",
             )
-        await _change(
-            desk, lambda links: topiclinks.accept(links, TopicShare(word=word, vo=vo, account=other.subject, activation=activation))
-        )
+        share = TopicShare(word=word, vo=vo, account=other.subject, activation=activation)
+        await desk.registry.change_topic_links(lambda links: topiclinks.accept(links, share))
+        await (
+            desk.publish_topics()
+        )  # even if nothing has changed: the servers may have dropped the import while the share was ended
         return {}
 
     async def topic_shares(_caller: Caller, _params: NoParams) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import json
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
@@ -16,6 +17,7 @@ from xtreemos.errors import XosError
 from xtreemos.fabric import jwt, subjects
 from xtreemos.infra import wire
 from xtreemos.infra.door import BYTES_EACH_S_MAX, User
+from xtreemos.vo import topiclinks
 from xtreemos.vo.errors import BadPolicy
 from xtreemos.vo.policy import Policies
 from xtreemos.vo.topicrights import account_key, permissions
@@ -112,6 +114,17 @@ async def test_only_administrators_agree_on_topics_and_only_with_another_vo(worl
     with pytest.raises(XosError, match="may not ask"):
         await world.cda.call("topic_shares", NOBODY, {})
     assert await world.cda.call("topic_shares", alice, {}) == {"given": [], "accepted": []}
+
+
+@in_loop
+async def test_a_repeated_accept_publishes_the_import_again(world, monkeypatch):
+    ours = account_key(world.secrets).public
+    offer = {"subject": "sim.>", topiclinks.OFFERS: {ours: "activation"}}
+    monkeypatch.setattr(world.account, "topics_of", AsyncMock(return_value=Mock(subject="ACHEM", nats={"exports": [offer]})))
+    for _ in range(2):
+        world.account.topics = None
+        await world.cda.call("accept_topics", ROOT, {"word": "sim", "vo": "chem", "agreed": True})
+        assert [one.vo for one in world.account.topics[3].accepted] == ["chem"]
 
 
 @in_loop
