@@ -117,10 +117,10 @@ async def test_only_administrators_agree_on_topics_and_only_with_another_vo(worl
 
 
 @in_loop
-async def test_a_repeated_accept_publishes_the_import_again(world, monkeypatch):
+async def test_a_repeated_accept_publishes_the_import_again(world):
     ours = account_key(world.secrets).public
     offer = {"subject": "sim.>", topiclinks.OFFERS: {ours: "activation"}}
-    monkeypatch.setattr(world.account, "topics_of", AsyncMock(return_value=Mock(subject="ACHEM", nats={"exports": [offer]})))
+    world.account.topics_of = AsyncMock(return_value=Mock(subject="ACHEM", nats={"exports": [offer]}))
     for _ in range(2):
         world.account.topics = None
         await world.cda.call("accept_topics", ROOT, {"word": "sim", "vo": "chem", "agreed": True})
