@@ -364,7 +364,8 @@ class Admin(Component):
                     f"not all that was written here has reached the object servers, so this machine stays in VO {vo}: {unwritten}",
                     f"try again, or {purging.DISCARD}",
                 )
-            await joining.leave(runtime, node.config.name)
+            async with runtime.leaving:
+                await joining.leave(runtime, node.config.name)
         except BaseException:
             features.availability.leaving.discard(vo)
             features.detached.by_vo[vo].wake()

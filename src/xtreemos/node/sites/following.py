@@ -94,7 +94,8 @@ class Follower:
         may_head = wanted is not None and is_named and not self.refusal(wanted.name)
         if used is not None and (wanted is None or wanted.id != used.id or (runtime.is_head and not may_head)):
             await self._resign(keeps_data=is_named)
-            self._change_to(None)  # the core's own registry then says where the node belongs
+            async with runtime.leaving:
+                self._change_to(None)  # the core's own registry then says where the node belongs
             return
         if wanted is None or not may_head or (self.head is not None and self.head.site.id != wanted.id):
             await self._resign(keeps_data=is_named)

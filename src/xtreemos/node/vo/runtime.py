@@ -189,6 +189,8 @@ class VoRuntime:
         self.site = CORE_SITE
         """The site whose fabric this daemon uses. xosd restarts to change it, or `is_head`."""
         self.is_head = secrets is not None
+        self.leaving = asyncio.Lock()
+        """Held while the VO is told that this node leaves. The revocation that follows must not restart xosd meanwhile."""
         self._site_calls = SiteCalls(lambda: self.issued, self.head_addresses)
         self.erased: set[str] = set()
         """Former members whose data is to be erased."""
