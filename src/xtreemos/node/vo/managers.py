@@ -114,9 +114,9 @@ class Managers(Peers):
         params = {"from": self.key_of(self._runtime.site), "to": site, "message": encode(message)}
         return _result(await self._runtime.ask_site(name_of(site), JOBS_METHOD, params, timeout_s=CALL_S + 1))
 
-    async def origins(self, user: str, /) -> dict[str, dict[str, str]]:
+    async def origins(self, user: str, also: tuple[str, ...] = (), /) -> dict[str, dict[str, str]]:
         sites = await self._directory().sites_with(word_of(user)) if self.has_others() else []
-        found = {site: heads for site in sites if (heads := self._runtime.head_addresses(site))}
+        found = {site: heads for site in dict.fromkeys([*sites, *also]) if (heads := self._runtime.head_addresses(site))}
         return found | {site: dict.fromkeys(heads, UNREACHABLE) for site, heads in found.items() if self._runtime.is_cut_from(site)}
 
     async def ask(self, site: str, method: str, params: dict[str, Any], kind: type[T]) -> T:

@@ -129,3 +129,14 @@ def test_only_a_repeat_with_the_signed_on_counts_as_known_to_its_origin():
         assert not await client.repeats_as_signed(spec_of(2, course=Course()))
 
     with_sites(work)
+
+
+@pytest.mark.parametrize("listed", [{}, {"b": {"b2": ""}}], ids=["removed", "replaced"])
+def test_a_session_does_not_wait_for_ever_for_a_former_head(listed):
+    async def work(client, sites):
+        assert await nodes_of(client, 2) == ["b1"]
+        sites["a"].changes["sites"], sites["b"].is_away = listed, True
+        sites["b"] = Site("b")
+        assert await nodes_of(client, 1, 2) == ["a1"]
+
+    with_sites(work)

@@ -30,6 +30,11 @@ DELAY_S_MAX: Final = 5.0
 """A message is refused if its site's rate would delay it for longer."""
 
 
+class _OriginsParams(msgspec.Struct):
+    all: bool = False
+    also: tuple[str, ...] = ()
+
+
 class Calls:
     """Carries out the effects that concern other sites."""
 
@@ -58,8 +63,9 @@ class Calls:
             if incoming.subject == SUBJECT:
                 await self._receive(decode(incoming.data, wire.Envelope), incoming)
                 return
-            user = SYSTEM if decode(incoming.data, Query).params.get("all") else subjects.part(incoming.subject, 2)
-            reply = QueryReply({"sites": await self._peers.origins(user)})
+            wish = decode(msgspec.msgpack.encode(decode(incoming.data, Query).params), _OriginsParams)
+            user = SYSTEM if wish.all else subjects.part(incoming.subject, 2)
+            reply = QueryReply({"sites": await self._peers.origins(user, wish.also)})
         except XosError as error:
             reply = QueryReply(error=error.to_wire())
         await self._answer(incoming, encode(reply))

@@ -123,15 +123,25 @@ class AllSitesClient(JobsClient):
         """Return the sites that have just failed to answer, with their heads."""
         return {site: heads for site, (at_s, heads) in self._failed.items() if self._clock_s() - at_s < 3 * SITE_S}
 
-    async def _origins(self, *, everybody: bool = False) -> list[str]:
-        sites = (await self.ask(ORIGINS, {"all": everybody}))["sites"] if self.has_sites else {}
+    async def _origins(self, *, everybody: bool = False, also: Iterable[str] = ()) -> list[str]:
+        sites = (await self.ask(ORIGINS, {"all": everybody, "also": sorted(also)}))["sites"] if self.has_sites else {}
         for site, heads in sites.items():
             if UNREACHABLE in heads.values():
                 self._failed[site] = self._clock_s(), list(heads)
                 continue
-            port, self._heads[site] = self._reach.port(site, heads), list(heads)
-            self._clients.setdefault(site, JobsClient(port, self._user, clock_s=self._clock_s, role=self._role, site=site))
+            port = self._reach.port(site, heads)
+            if heads.keys().isdisjoint(self._heads.get(site, ())):  # new heads may have a new queue
+                self._clients[site] = JobsClient(port, self._user, clock_s=self._clock_s, role=self._role, site=site)
+                self._failed.pop(site, None)
+            self._heads[site] = list(heads)
         return list(sites)
+
+    async def _refresh(self, silent: set[str]) -> bool:
+        """Look up the heads of silent origins, and forget the removed ones. Tell whether any was removed or has new heads."""
+        before = {site: self._clients[site] for site in silent}
+        if removed := silent.difference(await self._origins(also=silent)):
+            self._places = OrderedDict((array, site) for array, site in self._places.items() if site not in removed)
+        return bool(removed) or any(self._clients[site] is not client for site, client in before.items())
 
     async def _gather(self, sites: list[str], ask: Callable[[str], Awaitable[list[View]]]) -> dict[str, list[View]]:
         """Return the views of the sites that answer."""
@@ -197,6 +207,8 @@ class AllSitesClient(JobsClient):
         sites = places.union(await self._origins() if "" in places else ()) - {""}
         found = await self._gather(sorted(sites), lambda site: self._known_at(site, missing))
         if silent := places - found.keys() - {""}:
+            if await self._refresh(silent):
+                return await self.known(names)
             raise NoManager(f"the job manager of site {min(silent)} does not answer", "submitted jobs are safe; try again soon")
         views = {view["job"]: view for view in self._merged(own, found)}
         return [views[job] for job in names if job in views]

@@ -51,8 +51,8 @@ class Peers:
         """Send a message to a site's manager once, and return its unchecked result. Raises XosError."""
         raise Unreachable(f"there is no site {site}")
 
-    async def origins(self, _user: str, /) -> dict[str, dict[str, str]]:
-        """Return the other sites at which a user has submitted jobs: the addresses of their heads, by site and node name."""
+    async def origins(self, _user: str, _also: tuple[str, ...] = (), /) -> dict[str, dict[str, str]]:
+        """Return the other sites at which a user has submitted jobs, and those of `also` that exist: their heads' addresses by name."""
         return {}
 
 
