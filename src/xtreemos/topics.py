@@ -393,14 +393,19 @@ class _Reader:
             except OSError:
                 self._renew()
             self._hand_on()
-            if self._messages or self._error is not None:
-                wake, self._wake = self._wake, None
-                if wake is not None:
-                    wake()
+            if self._messages:
+                self._notify()
             if len(self._messages) > WAITING_MAX:
                 self._room.clear()
                 if len(self._messages) > WAITING_MAX and not self._closed:  # looked at again: who took them just before has set nothing
                     self._room.wait()
+        self._error = self._error or ValueError("the subscription was closed")
+        self._notify()
+
+    def _notify(self) -> None:
+        wake, self._wake = self._wake, None
+        if wake is not None:
+            wake()
 
     def _hand_on(self) -> None:
         self._messages.extend(self._came)
@@ -410,7 +415,6 @@ class _Reader:
         self._hand_on()
         self._link.close()
         if self._closed:
-            self._error = ValueError("the subscription was closed")
             return
         try:
             self._link = self._connect(was_in=True)

@@ -58,6 +58,15 @@ def test_a_later_caller_hears_of_the_refusal_until_a_corrected_member_runs(kind)
     assert (note, right.at("sim.votes").add("a")) == ("", 2), "the call that was in the log counts"
 
 
+def test_a_member_that_has_ended_stops_its_heartbeat_threads():
+    with pytest.raises(refusals.Unstorable):
+        replicated.serve_for_ever(votes("passive", collections.Counter), "sim.ended")
+    for thread in threading.enumerate():
+        if thread.name in ("_beat sim.ended", "_hear_beats sim.ended"):
+            thread.join(30)
+            assert not thread.is_alive()
+
+
 def test_an_active_object_that_becomes_unstorable_is_refused_at_that_call_and_at_each_restart():
     kind = votes("active", dict)
     with ThreadPoolExecutor(1) as pool:

@@ -74,11 +74,21 @@ class Member:
         """Whether this member is the primary and has shown that it can store the object."""
         self._heard = 0
         """The epoch that the last beat named; 0 when we begin to wait for the next."""
+        self._beats: topics.Topic | None = None
+        self._ended = threading.Event()
 
     def serve_for_ever(self) -> None:
         """Raises PermissionError, NewerLog, and what `step` raises."""
         for work in (self._follow, self._beat, self._hear_beats):
             threading.Thread(target=self._beside, args=(work,), name=f"{work.__name__} {self._group}", daemon=True).start()
+        try:
+            self._serve()
+        finally:
+            self._ended.set()
+            if self._beats is not None:
+                self._beats.close()
+
+    def _serve(self) -> None:
         while True:
             name = secrets.token_hex(8)  # a new one each time: after an order of unknown fate we go on from the log alone
             if self._order(machine.lead(name, self._stand_by())) and (view := self._look()).primary == name:
@@ -173,18 +183,21 @@ class Member:
                 answer_callers(log, (one for one in done if isinstance(one.answer[1], str)))
 
     def _beat(self) -> None:
-        while self._error is None:
+        while self._error is None and not self._ended.is_set():
             if self._working:
                 with contextlib.suppress(ConnectionError):  # then others are right to take over
                     bus().send(names.beat_topic(self._group), b"%d" % self._working)
             time.sleep(BEAT_S / 2)
 
     def _hear_beats(self) -> None:
-        while True:
+        while not self._ended.is_set():
             with (
                 contextlib.suppress(ConnectionError),
                 topics.topic(names.beat_topic(self._group)) as beats,
             ):  # the copy says so, too
+                self._beats = beats
+                if self._ended.is_set():
+                    return
                 for beat in beats:
                     if self._view is not None and beat.data == b"%d" % self._view.epoch:
                         self._heard = self._view.epoch
