@@ -127,8 +127,10 @@ def test_an_heir_does_not_wait_for_a_lock_that_somebody_else_has_got_also_after_
     take = TAKES["bsd"].format("opened('taken')")
     program(groups, nodes[0], "late.1")(take)
     record = lend(nodes[0], groups, "late.1", tmp_path)
+    other = program(groups, nodes[0])
+    fd = other("opened('taken')")  # opened later, it might get the lender's owner number: a known defect, see docs/limits.md
     groups.kill("late.1")
-    assert program(groups, nodes[0])(take) is None
+    assert other(TAKES["bsd"].format(fd)) is None
     asyncio.run(Locks(nodes[1].paths).inherit(ALICE, record, "late", 2))
     nodes[1].mount.kill_and_restart()
     assert program(groups, nodes[1], "late.2")(take) == BUSY
