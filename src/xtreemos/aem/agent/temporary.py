@@ -113,10 +113,12 @@ class Holder:
         """Renew the lease until the program has ended, then end the VO. If that fails, the lease runs out."""
         ended = asyncio.ensure_future(program)
         try:
-            while not ended.done():
+            is_last = False
+            while not is_last:
                 await asyncio.wait([ended], timeout=RENEW_S)
+                is_last = ended.done()  # read once, because the program may end during a renewal
                 try:
-                    await self._ask_cda("end_temporary_vo" if ended.done() else "renew_temporary_vo", {"name": full_name})
+                    await self._ask_cda("end_temporary_vo" if is_last else "renew_temporary_vo", {"name": full_name})
                 except XosError as error:
                     if error.code == NotFound.code:
                         return
