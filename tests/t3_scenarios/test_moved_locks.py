@@ -8,6 +8,7 @@ import fcntl
 import json
 import struct
 
+import msgspec
 import pytest
 
 from instruments.fsgrid import wait_for
@@ -15,7 +16,9 @@ from kits.fsgrid import on_mounts
 from kits.membermounts import ALICE, Groups, two_nodes
 from xtreemos.node.moves import locks
 from xtreemos.node.moves.locks import Locks
+from xtreemos.node.moves.volume import control_of
 from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
+from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 
 pytestmark = on_mounts(timeout_s=120)
 
@@ -127,14 +130,27 @@ def test_an_heir_does_not_wait_for_a_lock_that_somebody_else_has_got_also_after_
     take = TAKES["bsd"].format("opened('taken')")
     program(groups, nodes[0], "late.1")(take)
     record = lend(nodes[0], groups, "late.1", tmp_path)
-    other = program(groups, nodes[0])
-    fd = other("opened('taken')")  # opened later, it might get the lender's owner number: a known defect, see docs/limits.md
     groups.kill("late.1")
-    assert other(TAKES["bsd"].format(fd)) is None
+    assert program(groups, nodes[0], "other.1")(take) is None
+    saved, other = (msgspec.msgpack.decode(one) for one in (record, lend(nodes[0], groups, "other.1", tmp_path)))
+    # The kernel often gives the later program the owner number of the saved one. Here the two are always equal.
+    record = msgspec.msgpack.encode({vo: lent | {"lenders": other[vo]["lenders"]} for vo, lent in saved.items()})
     asyncio.run(Locks(nodes[1].paths).inherit(ALICE, record, "late", 2))
     nodes[1].mount.kill_and_restart()
     assert program(groups, nodes[1], "late.2")(take) == BUSY
     asyncio.run(Locks(nodes[1].paths).settle(ALICE, "late", 2))
+
+
+def test_the_records_of_e7f427b9_hand_on_a_lock_without_pids(nodes, groups, tmp_path):
+    take = TAKES["bsd"].format("opened('older')")
+    program(groups, nodes[0], "older.1")(take)
+    [(vo, lent)] = msgspec.msgpack.decode(lend(nodes[0], groups, "older.1", tmp_path)).items()
+    del lent["pids"]
+    asyncio.run(Locks(nodes[1].paths).inherit(ALICE, msgspec.msgpack.encode({vo: lent}), "older", 2))
+    (folder_beside(control_of(nodes[1].paths, vo)) / "older.2.heir").write_text(json.dumps(lent["lenders"]))
+    nodes[1].mount.kill_and_restart()
+    assert program(groups, nodes[1], "older.2")(take) is None
+    asyncio.run(Locks(nodes[1].paths).settle(ALICE, "older", 2))
 
 
 def test_a_lock_that_only_a_mapping_holds_is_refused_with_its_path(nodes, groups, tmp_path):

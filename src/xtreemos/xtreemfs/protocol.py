@@ -536,6 +536,8 @@ class Inherit(Message, frozen=True, array_like=True):
     who: Who
     row: LockRow | None = None
     lenders: tuple[int, ...] = ()
+    pids: tuple[int, ...] = ()
+    """The pids in the lenders' locks. The kernel reuses owner numbers, so a lock with another pid is in the way. Empty: any pid."""
 
 
 class Unlock(Message, frozen=True, array_like=True):

@@ -40,6 +40,8 @@ class Lent(msgspec.Struct, frozen=True):
 
     inos: tuple[int, ...]
     lenders: tuple[int, ...]
+    pids: tuple[int, ...] = ()
+    """See `protocol.Inherit`. Images of e7f427b9 have none."""
 
 
 class Held(NamedTuple):
@@ -67,7 +69,11 @@ class Locks:
         for vo in {one.vo for one in opened}:
             held = await self._held(vo, [one for one in opened if one.vo == vo], set(pids))
             if held:
-                lent[vo] = Lent(tuple({one.row.ino for one in held}), tuple({one.row.owner for one in held}))
+                lent[vo] = Lent(
+                    inos=tuple({one.row.ino for one in held}),
+                    lenders=tuple({one.row.owner for one in held}),
+                    pids=tuple({one.row.pid for one in held}),
+                )
                 await ask_mount(self._paths, vo, "fs.inherit", inos=lent[vo].inos)
                 await asyncio.to_thread(_add, images / IMAGE, held)
         return msgspec.msgpack.encode(lent) if lent else b""
@@ -95,7 +101,7 @@ class Locks:
             LocksStay: a server is too old. Unreachable.
         """
         for vo, lent in (msgspec.msgpack.decode(record, type=dict[str, Lent]) if record else {}).items():
-            await ask_mount(self._paths, check_vo(vo), "fs.inherit", job=f"{job}.{attempt}", inos=lent.inos, lenders=lent.lenders)
+            await ask_mount(self._paths, check_vo(vo), "fs.inherit", job=f"{job}.{attempt}", **msgspec.structs.asdict(lent))
 
     async def settle(self, whose: Whose, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
         """The restore is over, well or not: the job's locks are as anybody's. Unreachable: then it must not run."""

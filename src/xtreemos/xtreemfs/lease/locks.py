@@ -154,7 +154,8 @@ class Locks:
             return
         row = event.row
         file = self._files.setdefault((row.ino, row.kind), _File())
-        blocker = next((found for found in _blockers(file, event.client, row) if found[1][1] not in event.lenders), None)
+        blockers = _blockers(file, event.client, row)
+        blocker = next(((span, owner) for span, owner in blockers if not event.lenders.has(owner[1], pid=span[3])), None)
         if blocker is not None and row.kind == "b":
             self._on_unlock(Unlock(event.client, row.ino, row.kind, row.owner))
         if blocker is None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 
 from xtreemos.xtreemfs.protocol import LockRow
@@ -14,6 +16,20 @@ class Event(msgspec.Struct, frozen=True):
     """Base of what happens to locks."""
 
 
+class Lenders(msgspec.Struct, frozen=True):
+    """Identifies the locks of a saved job, on whatever client. See `protocol.Inherit`."""
+
+    owners: frozenset[int] = frozenset()
+    pids: frozenset[int] = frozenset()
+
+    def has(self, owner: int, pid: int) -> bool:
+        """Tell whether a lock with this owner and pid is the saved job's."""
+        return owner in self.owners and (not self.pids or pid in self.pids)
+
+
+NO_LENDERS: Final = Lenders()
+
+
 class Lock(Event, frozen=True):
     """A client wants a lock. Answered by Got, Deadlock or NoLocks. `request`: any number that the driver uses once."""
 
@@ -21,8 +37,8 @@ class Lock(Event, frozen=True):
     client: str
     row: LockRow
     wait: bool = False
-    lenders: frozenset[int] = frozenset()
-    """Owners, of whatever client, whose locks are not in its way (see `protocol.Inherit`). Not with `wait`."""
+    lenders: Lenders = NO_LENDERS
+    """Their locks are not in its way. Not with `wait`."""
 
 
 class Cancel(Event, frozen=True):

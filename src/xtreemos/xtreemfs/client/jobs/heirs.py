@@ -1,6 +1,6 @@
 """Locks of a job that is saved and restored. The kernel lists none of them, so xosd asks here; the restored job, their heir, takes them again.
 
-Methods of the control socket: `fs.locks {inos}` -> {rows, lost}; `fs.inherit {job, inos, lenders}`; `fs.settle {job}`.
+Methods of the control socket: `fs.locks {inos}` -> {rows, lost}; `fs.inherit {job, inos, lenders, pids}`; `fs.settle {job}`.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import fcntl
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -19,6 +19,7 @@ from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease.locks_model import Lenders
 from xtreemos.xtreemfs.protocol import Inherit
 
 WHOSE_AT: Final = (1 << 63) - 3
@@ -42,8 +43,8 @@ class Heirs:
 
     def __init__(self, operations: Operations, folder: Path) -> None:
         self._client, self._handles = operations.client, operations.handles
-        self._roll: Roll[tuple[int, ...]] = Roll(folder, ".heir", tuple[int, ...])
-        """The lenders of each job that is being restored."""
+        self._roll: Roll[Lenders | frozenset[int]] = Roll(folder, ".heir", cast("Any", Lenders | frozenset[int]))
+        """The lenders of each job that is being restored. A mount process of e7f427b9 leaves only their owner numbers."""
         self.sweep = self._roll.sweep
         self._getlk, self._flush = operations.getlk, operations.flush
         for name in ("getlk", "flush"):
@@ -54,8 +55,9 @@ class Heirs:
         """Return those of the control socket."""
         return {"fs.locks": self._locks, "fs.inherit": self._inherit, "fs.settle": self._settle}
 
-    def _lenders_of(self, thread: int) -> tuple[int, ...] | None:
-        return self._roll.entries.get(job_of(thread)) if self._roll.entries else None
+    def _lenders_of(self, thread: int) -> Lenders | None:
+        entry = self._roll.entries.get(job_of(thread)) if self._roll.entries else None
+        return Lenders(entry) if isinstance(entry, frozenset) else entry
 
     def getlk(self, q: m.Lock) -> Any:
         if q.start == WHOSE_AT and not q.uid:
@@ -89,7 +91,7 @@ class Heirs:
                 "the metadata server of a locked file does not answer, or its volume is gone", "try again later"
             ) from error
         if call.params.get("job"):
-            self._roll.put(call.params["job"], tuple(call.params["lenders"]))
+            self._roll.put(call.params["job"], Lenders(frozenset(call.params["lenders"]), frozenset(call.params.get("pids", ()))))
 
     async def _settle(self, call: ServerCall) -> None:
         self._roll.remove(call.params["job"])

@@ -22,6 +22,7 @@ from xtreemos.xtreemfs.client.session.session import Session, asker
 from xtreemos.xtreemfs.errors import errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.lease.locks_model import Lenders
 from xtreemos.xtreemfs.model import Level
 from xtreemos.xtreemfs.protocol import Inherit
 
@@ -41,9 +42,9 @@ class Locks:
     def __init__(self, handles: Handles, attributes: Attrs) -> None:
         self.client, self.handles = handles.client, handles
         self.attributes = attributes
-        self._lenders_of: Callable[[int], tuple[int, ...] | None] = lambda _thread: None
+        self._lenders_of: Callable[[int], Lenders | None] = lambda _thread: None
 
-    def inherit_by(self, lenders_of: Callable[[int], tuple[int, ...] | None]) -> None:
+    def inherit_by(self, lenders_of: Callable[[int], Lenders | None]) -> None:
         """`lenders_of` tells whose locks a thread inherits, if its job is being restored (see `jobs.heirs`)."""
         self._lenders_of = lenders_of
 
@@ -119,7 +120,8 @@ class Locks:
         self.client.locks.ask(session.mrc, row, q.fh)
         try:
             if (lenders := self._lenders_of(q.pid)) is not None:
-                return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, lenders), bool, again=True)
+                owners, pids = tuple(lenders.owners), tuple(lenders.pids)
+                return await session.call(self._asker(q), row.ino, "mrc.inherit", lambda who: Inherit(who, row, owners, pids), bool, again=True)
             if q.wait:
                 return await self._wait_for(session, q, row)
             return await self._lock(session, q, row)

@@ -12,6 +12,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
+from xtreemos.xtreemfs.lease.locks_model import NO_LENDERS, Lenders
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
 from xtreemos.xtreemfs.mrc.errors import SessionOver
 from xtreemos.xtreemfs.mrc.machine import rights
@@ -79,9 +80,10 @@ class Locking:
     async def inherit(self, call: ServerCall) -> bool:
         """Whether it was got beside its lenders'."""
         m, client = self._core.opened(call, Inherit)
-        return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row), frozenset(m.lenders))
+        lenders = Lenders(frozenset(m.lenders), frozenset(m.pids))
+        return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row), lenders)
 
-    async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: frozenset[int] = frozenset()) -> bool:
+    async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: Lenders = NO_LENDERS) -> bool:
         if not self._core.leasing.table.is_live(client):
             raise SessionOver
         self._check(call, client, m.row, m.who)
