@@ -11,7 +11,7 @@ from kits.grid import until
 from kits.unlike import SYSTEM_PYTHON
 from xtreemos.images.selection import RULES_FILE
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]  # the first test may fetch the packages of `unlike`
 
 VERSION = f"{SYSTEM_PYTHON} -c 'import sys; print(sys.version_info[:2])'"
 IS_IMAGE = "sh -c 'test -e /usr/bin/uname && echo plain || echo image'"
@@ -54,7 +54,7 @@ def test_the_shell_reaches_a_node_with_another_system_once_it_has_captured(lab):
     lab.out("mkdir -p ~/.config/xtreemos; echo 'far hostname' >~/.config/xtreemos/catalogue")
     try:
         assert lab.out("xos shell -c hostname") == "n1\n"
-        until(lambda: "software along" in lab.out("xos shell -c 'far --why hostname'"), "the capture is made")
+        until(lambda: "software along" in lab.out("xos shell -c 'far --why hostname'"), "the capture is made", 300)  # at nice 19
         assert lab.out("echo 'far hostname --on node==n2' >~/.config/xtreemos/catalogue; xos shell -c hostname") == "n2\n"
         assert "GNU Make" in lab.out("xos shell -c 'far --node n2 --image mine make --version'")
     finally:

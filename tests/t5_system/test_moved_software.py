@@ -12,7 +12,7 @@ from kits.capturing import keep_small
 from kits.grid import own_lab, until
 from kits.images import link
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]  # the first test may fetch the packages of `unlike`
 
 ANSWERS = r"""
 import os, sys, time, zlib

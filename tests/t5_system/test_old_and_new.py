@@ -24,7 +24,7 @@ there=$1 here=$2
 xos run --node $there -- sh -c 'exit 3'; [ $? = 3 ] || fail an exit code
 xos run --node $there -- sh -c 'kill -TERM $$'; [ $? = 143 ] || fail a signal
 job=$(xos sub --node $there -- sh -c 'echo out; exit 4'); xos wait $job; [ $? = 4 ] || fail a detached job
-[ "$(xos logs $job)" = out ] || fail its output
+[ "$(xos logs -f $job)" = out ] || fail its output
 job=$(xos sub --node $there -- sleep 1000)
 timeout 20 sh -c "until xos ps | grep $job | grep running | grep -q $there; do sleep 0.05; done" || fail ps
 xos kill $job; xos wait $job; [ $? = 143 ] || fail kill
@@ -44,7 +44,7 @@ xos migrate $job $2 >&2 && touch moved && xos wait $job && xos logs -f $job
 SERVICE = """
 get="curl -sS --max-time 30 at-$1:8080"
 xos services | grep -q at-$1 || xos sub --node $1 --name at-$1 --port 8080 -- python3 server.py >/dev/null
-xos run -n --node $2 -- $get; job=$(xos sub -n --node $2 -- $get); xos wait $job; xos logs $job
+xos run -n --node $2 -- $get; job=$(xos sub -n --node $2 -- $get); xos wait $job; xos logs -f $job
 """
 """A foreground and a detached job on the second node call a private service on the first."""
 WRITER = """
@@ -143,7 +143,7 @@ def _check_attested(old: Grid, new: Grid) -> None:
         return [row["node"] for row in json.loads(new.out("xos nodes --json --where 'site!=s2'", node="n3"))]
 
     until(lambda: matching() == ["n1"], "only the upgraded node with a site matches")
-    assert old.out("job=$(xos sub --on site==s1 -- hostname); xos wait $job; xos logs $job", node="n2") == "n1\n"
+    assert old.out("job=$(xos sub --on site==s1 -- hostname); xos wait $job; xos logs -f $job", node="n2") == "n1\n"
 
 
 @pytest.mark.timeout(1200)
@@ -179,7 +179,8 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
-    until(lambda: released.is_guarded(new, "n1"), "the reply guard is on")
+    until(lambda: released.is_guarded(new, "n1"), "the reply guard is on", 120)  # a first try that fails is repeated after 30 s
+    until(lambda: len(json.loads(new.sh("xos nodes --json", node="n3").stdout or "[]")) == 3, "all are back after the switch")
     _check_status(new, "n1", {"n2": False})
     _check_attested(old, new)
     assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
@@ -190,7 +191,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert old.out(f"touch go; xos wait {running}; echo $?", node="n2") == "5\n"
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
-    assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs $job", node="n2") == "n2\nn2\n"
+    assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs -f $job", node="n2") == "n2\nn2\n"
     if release == released.NEWEST:
         _check_tickets(new)
         _check_services(old, new)

@@ -15,8 +15,9 @@ JOBS = 20
 
 
 def started(grid, script: str) -> subprocess.Popen[bytes]:
+    """Unbuffered, because `communicate` would miss what a `readline` has read ahead."""
     return subprocess.Popen(
-        grid.inside("n1", "bash", "-c", script, user="alice"), env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        grid.inside("n1", "bash", "-c", script, user="alice"), env=grid.env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE, bufsize=0
     )  # fmt: skip
 
 

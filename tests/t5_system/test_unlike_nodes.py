@@ -13,6 +13,8 @@ from kits.unlike import LIBRARY_OF_N1, SYSTEM_PYTHON
 from xtreemos.lab import software
 from xtreemos.node.programs import elf
 
+pytestmark = pytest.mark.timeout(600)  # the first test may fetch the packages of `unlike`
+
 MAIN = r'#include <stdio.h>\n#include <stdlib.h>\nint main(void) { puts(getenv("XOS_NODE")); }\n'
 NEWER = r'#include <stdio.h>\n#include <stdlib.h>\nvoid NAME(void);\nvoid (*kept)(void) = NAME;\nint main(void) { puts(getenv("XOS_NODE")); }\n'
 

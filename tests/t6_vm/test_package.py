@@ -143,6 +143,7 @@ def test_jobs_are_grouped_by_vo_and_user_and_yield_to_the_owner(node):
     spin = "python3 -c 'import time\nwhile time.process_time() < 1: pass'"
     try:
         assert node.out(f"cat {user}/../cpu.weight {user}/cpu.weight {user}/{job}.1/cpu.weight").split() == ["100"] * 3
+        node.out("python3 -c pass")  # the job would get the core while the owner's program is read from the disk
         before, after = map(int, node.out(f"{used_us}; {spin}; {used_us}").split())
     finally:
         node.out(f"xos kill -9 {job}")
