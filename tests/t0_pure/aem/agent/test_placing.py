@@ -156,3 +156,13 @@ def test_a_bug_in_the_start_of_a_parallel_job_ends_the_job_and_its_parts():
         assert (agent.tried, agent.live["n1"]) == (["n1", "n2"], {})
 
     run(scene())
+
+
+def test_a_new_agent_uses_a_named_node_whose_first_answer_came_too_late():
+    class Late(Agent):
+        async def _gather(self, *words, **named):
+            self.answering = ["n1", "n2"] if self.asked else ["n1"]
+            return await super()._gather(*words, **named)
+
+    job = msgspec.structs.replace(spec(1), node="n2")
+    assert run(Late(n1=8, n2=8).place(job, 1, frozenset(), print)).node == "n2"

@@ -516,7 +516,10 @@ class AgentCore:
                 await self.pool.check_fits(str(spec.node), spec.where)
             return [(str(spec.node), Unreachable(f"node {spec.node} does not answer", "see `xos nodes`"))]
         if not patience.some_were_there:
-            raise await self.pool.none_matches(spec.where, spec.node) or error
+            verdict = await self.pool.none_matches(spec.where, spec.node) or error
+            if spec.where or not self.pool.was_seen(spec.node):
+                raise verdict
+            return await self._silence(spec, error, patience)  # the named node has answered meanwhile
         return []
 
     async def _try_each(
