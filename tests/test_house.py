@@ -38,6 +38,7 @@ SLEEP_ALLOWED = {
     "groups/copies.py": "a door that comes back tells nobody; and who waits for a random time finds that another one has written the snapshot",
     "groups/passive/member.py": "a primary says at intervals that it lives; a door that comes back tells nobody",
     "node/moves/segments.py": "another node's mount tells nobody when it has added to a file of notes; that wait has a deadline",
+    "xosaga/temporary.py": "a mount tells no program when it has heard of a new volume; that wait has a deadline",
     "adapters/batch/launcher.py": "a step that was replaced by its program, or killed, tells nobody that its CPUs are free",
     "remotefs/mounts.py": "rclone tells nobody when its cache is uploaded; that wait has a deadline",
     "remotefs/keeper.py": "no portable event says that a folder is mounted, a socket removed, or a process group empty",

@@ -10,6 +10,7 @@ import os
 import secrets
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -25,6 +26,8 @@ from xtreemos.jobs.client import Jobs
 from xtreemos.jobs.script import Wanted
 
 CALL_S = 60.0
+SHOWN_S = 10.0
+LOOK_S = 0.01
 JOB_SOCKET = "/run/xos/app/ghost.sock"
 JOB_XOS = "/run/xos/app/bin/xos"
 
@@ -93,12 +96,21 @@ def temporary_vo(
     pid, is_job = os.getpid(), os.path.exists(JOB_SOCKET) and not os.environ.get("XOS_AGENT_DIR")
     with (_of_job if is_job else _of_login)(vo, params) as made:
         try:
+            _wait_shown(Path(made["path"]))
             yield TemporaryVo(
                 made["name"], made["full_name"], made["vo"], tuple(made["members"]), made["isolated"], Path(made["path"])
             )
         finally:
             if os.getpid() == pid:  # a forked child may leave the block, too
                 _end(made["vo"], made["full_name"], is_job=is_job)
+
+
+def _wait_shown(path: Path) -> None:
+    """Wait up to SHOWN_S until this machine's mount, if it has one, has heard of a new volume. The kernel caches no listing there."""
+    end_s = time.monotonic() + SHOWN_S
+    with contextlib.suppress(OSError):  # the VO's jobs work even if this account cannot use the mount
+        while os.path.ismount(path.parent) and path.name not in os.listdir(path.parent) and time.monotonic() < end_s:
+            time.sleep(LOOK_S)
 
 
 @contextlib.contextmanager
