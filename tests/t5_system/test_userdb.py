@@ -261,6 +261,17 @@ def test_stopping_takes_the_sockets_away(namespace):
     assert not namespace.socket.exists()
 
 
+def test_a_stop_just_after_the_fork_is_orderly_too(namespace):
+    """The server may answer before its watcher has run at all."""
+    script = (
+        "import os, signal, sys; from xtreemos.foundation import userdb; "
+        "os.register_at_fork(after_in_parent=lambda: os.kill(os.getpid(), signal.SIGTERM)); sys.exit(userdb.main())"
+    )
+    options = ("--snapshot", str(namespace.snapshot), "--socket", f"{RUN}/{userdb.SERVICE}", "--vo-sockets", str(namespace.vos))
+    done, _ = namespace.run("env", f"PYTHONPATH={SRC}", sys.executable, "-c", script, *options)
+    assert done.returncode == 0, done
+
+
 def test_silent_and_noisy_clients_hurt_nobody_else(namespace):
     namespace.start()
     with contextlib.ExitStack() as clients:

@@ -47,6 +47,7 @@ ACCOUNT_MAKERS = frozenset({
 })  # fmt: skip
 """Names of processes; the kernel keeps 15 letters of each."""
 ANCESTORS_MAX = 64
+_STOPS = (signal.SIGTERM, signal.SIGINT)
 _PR_SET_PDEATHSIG = 1
 
 
@@ -279,10 +280,11 @@ def _watch(child: int, beat: int, node_socket: str, vo_sockets: str) -> int:
     selector = selectors.DefaultSelector()
     selector.register(beat, selectors.EVENT_READ)
     code = 1
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in _STOPS:
         signal.signal(number, _raise_exit)
     signal.signal(signal.SIGHUP, lambda *_: os.kill(child, signal.SIGHUP))
     try:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPS)
         missed = 0
         while missed < STUCK_S / BEAT_S:
             if not selector.select(BEAT_S):
@@ -319,8 +321,10 @@ def main(arguments: list[str] | None = None) -> int:
         parser.error(f"the socket's file name must be {SERVICE}")
     reader, writer = os.pipe()
     parent = os.getpid()
+    signal.pthread_sigmask(signal.SIG_BLOCK, _STOPS)  # the child may serve before `_watch` has its handlers
     child = os.fork()
     if child == 0:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOPS)
         os.close(reader)
         os.set_blocking(writer, False)
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
