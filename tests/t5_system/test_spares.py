@@ -72,7 +72,11 @@ for pid in sys.argv[1:]:
 """.replace("SECRET", secret)
 
     def held() -> set[str]:
-        return set(grid.out(f"python3 - {' '.join(until(lambda: waiting(grid, 'bob')))}", stdin=look.encode(), user=None, node="n2").splitlines())
+        done = grid.sh(f"python3 - {' '.join(until(lambda: waiting(grid, 'bob')))}", stdin=look.encode(), user=None, node="n2")
+        if b"No such " in done.stderr:  # a new one has closed a descriptor, or an old one has ended
+            return set()
+        assert done.returncode == 0, done
+        return set(done.stdout.decode().splitlines())
 
     until(lambda: held() == {"/dev/null /dev/null /dev/null socket ''"}, "it has its line to jobd and nothing else")
     grid.out("xos vo suspend bob")

@@ -451,7 +451,7 @@ def test_a_suspended_user_loses_running_sessions_and_tunnels_and_gets_no_new_one
         shell.expect(r"\$ ")
         shell.sendline("echo li''ve; sleep 100")
         shell.expect("live")
-        notes = "cat /run/xtreemos/ssh/*"
+        notes = "cat /run/xtreemos/ssh/*; true"  # the note of an earlier connection may go meanwhile
         until(lambda: grid.out(notes, user=None, node="n2").count('"user":"bob"') == 2, "both connections are known")
         since = time.monotonic()
         grid.out("xos vo suspend bob")

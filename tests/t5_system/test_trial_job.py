@@ -4,6 +4,7 @@ import json
 import os
 from pathlib import Path
 
+from kits.grid import until
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.jobd.sealed import SealedProgram
@@ -19,6 +20,7 @@ def trial_row(grid, script="xos doctor --json", user=None):
 def test_it_runs_beside_a_job_and_leaves_nothing(grid):
     job = grid.out("xos sub --node n2 -- sleep 600").strip()
     try:
+        until(lambda: grid.row(job)["state"] == "running", "the job runs")
         assert trial_row(grid)["state"] == "ok"
         assert grid.sh(LEFT, user=None, node="n2").stdout == b""
         assert grid.row(job)["state"] == "running"

@@ -15,6 +15,7 @@ from kits.years import DAY_S, switch_off
 
 FORMATS = ROOT / "docs/protocols/formats.md"
 BANK = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/objects.md").read_text(), re.DOTALL)[0]
+BEING_WRITTEN = re.compile(r"(?<![^/])\.([^/]+)\.[0-9a-f]{12}$")  # by `write_atomically`; the group is the final name
 LATER_S = 400 * DAY_S  # nodes are certified for 30 days, servers of the fabric for 365
 
 pytestmark = pytest.mark.timeout(600)  # each switches machines on, and waits for nothing else
@@ -74,6 +75,8 @@ def _check_vo(grid: Grid) -> None:
 
 def test_all_is_there_on_the_same_day(upgraded):
     until(lambda: released.is_guarded(upgraded, "n1"), "the reply guard is on")
+    for node in NODES:  # the switch has disconnected them
+        released.wait_serving(upgraded, node)
     _check_files(upgraded)
     _check_vo(upgraded)
     job = "xos wait $(cat job); echo $?; xos logs $(cat job) 2>&1"
@@ -129,9 +132,15 @@ def test_a_volume_gets_its_second_copy_by_one_command_while_it_is_used(upgraded)
 def test_every_file_that_a_node_keeps_has_a_format(upgraded):
     rows = [line for line in FORMATS.read_text().splitlines() if line.startswith("| `")]
     known = [name for row in rows for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
+
+    def listed(node: str) -> set[str]:
+        """Return nothing if a folder was removed under `find`."""
+        done = upgraded.sh("cd /var/lib/xtreemos && find . -type f -printf '%P\\n'", user=None, node=node)
+        return set() if done.returncode else set(done.stdout.decode().splitlines())
+
     for node in NODES:
-        files = upgraded.out("cd /var/lib/xtreemos && find . -type f -printf '%P\\n'", user=None, node=node).splitlines()
-        assert not [name for name in files if not any(fnmatch(name, pattern) for pattern in known)]
+        files = until(lambda node=node: listed(node), f"a whole listing of {node}")
+        assert not [name for name in files if not any(fnmatch(BEING_WRITTEN.sub(r"\1", name), pattern) for pattern in known)]
 
 
 def test_an_older_version_ends_nothing_and_says_what_to_do(upgraded):

@@ -91,7 +91,7 @@ def test_a_rescued_administrator_adds_a_second_factor_and_runs_a_robot(grid):
         token = json.loads(grid.out(f"{frida} xos vo robot add builder >&2 && xos vo robot token builder --json", user=None))
         script = f"{robot} cp /tmp/frida/grid.json /tmp/robot; xos login builder@demo --password-stdin >&2 && xos sub -- sleep 1000"
         job = grid.out(script, user=None, stdin=token["token"].encode()).strip()
-        until(lambda: grid.row(job)["state"] == "running", "the robot's job runs")
+        until(lambda: grid.row(job).get("state") == "running", "the robot's job runs")
         grid.out(f"{frida} xos vo robot revoke builder {token['id']}", user=None)
         until(lambda: grid.row(job)["state"] != "running", "the robot's job ends")
     finally:
