@@ -443,9 +443,9 @@ def test_a_bad_token_is_refused_by_the_server_and_audited(run, audited, name):
 
 def test_a_good_token_is_taken_without_a_line(run, audited):
     async def claim(grid):
-        credentials = grid.credentials("member", "alice", sid="aa")
-        async with await Fabric.connect(grid.settings("member", "alice", sid="aa"), lambda: credentials):
-            assert not [line for line in audited() if "alice" in line["why"]]
+        credentials = grid.credentials("member", "carol", sid="cc")  # the last refusal of alice may still be on its way
+        async with await Fabric.connect(grid.settings("member", "carol", sid="cc"), lambda: credentials):
+            assert not [line for line in audited() if "carol" in line["why"]]
 
     run(claim)
 

@@ -28,6 +28,7 @@ def test_no_job_starts_while_the_rules_cannot_be_loaded(grid):
         refused = grid.sh("r -- echo started")
         doctor = as_owner(grid, "xos doctor --json")
     until(lambda: as_owner(grid, HAS_RULES).returncode == 0, "the rules are back")
+    until(lambda: b"rules for jobs cannot be loaded" not in as_owner(grid, "xos status").stdout, "xosd has finished the load")
     assert (refused.returncode, refused.stdout) == (75, b"")
     assert b"cannot load the firewall rules" in refused.stderr
     assert {row["name"]: row["state"] for row in json.loads(doctor.stdout)}["jobs' rules"] == "fail"

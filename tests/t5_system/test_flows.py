@@ -234,7 +234,7 @@ def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid
 
 def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
     address, web, smtp, sent = server
-    options = f"--on node==n2 --notify http://me:p%40ss@{address}:{web}/hook --notify alice@example.invalid"
+    options = f"--on node==n2 --notify http://me:p%40ss@{address}:{web}/secret-hook --notify alice@example.invalid"
     job = out(
         sh(f"XOS_SMTP={address}:{smtp} xos sub {options} -- sh -c 'exit 3' $'\\nBcc: x@example.invalid =?utf-8?q?=0A?='")
     ).strip()
@@ -249,7 +249,7 @@ def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
         None,
     )
     assert mail.get_content().startswith(line)
-    assert "hook" not in out(sh("xos ps -a --json"))
+    assert "secret-hook" not in out(sh("xos ps -a --json"))  # a job's random id may spell a short word
 
 
 def test_a_notice_brings_no_ticket_to_its_node(grid, sh, server):

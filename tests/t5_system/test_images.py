@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import random
@@ -74,7 +75,11 @@ def failure(grid, script: str, **how) -> str:
 
 
 def cached(grid, node: str = "n2") -> dict[str, int]:
-    return {path.name: path.stat().st_size for path in grid.file(node, f"{STATE}/cache").glob("*/*")}
+    sizes = {}
+    for path in grid.file(node, f"{STATE}/cache").glob("*/*"):
+        with contextlib.suppress(FileNotFoundError):  # the cache has just dropped it
+            sizes[path.name] = path.stat().st_size
+    return sizes
 
 
 def start_waiting(grid, script: str) -> subprocess.Popen[str]:

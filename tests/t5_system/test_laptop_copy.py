@@ -11,7 +11,7 @@ import pexpect
 import pytest
 
 from kits.capturing import small_rules
-from kits.grid import own_lab
+from kits.grid import NOTE, own_lab
 from kits.laptop import added
 from xtreemos.images.selection import RULES_FILE
 
@@ -28,10 +28,10 @@ def _no_copies_stay(module_laptop):
 
 @pytest.fixture
 def sh(laptop, _no_copies_stay, request):
-    """Runs a script in a project of the test's own, and returns both outputs."""
+    """Runs a script in a project of the test's own, and returns both outputs without NOTEs."""
     folder = request.node.name[5:30]
     laptop.out(f"mkdir {folder}; cd {folder}; {MAKE}")
-    return lambda script: laptop.out(f"cd {folder}; exec 2>&1; {script}")
+    return lambda script: NOTE.sub(b"", laptop.out(f"cd {folder}; exec 2>&1; {script}").encode()).decode()
 
 
 @pytest.mark.usefixtures("_no_copies_stay")

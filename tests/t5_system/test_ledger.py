@@ -12,17 +12,17 @@ from xtreemos.node.jobs.protection import jobs_memory_bytes
 
 
 def n2(grid):
-    """Return the row of n2 in `xos nodes`; None while it does not answer."""
-    done = grid.sh("xos nodes --where node==n2 --json")
-    return next(iter(json.loads(done.stdout)), None) if not done.returncode else None
+    """Wait for the row of n2 in `xos nodes`, which leaves out a node that takes over a second to answer."""
+    ask = "xos nodes --where node==n2 --json"
+    return until(lambda: not (done := grid.sh(ask)).returncode and json.loads(done.stdout), "n2 answers")[0]
 
 
 def booked_mib(grid):
-    return (row := n2(grid)) and row["ledger"]["used"]["memory_bytes"] >> 20
+    return n2(grid)["ledger"]["used"]["memory_bytes"] >> 20
 
 
 def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_others_wait_with_the_reason(grid):
-    mib = (until(lambda: n2(grid), "n2 answers")["memory"] >> 20) * 6 // 10
+    mib = (n2(grid)["memory"] >> 20) * 6 // 10
     large, why = f"--node n2 --memory {mib}M", f"n2: it has booked {memory_text(mib << 20)} of its"
 
     def run(words):
@@ -62,7 +62,7 @@ def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_othe
 
 
 def test_waiting_jobs_are_served_by_the_shares_that_an_administrator_sets(grid):
-    percent_mib = (until(lambda: n2(grid), "n2 answers")["memory"] >> 20) // 100
+    percent_mib = (n2(grid)["memory"] >> 20) // 100
 
     def sub(user, percent):
         return grid.out(f"xos sub --node n2 --memory {percent * percent_mib}M -- sleep 1000", user=user).strip()
