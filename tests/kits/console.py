@@ -114,9 +114,15 @@ def running(grid: Grid, user: str | None = "alice", node: str = "n1", *variables
 
 
 def _wrapper(grid: Grid, node: str, folder: str) -> Path:
+    """Only Chromium's utility processes, one of which opens all connections, enter the node's network.
+
+    The main process watches the interfaces of its own. A node adds and removes some for its jobs at any time, and each change
+    would end the requests that wait for a connection with ERR_NETWORK_CHANGED.
+    """
     program = shutil.which("chromium") or pytest.skip("chromium is not installed: `make browser` installs it on Debian")
     wrapper = Path(folder, "chromium")
-    wrapper.write_text(f'#!/bin/sh\nexec nsenter --net=/proc/{grid.init_pid(node)}/ns/net {program} "$@"\n')
+    enter = f"nsenter --net=/proc/{grid.init_pid(node)}/ns/net"
+    wrapper.write_text(f'#!/bin/sh\nexec unshare --net {program} --utility-cmd-prefix="{enter}" "$@"\n')
     wrapper.chmod(0o755)
     return wrapper
 
