@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 
 import pytest
@@ -55,9 +56,14 @@ def open_job(page, job):
 
 
 def test_the_form_counts_machines_keeps_its_input_after_an_error_and_submits(page):
+    def preview():
+        with page.expect_response("**/run/preview") as answer:
+            page.get_by_label("Command").fill("echo '<b>hello</b>' | tr h H")
+        return answer.value.text()
+
     page.get_by_role("link", name="Run", exact=True).click()
     page.wait_for_url("**/run")
-    page.get_by_label("Command").fill("echo '<b>hello</b>' | tr h H")
+    until(lambda: "2 machines" in preview(), "both nodes answer in time")  # only input renews the preview
     expect(page.locator("#preview")).to_contain_text("2 machines would take this job")
     inspect(page, "run")
     page.get_by_label("Cores").fill("900")
@@ -94,6 +100,17 @@ def test_a_job_is_watched_checkpointed_migrated_and_stopped(grid, console, page)
     press(page, "Stop the job")
     expect(page.locator("#summary .state")).to_have_text("stopped")
     assert console.get(f"/jobs/{job}/output").text.startswith("step 1 on n2\n")
+
+
+def test_a_live_update_does_not_remove_an_open_dialog(page):
+    """A job's page has the dialog "Migrate" only while another node answers in time."""
+    live = '<p id="offline"></p><div id="buttons" data-live>{}</div><script type="module" src="/static/console.js"></script>'.format
+    before = live('<dialog id="used" open>used</dialog><dialog id="unused"></dialog>')
+    page.route("**/live", lambda route: route.fulfill(content_type="text/html", body=before))
+    page.route_web_socket(re.compile("/live$"), lambda socket: socket.send(json.dumps({"html": live("updated")})))
+    page.goto("/live")
+    expect(page.locator("#buttons")).to_contain_text("updated")
+    assert page.locator("dialog").all_text_contents() == ["used"]
 
 
 def test_home_shows_a_failure_and_the_job_runs_again(grid, page):

@@ -25,6 +25,7 @@ const gently = {
   ignoreActiveValue: true,
   callbacks: {
     beforeNodeMorphed: (node) => !node.matches?.("dialog[open], [aria-busy]") && !isSelected(node),
+    beforeNodeRemoved: (node) => !node.matches?.("dialog[open]"),
     beforeAttributeUpdated: (name) => name !== "open",
   },
 };
