@@ -19,12 +19,11 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
     ],
 )
 def test_what_no_node_can_match_by_a_slip_is_refused_at_once_and_nothing_waits_for_it(grid, command, where, said):
-    before = len(grid.ps())
     done = grid.sh(f"xos {command.format(where)}")
     assert (done.returncode, done.stdout) == (2, b"")
     assert done.stderr.count(b"\n") == 1
     assert said in done.stderr.decode()
-    assert len(grid.ps()) == before
+    assert "touch never" not in grid.out("xos ps -a --json")
 
 
 def test_what_no_node_is_is_said_with_what_they_are(grid):

@@ -43,6 +43,7 @@ def test_a_dissolved_vo_leaves_only_its_audit_also_on_a_node_that_was_off(grid):
     assert b"xos fs export" in carol(f"xos vo dissolve {VO} --yes").stdout
     until(lambda: b"is closing" in carol("xos run --node n2 -- true").stderr, "n2 refuses jobs")
     as_carol = f"setpriv --reuid $(id -u carol.{VO}) --regid $(id -u carol.{VO}) --clear-groups"
+    until(lambda: b"Read-only" in carol(f"{as_carol} mktemp -p /home/carol.{VO}").stderr, "the mount of n1 has heard of it, too")
     files = carol(f"{as_carol} sh -c 'cd /home/carol.{VO}; cat file; touch new'")
     assert (files.stdout, b"Read-only" in files.stderr) == (b"thesis-7f3a\n", True)
     assert b"to save their files" in carol(f"xos vo dissolve {VO} --finish --yes").stderr
