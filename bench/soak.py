@@ -115,6 +115,7 @@ class Chaos:
     """Kills xosd on every node again and again, each node at its own moment, until stopped; and cuts nodes off.
 
     Each xosd has `every_s` seconds to work in, however long a busy machine takes to start it: else no grid could do anything.
+    If the start takes longer than that, it has as long again: its job manager starts after it takes calls, and just as slowly.
     """
 
     def __init__(self, lab: Lab, every_s: float) -> None:
@@ -143,9 +144,10 @@ class Chaos:
         while not self._stop.is_set():
             if self.lab.kill(node, "xosd"):
                 self.kills[node] += 1
+            killed_s = time.monotonic()
             while not self._stop.wait(START_LOOK_S) and not self.lab.serves(node):
                 pass
-            self._stop.wait(self.every_s)
+            self._stop.wait(max(self.every_s, time.monotonic() - killed_s))
 
     def cut_later(self, node: str, after_s: float, for_s: float) -> threading.Thread:
         """Cut `node` off after a while and heal it again, also if everything is over before."""
