@@ -580,7 +580,7 @@ class Link:
         while (end := held.find(b"\r\n", at)) >= 0:
             line = bytes(held[at:end])
             if line.startswith((b"MSG ", b"HMSG ")):
-                words = line.split()
+                words = list(filter(None, line.split(b" ")))  # a subject may contain \v and \f
                 size = int(words[-1])
                 if len(held) < end + size + 4:
                     break

@@ -9,7 +9,7 @@ import pytest
 from kits.nats import NatsGrid, grid_of, running
 from xtreemos.errors import PermissionRefused
 from xtreemos.fabric import guard, subjects
-from xtreemos.fabric.errors import ApiError
+from xtreemos.fabric.errors import ApiError, Unreachable
 from xtreemos.fabric.kv import ensure_bucket, open_bucket
 from xtreemos.fabric.stream import append, ensure_stream, stream_info
 
@@ -124,6 +124,33 @@ def test_the_guard_gives_nobody_a_further_subject(run, role, subject):
     run(claim)
 
 
+@pytest.mark.parametrize(
+    "sent",
+    [
+        b"PUB nodes.odd.a\vSID 1\r\nx",
+        b"HPUB nodes.odd.a\fSID 12 13\r\nNATS/1.0\r\n\r\nx",
+        b"PUB nodes.odd.a _INBOX.a\vb 1\r\nx",
+        b"HPUB nodes.odd.a 1 2\r\n?x",
+        b"HPUB nodes.odd.a 14 15\r\nNATS/1.0 \xff\r\n\r\nx",
+    ],
+    ids=["subject", "subject-with-headers", "reply", "short-headers", "bad-status"],
+)
+def test_a_malformed_message_reaches_only_the_subscription_of_its_subject(run, sent):
+    async def claim(grid):
+        own, other = await grid.service.listen("nodes.odd.*"), await grid.service.listen("kv.pub.odd")
+        await grid.service.confirm()
+        [sid] = other.sids.values()
+        await grid.node._link._send_command(sent.replace(b"SID", b"%d" % sid) + b"\r\n")
+        await grid.node.publish("nodes.odd.b", b"next")
+        first = await own.next()
+        await own.close()
+        await other.close()
+        assert not other.has_waiting
+        assert first.data == b"x"
+
+    run(claim)
+
+
 def test_a_streams_refusal_reaches_the_member(run):
     async def claim(grid):
         with pytest.raises(ApiError, match="exceeds"):
@@ -150,6 +177,53 @@ def test_the_guard_is_switched_on_and_off_under_connected_clients(tmp_path):
             assert not await _arrives(grid, RECORD, grid.node.publish(INFO, b"", reply=RECORD))
             await switch(grid, False)
             await _work(grid)
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize(("role", "subject"), REQUESTS[:2])
+def test_a_request_in_the_middle_of_a_switch_may_be_repeated(tmp_path, monkeypatch, role, subject):
+    """A server applies the mappings first, and disconnects the clients with the old permissions a moment later."""
+    monkeypatch.setattr("xtreemos.fabric.connection.SWITCH_S", WAIT_S)
+    permissions = subjects.permissions
+
+    async def main():
+        async with asyncio.timeout(2 * WAIT_S), NatsGrid(tmp_path) as grid:
+            with monkeypatch.context() as patched:
+                patched.setattr(subjects, "permissions", lambda role, **_: permissions(role))
+                await grid.set_guard(True)
+            client = await grid.connect(role, "alice")
+            asking = asyncio.create_task(client.request(subject, b"{}", WAIT_S))
+            for _ in range(2):  # the first round trip begins before the request
+                await client.confirm()
+            await grid.set_guard(True)
+            with pytest.raises(Unreachable):
+                await asking
+
+    asyncio.run(main())
+
+
+def test_a_guard_that_lost_its_link_drops_the_waiting_submissions(tmp_path, monkeypatch):
+    """After a long freeze, the stream would not know them as duplicates any more."""
+    monkeypatch.setattr(guard, "SUBMISSIONS_AT_ONCE", 1)
+    monkeypatch.setattr(guard, "TRY_S", WAIT_S)
+
+    async def main():
+        async with asyncio.timeout(2 * WAIT_S), NatsGrid(tmp_path) as grid:
+            await grid.set_guard(True)
+            core, other, member = await grid.connect(), await grid.connect("service", "n2"), await grid.connect("member", "alice")
+            forwarded = await other.listen(SUBMIT)
+            await other.confirm()
+            await guard.serve(core)
+            for data in (b"first", b"waiting"):
+                await member.publish(SUBMIT, data, reply="_INBOX.x", headers={"Nats-Msg-Id": "a"})
+            await member.confirm()
+            await core.confirm()
+            assert (await forwarded.next()).data == b"first"
+            core.drop_link("frozen")
+            await core.wait_connected(WAIT_S)
+            await member.publish(SUBMIT, b"new", reply="_INBOX.x", headers={"Nats-Msg-Id": "b"})
+            assert (await forwarded.next()).data == b"new"
 
     asyncio.run(main())
 

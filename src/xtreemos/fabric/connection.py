@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Self
 
-from xtreemos.errors import InternalError, RemoteError, XosError
+from xtreemos.errors import InternalError, PermissionRefused, RemoteError, XosError
 from xtreemos.fabric import subjects
 from xtreemos.fabric.errors import BadKey, FabricChanged, FabricClosed, NoResponders, Unreachable
 from xtreemos.fabric.link import Credentials, Link, Message
@@ -34,6 +34,7 @@ BACKOFF_S_MAX = 2.0
 OLD_LINK_S_MAX = 5.0
 SERVERS_MAX = 32
 AILMENT_S = 0.5
+SWITCH_S = 1.0
 REFUSED = "Authorization Violation"  # the server's own words
 
 Handler = Callable[[Message], Awaitable[bytes | None]]
@@ -225,15 +226,16 @@ class Fabric:
                     return
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(UPLINK.allow(self.settings.connect_s_max, CONNECT_TRIPS)), self._changed:
-                    await self._changed.wait_for(lambda: self._has_link or REFUSED in self._state.reason)
+                    await self._changed.wait_for(lambda: self.has_link or REFUSED in self._state.reason)
             await self._wait_link(0.0)
 
     @property
-    def _has_link(self) -> bool:
+    def has_link(self) -> bool:
+        """Whether a message would be sent at once. `state` follows a moment later."""
         return self._link is not None and not self._link.dead.is_set()
 
     def _deadline_s(self, timeout_s: float) -> float:
-        return time.monotonic() + (UPLINK.allow(timeout_s) if self._has_link else UPLINK.allow(timeout_s, CONNECT_TRIPS))
+        return time.monotonic() + (UPLINK.allow(timeout_s) if self.has_link else UPLINK.allow(timeout_s, CONNECT_TRIPS))
 
     async def _wait_link(self, deadline_s: float) -> Link:
         self._used_s = time.monotonic()
@@ -468,7 +470,16 @@ class Fabric:
         if self.settings.inbox.startswith(subjects.SERVICE_INBOX) and subjects.is_guarded(subject):
             with contextlib.suppress(NoResponders):  # the account is not guarded
                 return await link.ask(subjects.DIRECT + subject, data, max(0.001, deadline_s - time.monotonic()), headers)
-        return await link.ask(subject, data, max(0.001, deadline_s - time.monotonic()), headers)
+        try:
+            return await link.ask(subject, data, max(0.001, deadline_s - time.monotonic()), headers)
+        except PermissionRefused as refusal:
+            # A server that switches the reply guard applies the mappings first, and then ends the links with the old permissions.
+            if subjects.is_guarded(subject):
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(link.dead.wait(), min(SWITCH_S, deadline_s - time.monotonic()))
+                if link.dead.is_set():
+                    raise Unreachable(f"the connection to the fabric broke ({link.reason}) before the answer") from refusal
+            raise
 
     async def request(self, subject: str, data: bytes, timeout_s: float = 5, *, headers: dict[str, str] | None = None) -> bytes:
         """Ask and return the first answer.

@@ -49,6 +49,8 @@ async def _forward_read(fabric: Fabric, message: Message) -> None:
 
 async def _forward_submission(fabric: Fabric, message: Message) -> bytes | None:
     """Return the stream's answer. Every guard forwards each submission, and the stream drops the duplicates by their id."""
+    if not fabric.has_link:
+        return None  # we may have been frozen for longer than the stream remembers ids; a member who still waits asks again
     subject, once = message.subject.removeprefix(subjects.TO_GUARD), message.headers.get(_ID, "")
     fits = len(message.data) <= PAYLOAD_BYTES_MAX - _HEADER_BYTES_MAX  # else the server would end our connection
     if not (fits and _is_inbox(message.reply) and _PLAIN.fullmatch(subject) and _PLAIN.fullmatch(once)):

@@ -32,6 +32,12 @@ with hidden("aiohttp"):  # nats-py would load it into every daemon, for WebSocke
     from nats.aio.client import PING_PROTO, Client
     from nats.aio.transport import TcpTransport
     from nats.protocol import command as protocol
+    from nats.protocol import parser
+
+# nats-py also splits at \v and \f, which the server allows in subjects. A sender could so choose the subscription that gets its message.
+_FIELDS = rb" +([^ \r\n]+) +(\d+) +(([^ \r\n]+) +)?"
+parser.MSG_RE = re.compile(rb"\AMSG" + _FIELDS + rb"(\d+)\r\n")
+parser.HMSG_RE = re.compile(rb"\AHMSG" + _FIELDS + rb"(\d+) +(\d+)\r\n")
 
 PENDING_BYTES_MAX = 2 << 20
 INFO_BYTES_MAX = 256 << 10
@@ -290,7 +296,11 @@ class Link(Client):
         self._heard_s = asyncio.get_running_loop().time()
         push = self._pushes.get(sid)
         if push is not None:
-            fields = (await self._process_headers(headers) or {}) if headers else {}
+            try:
+                fields = (await self._process_headers(headers) or {}) if headers else {}
+            except (IndexError, ValueError):  # the server passes on any bytes, and an error here would end the reading
+                logger.debug("the headers of a message to %r cannot be read", subject)
+                fields = {}
             push(
                 Message(
                     subject.decode(errors="replace"),

@@ -262,3 +262,10 @@ def test_who_publishes_more_than_the_limit_is_slowed_down_to_it():
         sent += 1 << 20
     assert BYTES_EACH_S_MAX * (now_s - 100.0) <= sent <= BYTES_EACH_S_MAX * (now_s - 100.0 + 1.1)
     assert user.spend(1, now_s + 60) < 0, "and is free again after a rest"
+
+
+def test_a_topic_cannot_smuggle_a_reply_subject_past_the_proxy():
+    link = object.__new__(topics.Link)  # without a socket
+    link._held, link.messages = bytearray(), []
+    link.take(b"MSG chat.a\v1\fsecret 1 2\r\nhi\r\n")
+    assert [(one.data, one.reply) for one in link.messages] == [(b"hi", "")]
