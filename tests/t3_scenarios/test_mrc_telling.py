@@ -138,3 +138,13 @@ def test_a_lost_volume_is_not_given_up_while_the_directory_is_away(tmp_path):
         assert not grid.directory.state.volumes["v"].removed
 
     run(tmp_path, work)
+
+
+def test_a_slow_disk_does_not_count_as_an_absent_directory(tmp_path, monkeypatch):
+    monkeypatch.setattr(directory, "MAKE_S", 0)  # this directory takes a record at once, and any sync takes longer
+
+    async def work(grid):
+        await full(grid)
+        assert "v" in grid.directory.state.volumes
+
+    run(tmp_path, work)

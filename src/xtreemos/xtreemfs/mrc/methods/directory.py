@@ -58,7 +58,8 @@ class Telling:
         """Make a new volume known to DIR for a user who waits. Raises FsError as `_new`; Untold: it is there, and known later."""
         try:
             async with asyncio.timeout(MAKE_S):
-                return await self._new(row)
+                record = await self._new(row)
+            return await self._core.leasing.ordered(record)  # outside the limit: a slow disk is no absent DIR
         except FsError:
             raise
         except (XosError, TimeoutError) as error:
@@ -83,7 +84,7 @@ class Telling:
                 return other
             raise
         core.note_volume(core.execute(do.VolumeTold(record.id)))
-        return await core.leasing.ordered(record)
+        return record
 
     async def change(self, volume: int) -> None:
         """Make known to DIR what a volume is now; one after the other, or an older record could arrive last. Raises what DIR does: told again later."""
@@ -108,6 +109,7 @@ class Telling:
                     self._events.drop(row.record.id)
                 elif row.state == "new":
                     await self._new(row)
+                    await self._core.leasing.ordered(None)
                 elif row.state == "gone" or (told is not None and told.id == row.record.id and told != row.record):
                     await self.change(row.record.id)
             except XosError as error:
