@@ -146,6 +146,8 @@ def clean(osds, name="n1"):
         for shelf in store.shelves:
             await store.sync_all(shelf, older_s=-1)
             await store.settle(shelf, quiet_s=-1)
+            while any(map(shelf.ledger.is_settling, shelf.ledger.unsure(()))):  # the keeper has taken them first
+                await store._settled.wait()
             assert len(shelf.ledger) == 0
 
     return work()

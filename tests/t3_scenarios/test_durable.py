@@ -172,12 +172,13 @@ def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
             await grid.publish_topics(account=keys[vo], links=topiclinks.accept(TopicLinks(), share))
 
         async def hearers():
-            """Who hears what demo publishes now. The one server has passed it on when demo itself hears it."""
+            """Who hears what demo publishes now. The one server has passed it on when it answers demo's next ping."""
             mark = b"%d" % next(count)
             for topic in ("pay.t", "sim.t"):
                 await fabrics["demo"].publish(topic, mark)
             while (await ears["demo"].next(WAIT_S)).subject != "sim.t":
                 pass
+            await fabrics["demo"].confirm()
             found = []
             for vo in ("chem", "bio"):
                 await fabrics[vo].publish("$vo.demo.sim.forged", b"")

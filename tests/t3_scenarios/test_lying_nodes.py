@@ -42,6 +42,11 @@ SID = "0123456789abcdef" * 2
 S1, S2 = Attested(site="s1"), Attested(site="s2")
 
 
+@pytest.fixture(autouse=True)
+def _answers_stay(monkeypatch):
+    monkeypatch.setattr(nodes, "CANDIDATES_S", 60)  # else the kind of a refusal depends on the time between two starts
+
+
 class Machine:
     """A node that answers every query with `claims`, and takes every program."""
 

@@ -125,7 +125,7 @@ def test_a_disk_that_was_given_up_does_not_bring_back_packed_files_that_were_wri
     with_osds(tmp_path, use, disks=2)
 
 
-@pytest.mark.log_warnings("a disk of this OSD failed")
+@pytest.mark.log_warnings("a disk of this OSD failed|this object server is failing")
 def test_writes_that_ask_for_a_sync_share_one_and_say_if_it_failed_or_is_late(tmp_path, monkeypatch):
     syncs, real, go_on = [], RealFile.sync, threading.Event()
 

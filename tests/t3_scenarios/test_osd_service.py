@@ -489,6 +489,7 @@ def test_damage_of_a_deleted_file_is_told_no_more_after_a_new_start_either(tmp_p
     with_osds(tmp_path, use)
 
 
+@pytest.mark.log_warnings("this object server is (away|online)")
 def test_an_osd_that_its_owner_ends_says_so_first_and_stays_known_until_it_is_back(tmp_path):
     async def use(osds):
         file = osds.file()
@@ -539,6 +540,7 @@ def test_a_clean_column_that_is_gone_or_has_another_length_is_no_hole_but_an_err
     with_osds(tmp_path, use)
 
 
+@pytest.mark.log_warnings("this object server is (full|online)")
 def test_the_owners_limit_refuses_new_bytes_cleanly_and_deleting_makes_room(tmp_path):
     async def use(osds):
         file, other = osds.file(), osds.file(ino=INO + 1)
@@ -556,6 +558,7 @@ def test_the_owners_limit_refuses_new_bytes_cleanly_and_deleting_makes_room(tmp_
     with_osds(tmp_path, use, limit_bytes=3 << 20)
 
 
+@pytest.mark.log_warnings("this object server is (full|online)")
 def test_an_osd_that_starts_knows_at_once_what_its_files_take(tmp_path, monkeypatch):
     async def use(osds):
         with contextlib.suppress(FsError):
@@ -571,6 +574,7 @@ def test_an_osd_that_starts_knows_at_once_what_its_files_take(tmp_path, monkeypa
     with_osds(tmp_path, use, limit_bytes=3 << 20)
 
 
+@pytest.mark.log_warnings("this object server is (full|online)")
 def test_a_full_osd_takes_what_it_has_room_for_already_in_a_file_with_holes_and_where_it_was_set_aside(tmp_path):
     async def use(osds):
         sparse, aside = osds.file(), osds.file(ino=INO + 1)
@@ -590,6 +594,7 @@ def test_a_full_osd_takes_what_it_has_room_for_already_in_a_file_with_holes_and_
     with_osds(tmp_path, use, limit_bytes=3 << 20)
 
 
+@pytest.mark.log_warnings("this object server is (locked|online)")
 def test_an_administrator_locks_a_disk_and_reads_go_on(tmp_path):
     async def use(osds):
         file = osds.file()

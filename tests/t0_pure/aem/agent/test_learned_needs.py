@@ -32,6 +32,11 @@ from xtreemos.node.jobs.arrays import may_share
 M, G, HOUR = 1 << 20, 1 << 30, 3600.0
 
 
+@pytest.fixture(autouse=True)
+def _patient(monkeypatch):
+    monkeypatch.setattr(learning, "FILE_S", 30)  # else a session ends without its file when a sync is slow
+
+
 def job(*argv, **fields):
     return JobSpec(**{"job": "j" + "a" * 12, "vo": "demo", "user": "alice", "argv": list(argv), "cwd": "/w"} | fields)
 

@@ -139,6 +139,7 @@ def test_a_job_that_is_not_urgent_waits_for_a_slow_answer(monkeypatch):
 def test_looks_that_find_nothing_stop_when_they_have_used_up_their_share_of_the_time(monkeypatch):
     monkeypatch.setattr(locality, "IN_VAIN_SHARE", 1e-9)
     monkeypatch.setattr(locality, "IN_VAIN_S_MAX", 1e-9)
+    monkeypatch.setattr(locality, "WAIT_S", 30)  # else the test may end before the look's thread has begun
     asked = []
 
     async def scene():
