@@ -159,7 +159,7 @@ def test_one_process_beside_six_jobs_of_another_user_gets_half_a_core(node, dave
     try:
         node.out(f"for job in {six}; do xos kill -USR1 $job; done; {dave} xos kill -USR1 {one}")
         node.wait(f"test $(ps -o stat= $(cat {JOBS}/vo=physics/user=*/*/cgroup.procs) | grep -c ^R) -ge 7")
-        daves, carols, daves_later, carols_later = map(int, node.out(f"{used_us}; sleep 0.5; {used_us}").split())
+        daves, carols, daves_later, carols_later = map(int, node.out(f"{used_us}; sleep 2; {used_us}").split())
     finally:
         node.out(f"for job in {six}; do xos kill -9 $job; done; {dave} xos kill -9 {one}")
     assert 0.4 < (daves_later - daves) / (daves_later - daves + carols_later - carols) < 0.6
