@@ -23,6 +23,9 @@ from kits.grid import ROOT, until
 BOOT_S = 1200.0  # by the host's clock, as is COMMAND_S: bounds for what hangs
 COMMAND_S = 1200.0
 CONDITION_S = 60  # by the guest's clock
+# The connection sometimes stalls until the host sends another packet. Debian's default keepalive would send one after five minutes.
+KEEPALIVE_S = 5
+KEEPALIVE = (f"ServerAliveInterval={KEEPALIVE_S}", f"ServerAliveCountMax={int(COMMAND_S / KEEPALIVE_S)}")
 DIES_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL")
 # Without address randomisation qemu reuses its translations, and a program starts in half the time.
 KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 quiet mitigations=off norandmaps"
@@ -96,7 +99,7 @@ def booted(suite: str, kind: str) -> Iterator[Guest]:
     with tempfile.TemporaryDirectory(prefix="xos-guest-") as sockets:
         guest = Guest(Path(sockets, "ssh"))
         master = ["ssh", "-F", "none", "-MNS", str(guest.control), "-i", str(folder / "id_ed25519")]
-        master += [word for option in (*options, "BatchMode=yes") for word in ("-o", option)]
+        master += [word for option in (*options, *KEEPALIVE, "BatchMode=yes") for word in ("-o", option)]
         with subprocess.Popen([*DIES_WITH_PARENT, *master, "root@guest"], stdin=subprocess.DEVNULL, start_new_session=True) as ssh:
             try:
                 until(lambda: guest.control.exists() or ssh.poll() is not None, f"the boot; see {folder}/console.log", BOOT_S)
