@@ -281,6 +281,16 @@ class Grid:
         """The row of one job; {} if it is not listed."""
         return next((row for row in self.ps() if row["job"] == job), {})
 
+    def wait_nodes(self, count: int, node: str = "n1") -> list[dict]:
+        """Wait until `xos nodes` has so many rows, and return them. A listing leaves out a node that takes over a second to answer."""
+
+        def whole() -> list[dict]:
+            done = self.sh("xos nodes --json", node=node)
+            rows = [] if done.returncode else json.loads(done.stdout)
+            return rows if len(rows) == count else []
+
+        return until(whole, f"{count} nodes answer")
+
     def kill_all(self, user: str = USER) -> None:
         """End whatever a test left running or waiting."""
         self.sh("for j in $(xos ps | awk 'NR>1 {print $1}'); do xos kill -9 $j; done", user=user)

@@ -180,7 +180,7 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
     _upgrade(new, "n1")
     until(lambda: released.is_guarded(new, "n1"), "the reply guard is on", 120)  # a first try that fails is repeated after 30 s
-    until(lambda: len(json.loads(new.sh("xos nodes --json", node="n3").stdout or "[]")) == 3, "all are back after the switch")
+    new.wait_nodes(3, node="n3")  # the switch has disconnected them
     _check_status(new, "n1", {"n2": False})
     _check_attested(old, new)
     assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
