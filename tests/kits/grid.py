@@ -12,9 +12,10 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pexpect
+
+from kits import entry
 
 LABS = Path.home() / ".local/state/xtreemos/lab"
 ROOT = Path(__file__).parents[2]
@@ -160,7 +161,7 @@ class HomeFile:
 
     def _do(self, script: str, data: bytes = b"") -> bytes:
         words = self.grid.inside(self.node, "sh", "-c", f"cd && {script}", "sh", self.name, user=self.user)
-        done = subprocess.run(words, env=self.grid.env, input=data, capture_output=True, check=False, timeout=WAIT_S)
+        done = entry.run(words, env=self.grid.env, stdin=data, timeout_s=WAIT_S)
         if done.returncode:
             raise FileNotFoundError(f"{self.name} on {self.node}: {done.stderr.decode()}")
         return done.stdout
@@ -228,10 +229,7 @@ class Grid:
     ) -> subprocess.CompletedProcess[bytes]:
         """Run a bash script in a node without a terminal; streams are bytes, standard error is without NOTEs."""
         words = self.inside(node, "bash", "-c", f"shopt -s expand_aliases\nalias r='xos run --node n2'\n{script}", user=user)
-        given: dict[str, Any] = {"stdin": stdin} if isinstance(stdin, int) else {"input": stdin}
-        done: subprocess.CompletedProcess[Any] = subprocess.run(
-            words, env=self.env, capture_output=True, check=False, timeout=timeout_s, preexec_fn=_default_sigpipe, **given
-        )
+        done = entry.run(words, env=self.env, stdin=stdin, timeout_s=timeout_s)
         done.stderr = NOTE.sub(b"", done.stderr)
         return done
 
