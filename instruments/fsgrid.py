@@ -33,6 +33,7 @@ from xtreemos.xtreemfs.fuse.keeping import ENV, Keeper
 from xtreemos.xtreemfs.model import VolumePolicy, VolumeRecord
 from xtreemos.xtreemfs.protocol_repair import Lacking, Repairs
 
+LOG_LINES_SHOWN = 10
 READY_S = 60.0
 END_S = 30.0
 FROZEN_S = 3.0  # longer than writers wait for a server that has one of several copies
@@ -339,7 +340,12 @@ class FsGrid:
             raise
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        self.close()
+        try:
+            if error is not None:  # the logs go with the folder
+                for name, text in self.logs():
+                    error.add_note("\n  ".join([f"The log of {name} ends with:", *text.splitlines()[-LOG_LINES_SHOWN:]]))
+        finally:
+            self.close()
 
     def logs(self) -> Iterator[tuple[str, str]]:
         """(name, text) of every process's log."""

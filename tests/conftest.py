@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import logging
 import os
@@ -19,7 +18,9 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from kits import levels, skips
 from kits.durations import Durations
+from kits.repeats import Repeats
 
 # A busy machine is no finding: speed is measured by bench, and the per-test timeout still holds. The examples of a test are the same each
 # time, or a submission would be refused for what was there before it; with XOS_EXPLORE they are new ones.
@@ -32,16 +33,23 @@ settings.register_profile(
 )
 settings.load_profile("house")
 
-HERE = Path(__file__).parent
 RUN_MARK = f"XOS_TEST_RUN={uuid.uuid4().hex}"
 LEFTOVER_GRACE_S = 30.0
 AGAIN_S = 10.0  # a test that does not end although its time is over is interrupted every so often
 REPORT_GRACE_S = 1.0  # what remains at least of a test's time after a report: its clean-up is not cut off at once
 
 
+def pytest_addoption(parser):
+    parser.addoption("--level", choices=levels.LEVELS, help="run only the tests of `make test` or of `make test-extended`")
+    parser.addoption("--repeat-failed", action="store_true", help="run a failed file of real-machine tests once more")
+
+
 def pytest_configure(config):
     config.addinivalue_line("markers", "log_warnings(pattern): log lines of warning level or above that match are expected")
     config.pluginmanager.register(Durations(config), "xos-durations")
+    config.pluginmanager.register(Repeats(config), "xos-repeats")
+    if os.environ.get("CI"):
+        config.pluginmanager.register(skips, "xos-skips")
     for name in ("XOS_GRID", "XOS_AGENT_DIR"):  # a grid of the person who runs the tests must not be touched
         os.environ.pop(name, None)
     name, _, value = RUN_MARK.partition("=")
@@ -61,16 +69,6 @@ def pytest_xdist_make_scheduler(config, log):
     return Lanes(config, log) if config.getvalue("dist") == "loadgroup" else None
 
 
-def _tier(item: pytest.Item) -> str:
-    return _tier_of(item.path)
-
-
-@functools.cache
-def _tier_of(path: Path) -> str:
-    folder = path.relative_to(HERE).parts[0] if path.is_relative_to(HERE) else ""
-    return folder[:2] if re.match(r"t\d_", folder) else "t0"
-
-
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_collection():
     """Collect without the garbage collector, and keep it from what was collected: thousands of tests are a burden that never goes."""
@@ -83,24 +81,31 @@ def pytest_collection():
 
 
 def _uses_shared_lab(item: pytest.Function) -> bool:
-    return _tier(item) == "t5" and "grid" in item.fixturenames and not hasattr(item.module, "grid")
+    return levels.tier(item) == "t5" and "grid" in item.fixturenames and not hasattr(item.module, "grid")
 
 
-def pytest_collection_modifyitems(items):
+def pytest_itemcollected(item):
+    levels.mark_cited(item)
+
+
+def pytest_collection_modifyitems(config, items):
+    if level := config.getoption("level"):
+        config.hook.pytest_deselected(items=[item for item in items if levels.level(item) != level])
+        items[:] = [item for item in items if levels.level(item) == level]
     longest: dict[Path, float] = defaultdict(float)  # by file
     for item in items:
-        if _tier(item) == "t5" and (bound := item.get_closest_marker("timeout")):
+        if levels.tier(item) == "t5" and (bound := item.get_closest_marker("timeout")):
             longest[item.path] = max(longest[item.path], bound.args[0])
     # The files that share a lab form one group, so that each test finds the same history in that lab in every run.
     sharing = {item.path for item in items if _uses_shared_lab(item)}
     # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
-    items.sort(key=lambda item: (_tier(item), item.path not in sharing, -longest[item.path]))
+    items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path]))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
         group = "shared" if item.path in sharing else item.path.stem
-        item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else _tier(item)}-{group}"))
+        item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else levels.tier(item)}-{group}"))
     if os.geteuid() != 0:
         for item in items:
-            if _tier(item).startswith("t5") or item.get_closest_marker("root"):
+            if levels.tier(item).startswith("t5") or item.get_closest_marker("root"):
                 item.add_marker(pytest.mark.skip(reason="needs root"))
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pexpect
 
-from kits import entry
+from kits import entry, evidence
 
 LABS = Path.home() / ".local/state/xtreemos/lab"
 ROOT = Path(__file__).parents[2]
@@ -204,7 +204,12 @@ class Grid:
         self.env = {**os.environ, "PYTHONPATH": str(software / "src")}
 
     def lab(self, *words: str, timeout_s: float = 120.0) -> str:
-        """Run `xos lab WORDS`."""
+        """Run `xos lab WORDS`. A lab that is taken down because of an exception leaves its logs."""
+        if words == ("down",) and sys.exception():
+            try:
+                evidence.keep_logs(self.name)
+            except OSError as error:
+                print(f"The logs of {self.name} could not be kept: {error}")
         argv = [self.python, "-m", "xtreemos.cli", "lab", *words, "--name", self.name]
         done = subprocess.run(argv, env=self.env, capture_output=True, text=True, check=False, timeout=timeout_s)
         assert done.returncode == 0, done

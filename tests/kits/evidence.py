@@ -1,0 +1,67 @@
+"""Keeps the logs of a lab's machines when a test fails, since `xos lab down` removes them.
+
+They are copied to build/failures/RUN/TEST/LAB/MACHINE. A lab belongs to the process whose id is in its name.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import time
+from pathlib import Path
+
+from xtreemos.foundation.paths import SEATS
+from xtreemos.lab import store
+from xtreemos.lab.launch import is_alive
+from xtreemos.lab.model import NoSuchLab
+
+VARIABLE = "XOS_TEST_FAILURES"
+"""The folder of this run, which the workers of pytest-xdist inherit."""
+AGENT_LOGS = ("run/user/*/xtreemos/*.log", f"{SEATS.relative_to('/')}/*/*.log")
+SHOWN_LINES = 5
+NAME_CHARS_MAX = 200
+
+
+def begin_run(root: Path) -> None:
+    """Choose the folder of a run. It is created at the first failure."""
+    os.environ[VARIABLE] = str(root / "build/failures" / f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
+
+
+def folder_of(test: str) -> Path:
+    """Return the folder for a test id."""
+    return Path(os.environ[VARIABLE], re.sub(r"[^\w.]+", "-", test.removeprefix("tests/"))[:NAME_CHARS_MAX])
+
+
+def own_labs() -> list[str]:
+    return [name for name in store.names() if str(os.getpid()) in re.findall(r"\d+", name)]
+
+
+def keep_logs(lab_name: str) -> None:
+    """Copy the logs of a lab's daemons and agents to the folder of the running test. Outside a test, do nothing."""
+    if not (test := os.environ.get("PYTEST_CURRENT_TEST", "").rpartition(" ")[0]):
+        return
+    try:
+        lab = store.load(lab_name)
+    except NoSuchLab:  # its start was refused
+        return
+    for machine in lab.machines:
+        target = folder_of(test) / lab_name / machine.name
+        target.mkdir(parents=True, exist_ok=True)
+        logs = {path.name: path for path in (store.node_dir(lab, machine) / "log").rglob("*.log")}
+        if is_alive(machine.init):
+            found = [path for pattern in AGENT_LOGS for path in Path(f"/proc/{machine.init.pid}/root").glob(pattern)]
+            logs |= {"-".join(path.parts[-3:]): path for path in found}
+        for name, path in logs.items():
+            with contextlib.suppress(FileNotFoundError):  # a logout has just removed it
+                shutil.copyfile(path, target / name)
+
+
+def last_warnings(folder: Path) -> str:
+    """Return the last warnings of each kept log, for a run of which only the output remains."""
+    shown = []
+    for log in sorted(folder.rglob("*.log")):
+        lines = re.findall(r"^.* (?:WARNING|ERROR|CRITICAL) .*", log.read_text(errors="replace"), re.MULTILINE)
+        shown += [f"{log.parent.name}/{log.name}: {line[:300]}" for line in lines[-SHOWN_LINES:]]
+    return "\n".join(shown)
