@@ -13,6 +13,7 @@ from xdist.scheduler import LoadGroupScheduling  # type: ignore[import-untyped]
 from xdist.workermanage import WorkerController  # type: ignore[import-untyped]
 
 SCENARIOS = ("waits-", "t3-")  # how their groups begin: tests/conftest.py makes one of each file
+LONG = ("waits-", "t5-shared")
 
 
 def is_for_scenarios(node: WorkerController) -> bool:
@@ -21,8 +22,8 @@ def is_for_scenarios(node: WorkerController) -> bool:
 
 
 def next_group(queue: Iterable[str], *, for_scenarios: bool) -> str:
-    """Choose a worker's next file: its own lane first, and within a lane the long `waits` files first, then the order of the queue."""
-    return min(queue, key=lambda group: (group.startswith(SCENARIOS) != for_scenarios, not group.startswith("waits-")))
+    """Choose a worker's next file: its own lane first, and within a lane the long groups first, then the order of the queue."""
+    return min(queue, key=lambda group: (group.startswith(SCENARIOS) != for_scenarios, not group.startswith(LONG)))
 
 
 class Lanes(LoadGroupScheduling):  # type: ignore[misc]  # xdist has no types

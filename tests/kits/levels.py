@@ -39,8 +39,8 @@ def mark_cited(item: pytest.Function) -> None:
 
 
 def level(item: pytest.Item) -> str:
-    """Return one of LEVELS. Guards, pure tests and simulations are basic, whatever other marks they have."""
-    return "extended" if is_real(item) and item.get_closest_marker("extended") and not item.get_closest_marker("guard") else "basic"
+    """Return one of LEVELS. Pure tests, simulations, guards and stories are basic."""
+    return "basic" if not is_real(item) or any(map(item.get_closest_marker, ("guard", "story"))) else "extended"
 
 
 def why_never_repeated(item: pytest.Item, phase: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kits.lanes import next_group
 
-QUEUE = ["t0-pure", "t3-mounts", "t3-servers", "t4-simulation", "waits-years", "t5-shells"]
+QUEUE = ["t0-pure", "t3-mounts", "t3-servers", "t4-simulation", "t5-shared", "waits-years", "t5-shells"]
 
 
 def taken(*, for_scenarios: bool) -> list[str]:
@@ -17,6 +17,6 @@ def taken(*, for_scenarios: bool) -> list[str]:
 
 
 def test_a_worker_takes_the_files_of_its_lane_and_then_those_of_the_other():
-    computing, waiting = ["t0-pure", "t4-simulation", "t5-shells"], ["waits-years", "t3-mounts", "t3-servers"]
+    computing, waiting = ["t5-shared", "t0-pure", "t4-simulation", "t5-shells"], ["waits-years", "t3-mounts", "t3-servers"]
     assert taken(for_scenarios=False) == computing + waiting
     assert taken(for_scenarios=True) == waiting + computing

@@ -19,6 +19,7 @@ def attempt():
         file.write(".")
         return file.tell()
 """
+STORY = "@pytest.mark.story\n"
 FAILS_ONCE = "def test_once(): assert attempt() > 1, 'the first attempt'\n"
 
 
@@ -45,9 +46,9 @@ def run(tmp_path):
 
 def test_failed_files_are_repeated_and_their_first_failures_are_reported(run, tmp_path):
     files = {
-        "t3_scenarios/test_a.py": FAILS_ONCE + "@pytest.mark.extended\ndef test_of_the_other_level(): assert False",
+        "t3_scenarios/test_a.py": STORY + FAILS_ONCE + "def test_of_the_other_level(): assert False",
         "t3_scenarios/test_b.py": "@pytest.fixture\ndef lab(): assert attempt() > 1\ndef test_cited_guard(lab): pass",
-        "t3_scenarios/test_c.py": "def test_passes(): attempt()",
+        "t3_scenarios/test_c.py": STORY + "def test_passes(): attempt()",
     }
     code, output, attempts = run(files, "--level=basic", "-n1", "--dist=loadgroup")
     assert (code, attempts) == (0, [2, 2, 1]), output
@@ -84,12 +85,11 @@ def test_some_failures_are_never_repeated(run, files, reason):
     assert output.splitlines()[-2].endswith(f"{reason}.")
 
 
-def test_each_test_is_in_one_level_and_guards_and_pure_tests_are_basic(run):
-    extended = "pytestmark = pytest.mark.extended\n"
+def test_each_test_is_in_one_level_and_guards_stories_and_pure_tests_are_basic(run):
     files = {
-        "t0_pure/test_a.py": extended + "def test_pure(): pass",
-        "t3_scenarios/test_b.py": extended + "def test_variant(): pass\ndef test_cited_guard(): pass",
-        "t3_scenarios/test_c.py": "def test_story(): pass",
+        "t0_pure/test_a.py": "def test_pure(): pass",
+        "t3_scenarios/test_b.py": "def test_variant(): pass\ndef test_cited_guard(): pass",
+        "t3_scenarios/test_c.py": STORY + "def test_story(): pass",
     }
 
     def collected(level):

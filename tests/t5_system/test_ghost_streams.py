@@ -198,18 +198,16 @@ def test_a_refusal_is_one_line_and_its_code(env):
     assert (done.returncode, done.stderr) == (75, b"xos: no node takes it; try again\n")
 
 
+@pytest.mark.parametrize("ghost", ["c"], indirect=True)  # the fallback is a script, its wrapper decides on the name
 def test_a_link_of_another_name_runs_that_program(ghost, env, tmp_path):
-    if ghost.read_bytes()[:4] != b"\x7fELF":
-        pytest.skip("the fallback is a script, its wrapper decides on the name")
     (tmp_path / "tr").symlink_to(ghost)
     assert subprocess.run([tmp_path / "tr", "a", "b"], env=env, input=b"aha", capture_output=True, timeout=20, check=False).stdout == b"bhb"
     (tmp_path / "xps").symlink_to(ghost)
     assert subprocess.run([tmp_path / "xps"], env={**env, "N": "3"}, stdin=subprocess.DEVNULL, capture_output=True, timeout=20, check=False).stdout == b"job\n" * 3
 
 
+@pytest.mark.parametrize("ghost", ["c"], indirect=True)  # the fallback looks beside its own source
 def test_without_an_agent_the_python_command_line_takes_over(ghost, env, tmp_path):
-    if ghost.read_bytes()[:4] != b"\x7fELF":
-        pytest.skip("the fallback looks beside its own source")
     folder = tmp_path / ".venv" / "bin"
     folder.mkdir(parents=True)
     shutil.copy(ghost, folder / "xos")
