@@ -12,8 +12,9 @@ EXPECTED = (
     "the kept checkpoint needs an init that was built by",
     "needs userfaultfd on x86-64",
     "no IPv6",
+    "this checkout is not readable for a plain user",
 )
-"""The beginnings of the reasons that CI accepts: properties of the kernel, the processor or the distribution, which no set-up can change."""
+"""The beginnings of the reasons that CI accepts: properties of the machine, which no set-up can change."""
 
 
 def _judged(report):
