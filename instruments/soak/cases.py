@@ -1,7 +1,10 @@
 """The cases of `make soak`, in the order in which they run.
 
 A row has a name, a line of bash, a time limit in minutes, and optionally a second limit for `SHORT=1`. In the line, `<A|B>` is A at
-full size and B at short size. A single test needs no row: mark it with `@pytest.mark.soak`, and the case `marked` runs it.
+full size and B at short size, and `<NAME>` is the row's name.
+
+A test with the mark `soak(case="NAME")` runs in that case only, and the case installs what the test needs. A test that needs nothing
+has no row: its mark has no argument, and the case `marked` runs it.
 """
 
 from __future__ import annotations
@@ -9,8 +12,10 @@ from __future__ import annotations
 from instruments.soak.runner import Case
 
 PYTHON = ".venv/bin/python"
-PYTEST = f"{PYTHON} -m pytest -q -p no:cacheprovider -m ''"  # the empty expression includes the tests that are marked `soak`
-T3, T5 = f"{PYTEST} tests/t3_scenarios", f"{PYTEST} tests/t5_system"
+QUIET_PYTEST = f"{PYTHON} -m pytest -q -p no:cacheprovider"
+OWN = f"""{QUIET_PYTEST} -m "soak(case='<NAME>')" """.strip()  # only the tests that name the case
+PYTEST = f"""{QUIET_PYTEST} -m "not soak or soak(case='<NAME>')" """.strip()  # these, and the ordinary tests of the same files
+T3, T5, OWN_T5 = f"{PYTEST} tests/t3_scenarios", f"{PYTEST} tests/t5_system", f"{OWN} tests/t5_system"
 DAY = "$(date +%y%j)"  # the first seed, so that each day tries new ones
 FSGRID = f"{PYTHON} -m instruments.fsgrid"
 POSIX = f"{PYTHON} -m instruments.posix {{1}} <--strict|--sample 10>"
@@ -20,15 +25,18 @@ FSX_THREE = f"{FSX} --clients {THREE} --ops <200000|3000>"
 FSDIFF = f"{PYTHON} -m instruments.fsdiff $truth {THREE} && rmdir $truth"
 JEPSEN = f"{PYTHON} -m instruments.fsjepsen register append names elect locked files --faults all --seconds <60|6> --every 2"
 CUTS = f"{PYTHON} -m instruments.fsjepsen append files register names locked replaced tail --faults power --copies 2"
-INSTALLS = f"XOS_INSTALLS=1 {T5}/test_install_ways.py"
-PLATFORMS = f"XOS_INSTALLS=1 {T5}/test_client_platforms.py -m soak"
+INSTALLS = f"{T5}/test_install_ways.py"
+PLATFORMS = f"{OWN_T5}/test_client_platforms.py"
 INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.install_packages(\"installs\")'"
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
+SOAK_PACKAGES = INSTALLS_PACKAGES.replace("installs", "soak")
+MPICH_PACKAGES = INSTALLS_PACKAGES.replace("installs", "mpich")
 SPREAD_PACKAGES = INSTALLS_PACKAGES.replace("installs", "spread")
 WITH_RCLONE = (
     "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
 )
 SHARING = f"{PYTEST} -rP tests/t4_simulation/test_shared_grid_sim.py"
+SERVICE_SIZES = "XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300>"
 SIMULATION_SIZES = "XOS_SIM_FS_SEEDS=<40000|400> XOS_SIM_SEEDS=<1000|20> XOS_SIM_PARTS=<100000|2000>"
 
 # fmt: off
@@ -37,39 +45,41 @@ CASES = (
     Case("explore", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure tests/t1_wire tests/t2_conformance", 60),
     Case("simulation", f"XOS_SIM_FIRST={DAY}00000 {SIMULATION_SIZES} {PYTEST} tests/t4_simulation", 360, 20),
     Case("sharing", f"XOS_SIM_FIRST={DAY}00 XOS_SHARING_SEEDS=<5|1> XOS_SHARING_JOBS=10000 {SHARING}", 60, 15),
-    Case("marked", f"{PYTEST} -m soak", 180),
+    Case("marked", f"{OWN} -p instruments.soak.marked", 180),
 
     # Other projects' programs and tests on a grid.
     Case("cpython-futures", f"tools/cpython-tests.sh && {T5}/test_futures_cpython.py", 20),
-    Case("batch-clients", f"tools/batch-clients.sh && XOS_CLIENTS=1 {T5}/test_batch_clients.py", 90),
-    Case("slurm", f"{SLURM_PACKAGES} && tools/slurm-clients.sh && XOS_SLURM=1 PYTHONPATH=bench {T5}/test_batch_slurm.py", 40),
-    Case("slurm-pilots", f"{SLURM_PACKAGES} && XOS_SLURM=1 {T5}/test_slurm_pilots.py", 40),
+    Case("batch-clients", f"tools/batch-clients.sh && {T5}/test_batch_clients.py", 90),
+    Case("slurm", f"{SLURM_PACKAGES} && tools/slurm-clients.sh && PYTHONPATH=bench {T5}/test_batch_slurm.py", 40),
+    Case("slurm-pilots", f"{SLURM_PACKAGES} && {T5}/test_slurm_pilots.py", 40),
     Case("slurm-page", f"{SLURM_PACKAGES} && {PYTHON} tools/run_tutorial.py docs/run/slurm.md", 15),
     Case("slurm-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/node/slurm -k fuzz", 10),
-    Case("weeks-work", f"XOS_WEEK=1 {T5}/test_weeks_work.py", 30),
-    Case("shell-story", f"XOS_STORY=1 {T5}/test_shell_story.py", 20),
-    Case("routers", f"tools/parallel-clients.sh && XOS_ROUTERS=1 {T5}/test_routers.py", 90),
-    Case("console-jupyter", f"tools/jupyterlab.sh && {T5}/test_console_shared.py -m soak -k jupyterlab", 20),
-    Case("site-files", f"{T5}/test_site_files.py -m soak", 30),
+    Case("weeks-work", f"{T5}/test_weeks_work.py", 30),
+    Case("shell-story", f"{T5}/test_shell_story.py", 20),
+    Case("mpich", f"{MPICH_PACKAGES} && {OWN_T5}/test_parallel.py", 15),
+    Case("routers", f"{MPICH_PACKAGES} && tools/parallel-clients.sh && {T5}/test_routers.py", 90),
+    Case("console-jupyter", f"tools/jupyterlab.sh && {OWN_T5}/test_console_shared.py", 20),
+    Case("site-files", f"{OWN_T5}/test_site_files.py", 30),
     Case("site-heads", f"{T5}/test_site_life.py", 30),
-    Case("relay-dies", f"XOS_ROUTERS=1 {T5}/test_relay_dies.py", 20),
-    Case("long-line", f"XOS_ROUTERS=1 {T5}/test_long_line.py", 30),
+    Case("relay-dies", f"{T5}/test_relay_dies.py", 20),
+    Case("long-line", f"{T5}/test_long_line.py", 30),
+    Case("user-pages", f"{OWN_T5}/test_tutorial.py", 20),
     Case("tutorial-routers", f"{PYTHON} tools/run_tutorial.py --routers", 30),
     Case("spread", f"{SPREAD_PACKAGES} && {T5}/test_spread.py", 30),
-    Case("cluster", f"{T5}/test_cluster.py -m soak", 15),
+    Case("cluster", f"{OWN_T5}/test_cluster.py", 15),
     Case("cluster-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/vo/test_clusters.py tests/t0_pure/aem/test_spread.py -k fuzz", 10),
     Case("moved-programs", f"<XOS_ALL_PROGRAMS=1|> {T5}/test_moved_programs.py", 60, 15),
 
     # `pip install` on other platforms.
-    Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS} -k crun", 20),
-    Case("install-conda", f"{INSTALLS} -k conda", 30),
-    Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS} -k arm64", 20),
-    Case("arm64-client", f"{INSTALLS_PACKAGES} && make package ARCH=arm64 && XOS_INSTALLS=1 {T5}/test_arm64_client.py", 40),
-    Case("client-macos", f"{PLATFORMS} -k macos_wheel", 20),
-    Case("client-termux", f"{PLATFORMS} -k termux", 20),
-    Case("client-conda", f"{PLATFORMS} -k conda", 30),
-    Case("client-aarch64", f"{INSTALLS_PACKAGES} && {PLATFORMS} -k aarch64", 60),
-    Case("client-wheels", f"{INSTALLS} -k has_wheels", 20),
+    Case("install-crun", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
+    Case("install-conda", INSTALLS, 30),
+    Case("install-arm64", f"{INSTALLS_PACKAGES} && {INSTALLS}", 20),
+    Case("arm64-client", f"{INSTALLS_PACKAGES} && make package ARCH=arm64 && {T5}/test_arm64_client.py", 40),
+    Case("client-macos", PLATFORMS, 20),
+    Case("client-termux", PLATFORMS, 20),
+    Case("client-conda", PLATFORMS, 30),
+    Case("client-aarch64", f"{INSTALLS_PACKAGES} && {PLATFORMS}", 60),
+    Case("client-wheels", INSTALLS, 20),
     Case("selection-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/rss", 10),
     Case("site-jobs-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/aem/manager/test_sites.py", 10),
     Case("client-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t1_wire/foundation/test_other_systems.py", 10),
@@ -79,27 +89,27 @@ CASES = (
     Case("rootless", f"{T5}/test_rootless.py", 20),
     Case("laptop-night", f"{T5}/test_laptop_night.py", 20),
     Case("laptop-away", f"{T5}/test_laptop_away.py", 30),
-    Case("laptop-old-grid", f"{T5}/test_old_and_new.py -k laptop", 20),
+    Case("laptop-old-grid", f"{OWN_T5}/test_old_and_new.py", 20),
     Case("laptop-outbox", f"{T5}/test_laptop_outbox.py", 20),
     Case("site-jobs", f"{T5}/test_site_jobs.py", 30),
-    Case("tree-faults", f"XOS_TREE_FAULTS=1 {T5}/test_tree_faults.py", 60),
-    Case("service-faults", f"XOS_SERVICE_CUTS=<20|1> XOS_SERVICE_REQUESTS=<10000|300> {T5}/test_service_faults.py", 90, 30),
-    Case("laptop-copy", f"{T5}/test_laptop_copy.py tests/t2_conformance/transfer/test_copies.py -m soak", 30),
+    Case("tree-faults", f"{T5}/test_tree_faults.py", 60),
+    Case("service-faults", f"{SOAK_PACKAGES} && {SERVICE_SIZES} {T5}/test_service_faults.py", 90, 30),
+    Case("laptop-copy", f"{OWN_T5}/test_laptop_copy.py tests/t2_conformance/transfer/test_copies.py", 30),
     Case("run-kills", f"XOS_STARTS=<2000|120> {T5}/test_run_kills.py", 60, 15),
     Case("carrier-kills", f"XOS_CARRIER_KILLS=<1000|40> {T5}/test_jobd_carrier.py", 60, 15),
     Case("many-daemons", f"XOS_DAEMONS=${{XOS_DAEMONS:-<60|6>}} {T5}/test_many_daemons.py", 90, 20),
     Case("many-standins", f"{PYTHON} bench/fabric_size.py 20 <1000|200>", 30, 10),
     Case("dormant-mounts", f"{T3}/test_fs_dormant.py", 5),
-    Case("demos", f"XOS_DEMOS=1 {T5}/test_demos.py", 45),
-    Case("vo-life", f"XOS_STORY=1 {T5}/test_vo_life.py", 30),
-    Case("years", f"XOS_EACH_YEAR=1 {T5}/test_years.py", 70),
+    Case("demos", f"{T5}/test_demos.py", 45),
+    Case("vo-life", f"{T5}/test_vo_life.py", 30),
+    Case("years", f"{OWN_T5}/test_years.py", 70),
     Case("kept-faults", f"XOS_KEEP_ROUNDS=<200|2> {T5}/test_kept_faults.py", 480, 30),
-    Case("wide-jobs", f"XOS_WIDE=1 {T5}/test_wide_jobs.py tests/t3_scenarios/test_wide_parts.py tests/t5_system/test_hundreds_of_parts.py -rP", 30),
+    Case("wide-jobs", f"{T5}/test_wide_jobs.py tests/t3_scenarios/test_wide_parts.py tests/t5_system/test_hundreds_of_parts.py -rP", 30),
     Case("parts", f"XOS_PART_ROUNDS=<20|2> {T5}/test_parts_soak.py", 90, 30),
-    Case("flow-deaths", f"XOS_DEATHS=<1|xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
-    Case("power-cuts", f"XOS_POWER_CUTS=1 {T5}/test_power_cuts.py", 70),
+    Case("flow-deaths", f"<|XOS_DEATHS=xosd,n2> {T5}/test_flow_deaths.py", 60, 30),
+    Case("power-cuts", f"{T5}/test_power_cuts.py", 70),
     Case("many-jobs", f"{PYTHON} bench/soak.py <|--runs 20 --chaos-runs 10 --subs 100 --cut-after 5 --cut-for 15>", 60, 20),
-    Case("groups", f"XOS_EXPLORE=1 {T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
+    Case("groups", f"{T3}/test_groups.py tests/t3_scenarios/test_durable.py", 30),
     Case("services", f"XOS_SOAK_S=<600|40> XOS_SIM_FIRST={DAY} {T5}/test_services_soak.py", 40, 20),
 
     # Debian's stock kernels with cgroup v2 and systemd, in qemu. `make vm` is the package on Debian 13.

@@ -30,7 +30,8 @@ class Case:
 
     Attributes:
         name: what `make soak CASE=...` takes.
-        command: a line of bash, run in the checkout's root. `<A|B>` stands for A at full size and for B at short size.
+        command: a line of bash, run in the checkout's root. `<A|B>` stands for A at full size and for B at short size,
+            and `<NAME>` for the name.
         minutes: the time limit.
         short_minutes: the time limit at short size, if that is another one.
     """
@@ -42,7 +43,7 @@ class Case:
 
     def line(self, *, short: bool) -> str:
         """Return the command at one of the two sizes."""
-        return SIZES.sub(r"\2" if short else r"\1", self.command)
+        return SIZES.sub(r"\2" if short else r"\1", self.command).replace("<NAME>", self.name)
 
     def limit_s(self, *, short: bool) -> float:
         """Return the time limit at one of the two sizes."""

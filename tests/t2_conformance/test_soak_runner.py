@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from instruments.soak.cases import CASES
-from instruments.soak.runner import ROOT, group_is_alive
+from instruments.soak.cases import CASES, OWN
+from instruments.soak.cases import PYTEST as WITH_ORDINARY
+from instruments.soak.runner import ROOT, Case, group_is_alive
 from kits.grid import until
+from kits.soak import named_cases
 
 RUNNER = (
     "import sys; from instruments.soak.runner import Case, main; sys.exit(main([Case(*row) for row in {rows!r}], sys.argv[1:]))"
@@ -34,6 +36,17 @@ def lab():
 
 def test_hangs(lab):
     signal.pause()
+"""
+MARKED = """
+from pytest import mark, param
+def test_quick(): pass
+@mark.soak
+def test_long(): pass
+@mark.soak(case="a")
+@mark.parametrize("size", [param(1, marks=mark.soak)])
+def test_of_a(size): pass
+@mark.soak(case="b")
+def test_of_b(): pass
 """
 
 
@@ -112,10 +125,32 @@ def test_the_table_has_distinct_names_and_commands_whose_files_exist():
         assert not [path for path in paths if not (ROOT / path).exists()], line
 
 
-def test_a_marked_test_runs_in_the_soak_and_not_otherwise(tmp_path):
-    (tmp_path / "test_it.py").write_text("import pytest\n@pytest.mark.soak\ndef test_long(): pass\ndef test_quick(): pass\n")
+def test_the_case_that_a_mark_names_runs_that_test():
+    commands = {case.name: case.command for case in CASES}
+    files = [path.relative_to(ROOT) for path in (ROOT / "tests").rglob("*.py")]
+    marks = [(path, name) for path in files for name in named_cases((ROOT / path).read_text())]
+    assert (Path("tests/t5_system/test_routers.py"), "routers") in marks
+    for path, name in marks:
+        assert name in commands, f"{path} names no case of the table"
+        words = shlex.split(commands[name])
+        assert any(path.is_relative_to(word) for word in words if word.startswith("tests/")), f"{name} does not run {path}"
+        assert "-k" not in words, f"{name} may leave out tests of {path}"
+
+
+def test_no_case_selects_the_soak_tests_of_another():
+    for case in CASES:
+        rest = case.command.replace(OWN, "").replace(WITH_ORDINARY, "")
+        assert not re.search(r"pytest|(?<!python) -m ", rest), case.name
+
+
+def test_a_marked_test_runs_in_its_case_and_not_otherwise(tmp_path):
+    (tmp_path / "test_it.py").write_text(MARKED)
     marked = next(case for case in CASES if case.name == "marked").line(short=False)
-    for command, expected in ((PYTEST, ["test_quick"]), (f"{NO_PLUGINS} {marked}", ["test_long"])):
+    for command, expected in (
+        (PYTEST, ["test_quick"]),
+        (f"{NO_PLUGINS} {marked}", ["test_long"]),
+        (f"{NO_PLUGINS} {Case('a', WITH_ORDINARY, 1).line(short=False)}", ["test_quick", "test_of_a"]),
+    ):
         argv = [*shlex.split(command), "-p", "timeout", "-c", "pyproject.toml", "--collect-only", str(tmp_path)]
         listed = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, check=True).stdout
         assert re.findall(r"::(test_\w+)", listed) == expected

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 import time
 
 import pytest
@@ -103,7 +102,7 @@ async def test_values_that_are_stored_together_are_there_once_also_if_the_receip
     await asyncio.to_thread(run)
 
 
-@pytest.mark.skipif(not os.environ.get("XOS_EXPLORE"), reason="waits for a new leader: part of make soak")
+@pytest.mark.soak(case="groups")
 @on_groups(servers=3)
 async def test_many_values_a_call_are_stored_once_while_the_stream_s_leader_dies(grid, folder):
     calls = []

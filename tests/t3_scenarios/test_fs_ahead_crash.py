@@ -119,7 +119,10 @@ def grid():
         yield made
 
 
-@pytest.mark.parametrize("seed", [FIRST, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(FIRST + 1, FIRST + SEEDS))])
+@pytest.mark.parametrize(
+    "seed",
+    [FIRST, *(pytest.param(seed, marks=pytest.mark.soak(case="fs-ahead-crash")) for seed in range(FIRST + 1, FIRST + SEEDS))],
+)
 def test_after_a_crash_there_is_a_state_that_was_there_not_older_than_the_last_fsync(grid, seed):
     here, there = (path / f"seed-{seed}" for path in grid.paths)
     here.mkdir()

@@ -14,7 +14,7 @@ from xtreemos.xtreemfs.fuse import model as m
 ALICE = PEOPLE["alice"]
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="dormant-mounts")
 @pytest.mark.log_warnings("inodes were given to others")
 def test_a_session_lapses_only_without_open_files_and_sees_all_changes_when_it_is_used_again(tmp_path, monkeypatch):
     monkeypatch.setattr(dormancy, "IDLE_RENEWALS", 1)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import re
 import signal
 
@@ -184,7 +183,7 @@ async def test_a_copy_that_was_away_for_long_takes_the_newest_snapshot(grid, fol
     assert "reads the newest snapshot" in said[0]
 
 
-@pytest.mark.skipif("XOS_EXPLORE" not in os.environ, reason="random faults on real servers: part of make soak")
+@pytest.mark.soak(case="groups")
 @pytest.mark.log_warnings("the fabric refused")
 @on_groups()
 async def test_nonsense_harms_neither_the_service_nor_other_groups(grid, folder):
@@ -213,7 +212,7 @@ async def closed(grid, _uid, _refused):
     return "bob", grid.shown("bob", named=["pay", "news"], listen=lambda word: word != "pay", publish=lambda word: word != "news")
 
 
-@pytest.mark.skipif("XOS_EXPLORE" not in os.environ, reason="random faults on real servers: part of make soak")
+@pytest.mark.soak(case="groups")
 @pytest.mark.log_warnings("the fabric refused")
 @on_groups(vouch=closed)
 async def test_groups_are_closed_by_the_rules_for_topics(grid, folder):

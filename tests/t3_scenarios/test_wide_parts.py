@@ -1,4 +1,4 @@
-"""The real programs of a wide parallel job, without a lab. The sizes in the thousands need XOS_WIDE=1 (`make soak CASE=wide-jobs`)."""
+"""The real programs of a wide parallel job, without a lab. The sizes in the thousands run in the soak."""
 
 from __future__ import annotations
 
@@ -28,11 +28,10 @@ from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate
 
 SID = "0123456789abcdef" * 2
-large = pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="thousands of sockets or processes: XOS_WIDE=1")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs namespaces")
-@pytest.mark.parametrize("count", [300, pytest.param(PARTS_MAX, marks=large)])
+@pytest.mark.parametrize("count", [300, pytest.param(PARTS_MAX, marks=pytest.mark.soak(case="wide-jobs"))])
 def test_parts_meet_along_their_tree_and_the_first_reaches_the_last(tmp_path, count):
     (tmp_path / "rsh").symlink_to(program := native("part_wide"))
     script = f"""
@@ -80,7 +79,7 @@ def test_a_ghost_prints_the_output_of_all_parts(tmp_path_factory, kind):
     asyncio.run(run_by_ghost(LightGrid(300, prints=True), native("xos") if kind == "native" else python_ghost(folder), folder))
 
 
-@large
+@pytest.mark.soak(case="wide-jobs")
 @pytest.mark.timeout(600)
 def test_2000_parts_run_over_as_many_tls_connections(tmp_path_factory):
     folder, now, own = tmp_path_factory.mktemp("wide"), int(time.time()), SessionKeys.fresh()

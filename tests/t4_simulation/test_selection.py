@@ -10,7 +10,7 @@ from xtreemos.rss import search
 QUERIES = ("gpus>=4", "cpus>=64 and memory>=512G", "arch==aarch64 and cpus<8", "cpus==2 or disk>8T", "tag==rare")
 
 
-@pytest.fixture(scope="module", params=[1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in (2, 3, 4))])
+@pytest.fixture(scope="module", params=[1, *(pytest.param(seed, marks=pytest.mark.soak(case="simulation")) for seed in (2, 3, 4))])
 def formed(request):
     simulation = Simulation(150, request.param)
     simulation.gossip(14)

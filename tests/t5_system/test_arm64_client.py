@@ -13,7 +13,7 @@ from kits.grid import LABS, ROOT
 from xtreemos.lab import software
 
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("XOS_INSTALLS"), reason="part of `make soak`: set XOS_INSTALLS=1"),
+    pytest.mark.soak(case="arm64-client"),
     pytest.mark.timeout(1200),
 ]
 

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import os
-
 import pytest
 
 from kits.grid import ROOT
 
 CLIENTS = ROOT / "build" / "clients"
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("XOS_CLIENTS"), reason="a quarter of an hour of other projects' tests: `make soak` runs them"),
+    pytest.mark.soak(case="batch-clients"),
     pytest.mark.slow,
     pytest.mark.timeout(900),
 ]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gzip
-import os
 import re
 import subprocess
 from pathlib import Path
@@ -16,7 +15,7 @@ from xtreemos.adapters.batch.slurm_nodes import SINFO
 from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SRUN
 
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("XOS_SLURM"), reason="needs Slurm and libraries from PyPI: `make soak CASE=slurm`"),
+    pytest.mark.soak(case="slurm"),
     pytest.mark.slow,
     pytest.mark.timeout(600),
 ]

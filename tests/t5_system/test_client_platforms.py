@@ -17,13 +17,13 @@ from kits.grid import LABS, ROOT, until
 pytestmark = pytest.mark.timeout(900)
 
 WAIT_S = 400  # a bound for what hangs, also under qemu
-INSTALLS = [pytest.mark.soak, pytest.mark.skipif(not os.environ.get("XOS_INSTALLS"), reason="uses registries: set XOS_INSTALLS=1")]
+NEEDS_MICROMAMBA = pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")
 KINDS = [
     "macos",
-    pytest.param("termux", marks=pytest.mark.soak),
-    pytest.param("macos_wheel", marks=INSTALLS),
-    pytest.param("conda", marks=[*INSTALLS, pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")]),
-    pytest.param("aarch64", marks=INSTALLS),
+    pytest.param("termux", marks=pytest.mark.soak(case="client-termux")),
+    pytest.param("macos_wheel", marks=pytest.mark.soak(case="client-macos")),
+    pytest.param("conda", marks=[pytest.mark.soak(case="client-conda"), NEEDS_MICROMAMBA]),
+    pytest.param("aarch64", marks=pytest.mark.soak(case="client-aarch64")),
 ]
 
 

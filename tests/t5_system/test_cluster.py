@@ -102,7 +102,7 @@ def test_a_job_that_spreads_shares_memory_in_its_scope_and_with_no_other_member(
     assert all(text in output for text in ("b'shared'", "mode=700", "PermissionError", "refused\n")), output
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_the_shell_shows_the_sums_and_sends_compilers_to_the_cluster(hall):
     rows = json.loads(hall.out("xos nodes --json --where cluster==hall-c"))
     script = "nproc; free -k | grep Mem; echo 'int x;' >x.c; far --why gcc -c x.c; gcc -c x.c && ls x.o; gcc -c no.c 2>&1; true"
@@ -116,14 +116,14 @@ def test_the_shell_shows_the_sums_and_sends_compilers_to_the_cluster(hall):
     assert f"cpus={cpus}" in hall.out(f"{SSH} -tt", stdin=typed)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_a_terminal_has_the_functions_of_the_profile_and_files_are_copied(hall):
     hall.home("n1", ".bash_profile").write_text("greet() { echo hello$1; }")
     assert "hellonear:" in hall.out(f"{SSH} -tt && rm .bash_profile", stdin=b"greet $(far --why ls); logout\n")
     hall.out("scp -F hall.conf /bin/sh hall-c:up && sftp -F hall.conf hall-c:up /tmp/down && cmp /bin/sh /tmp/down")
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_the_policy_that_one_machine_sets_moves_a_job_of_another(hall):
     hall.out("xos balance pack; xos cluster drain", node="n3", user=None)
     with _job(hall, "--node hall-c -- sleep 905") as job:
@@ -133,7 +133,7 @@ def test_the_policy_that_one_machine_sets_moves_a_job_of_another(hall):
     hall.out("xos balance stay", node="n3", user=None)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_a_stranger_is_told_why_he_cannot_join(hall):
     for words, why in (
         ("hall-c", "has a cluster"),
@@ -145,7 +145,7 @@ def test_a_stranger_is_told_why_he_cannot_join(hall):
     assert "in no cluster" in _refusal(hall, "xos cluster show", user=None)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_rules_written_on_one_machine_hold_on_all(hall):
     path, run = hall.file("n3", "/var/lib/xtreemos/node/policy.cedar"), "xos run --node n2 -- true"
     path.write_text('@why("not bob") forbid (principal == User::"bob", action, resource);')
@@ -154,7 +154,7 @@ def test_rules_written_on_one_machine_hold_on_all(hall):
     until(lambda: hall.sh(run, user="bob").returncode == 0, "n2 has dropped the rule")
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="cluster")
 def test_a_job_outlives_a_machine_that_is_drained_and_one_that_is_lost(hall):
     hall.out("xos cluster leave", node="n3", user=None)
     with _job(hall, f"--node hall-c --keep 10s -- {LOOP}") as job:

@@ -305,8 +305,7 @@ def test_a_newcomer_signs_in_with_the_institutes_account(shared, page):
     wait_nothing_left(shared)
 
 
-@pytest.mark.soak
-@pytest.mark.skipif(not (JUPYTERLAB / "bin/jupyter").exists(), reason="no JupyterLab: tools/jupyterlab.sh")
+@pytest.mark.soak(case="console-jupyter")
 def test_a_cell_runs_in_jupyterlab(shared, browser):
     with contextlib.ExitStack() as held:
         page = held.enter_context(browser.new_context(base_url=ORIGIN, ignore_https_errors=True)).new_page()

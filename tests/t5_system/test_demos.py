@@ -17,7 +17,6 @@ _, SERVE, SIGN, RAYS, CHAT = (
 )
 COPY = f"cp -r {ROOT}/examples ."
 CURL = "curl -sw '%{http_code}' http://127.0.0.1:8080/"
-power_cuts = pytest.mark.skipif(not os.environ.get("XOS_DEMOS"), reason="minutes of power cuts: `make soak` runs them")
 
 
 class Watched:
@@ -112,7 +111,7 @@ def test_the_ray_tracer_paints_a_whole_picture(two, watch):
     assert len(set(last_picture(rays))) > 100
 
 
-@power_cuts
+@pytest.mark.soak(case="demos")
 @pytest.mark.timeout(900)
 def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch):
     front = serve(four, watch)
@@ -139,7 +138,7 @@ def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch)
     assert signing.lines == [f"{number + 1} alice was here\n" for number in range(len(signing.lines))]
 
 
-@power_cuts
+@pytest.mark.soak(case="demos")
 @pytest.mark.timeout(900)
 def test_the_picture_is_the_same_when_machines_come_and_go(four, watch):
     """The painters are held meanwhile, or quick machines would be done before n2 is back."""

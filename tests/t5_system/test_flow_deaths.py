@@ -1,4 +1,4 @@
-"""A flow and a service outlive the machine that submitted them, every daemon and every core node in turn. Minutes: `make soak` (XOS_DEATHS=1, or some: xosd,n2)."""
+"""A flow and a service outlive the machine that submitted them, every daemon and every core node in turn. XOS_DEATHS=xosd,n2 shortens the series."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 from kits.grid import own_lab, until
 
-pytestmark = [pytest.mark.timeout(1500), pytest.mark.skipif(not os.environ.get("XOS_DEATHS"), reason="takes minutes: make soak")]
+pytestmark = [pytest.mark.timeout(1500), pytest.mark.soak(case="flow-deaths")]
 
 CORE = ("n1", "n2", "n3")
 DEATHS = (
@@ -91,7 +91,8 @@ def power_on(grid, node):
 
 
 def test_a_flow_and_a_service_outlive_every_death(four):
-    deaths = [one for one in DEATHS if os.environ["XOS_DEATHS"] == "1" or one in os.environ["XOS_DEATHS"].split(",")]
+    chosen = os.environ.get("XOS_DEATHS")
+    deaths = [one for one in DEATHS if not chosen or one in chosen.split(",")]
     text = "retry = 10\n" + "".join(STEP.format(number, number - 1) for number in range(1, len(deaths) + 1))
     four.out(
         'cd; cat > f.toml; cp "$(readlink -f "$(which xos)")" xos; touch out0; sync f.toml xos out0 .',

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-
 import pytest
 
 from kits.grid import ROOT
 
 SUITE = ROOT / "build" / "cpython-tests"
-pytestmark = pytest.mark.skipif(
-    not (SUITE / "{}.{}".format(*sys.version_info)).exists(), reason="CPython's own tests are not here: tools/cpython-tests.sh fetches them"
-)
+pytestmark = pytest.mark.soak(case="cpython-futures")
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import pytest
 from kits.grid import own_lab, until
 from kits.wide import OWN, start_agent
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="needs a lab: XOS_WIDE=1"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="wide-jobs"), pytest.mark.timeout(900)]
 
 NODES, PARTS = 10, 300
 WAIT_S = 400

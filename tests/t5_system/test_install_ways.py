@@ -15,8 +15,6 @@ from kits import foreign
 from kits.grid import ROOT
 from kits.wheel import PIP, build_wheel, environment_with
 
-pytestmark = pytest.mark.skipif(not os.environ.get("XOS_INSTALLS"), reason="part of `make soak`: set XOS_INSTALLS=1")
-
 NAME = f"install-{os.getpid()}"
 AARCH64 = 183  # e_machine of an ELF file
 JOBS = """echo abc | xos run -- tr a-c A-C
@@ -55,6 +53,7 @@ def check_jobs_run(place: Path) -> None:
     assert said.split() == ["ABC", "terminal", "detached", "again", "again", "again"]
 
 
+@pytest.mark.soak(case="install-crun")
 def test_jobs_run_with_the_distributions_crun(wheel, place, tmp_path):
     run("apt-get", "download", "crun", cwd=tmp_path)  # not installed, since other labs on this machine would find it
     run("dpkg", "-x", next(tmp_path.glob("crun_*.deb")), tmp_path)
@@ -65,6 +64,7 @@ def test_jobs_run_with_the_distributions_crun(wheel, place, tmp_path):
 
 
 @pytest.mark.skipif(not shutil.which("micromamba"), reason="needs micromamba")
+@pytest.mark.soak(case="install-conda")
 def test_jobs_run_with_conda_forges_python(wheel, place):
     run("micromamba", "create", "-q", "-y", "-p", place, "-c", "conda-forge", "python=3.13", "pip")
     run(place / "bin/python", "-m", "pip", "install", "-q", "-c", ROOT / "constraints.txt", wheel)
@@ -73,6 +73,7 @@ def test_jobs_run_with_conda_forges_python(wheel, place):
 
 
 @pytest.mark.parametrize("name", foreign.CLAIMED)
+@pytest.mark.soak(case="client-wheels")
 def test_a_claimed_platform_has_wheels_of_all_but_the_packages_that_the_manual_names(name, tmp_path):
     markers, tags, compiled = foreign.CLAIMED[name]
     download = [*PIP, "download", "--no-deps", "-c", ROOT / "constraints.txt", "-d", tmp_path, *foreign.pip_target(tags)]
@@ -81,6 +82,7 @@ def test_a_claimed_platform_has_wheels_of_all_but_the_packages_that_the_manual_n
     assert not [package for package in compiled if f"`{package}`" not in page]
 
 
+@pytest.mark.soak(case="install-arm64")
 def test_the_wheel_builds_for_arm64_and_its_programs_start(tmp_path):
     (tmp_path / "gcc").write_text('#!/bin/sh\nexec aarch64-linux-gnu-gcc -Wextra -Werror "$@"\n')
     (tmp_path / "gcc").chmod(0o755)

@@ -12,7 +12,7 @@ import pytest
 from kits.grid import Grid, own_lab, until
 from kits.parts import RING
 
-ROUNDS = int(os.environ.get("XOS_KEEP_ROUNDS", "0"))
+ROUNDS = int(os.environ.get("XOS_KEEP_ROUNDS", "2"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
 FAULTS = ("kill", "cut", "kill the source", "kill the target")
 BACK_S = 120.0
@@ -41,7 +41,7 @@ for step in steps:
 assert open("state", "rb").read() == state, "memory and files differ"
 """
 
-pytestmark = pytest.mark.skipif(not ROUNDS, reason="a minute for each round: make soak")
+pytestmark = pytest.mark.soak(case="kept-faults")
 
 
 @pytest.fixture(scope="module")

@@ -46,7 +46,7 @@ def test_a_terminal_outlives_sleep_and_a_new_address_and_can_be_left_meanwhile(g
     until(lambda: not is_live(grid, given_up), "the program that was given up has ended")
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-away")
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("round_trip_ms", "loss"), [(800, 0), (800, 10), (0, 25)])
 def test_login_and_commands_work_on_a_bad_network(laptop, round_trip_ms, loss):
@@ -60,7 +60,7 @@ def test_login_and_commands_work_on_a_bad_network(laptop, round_trip_ms, loss):
     assert laptop.out(f"xos logs {job}", timeout_s=120).strip() == "out"
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-away")
 @pytest.mark.timeout(600)
 def test_a_job_with_retry_is_fenced_beside_one_that_waits(grid, laptop):
     waits = laptop.terminal().begin(ECHO, options="--cwd home")
@@ -81,7 +81,7 @@ def wait_silent(laptop):
     until(is_silent, "the laptop is silent", 180)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-away")
 @pytest.mark.timeout(600)
 def test_an_idle_client_is_silent_wakes_for_a_command_and_honours_a_revocation(grid, laptop):
     laptop.out("xos run --cwd home -- true")
@@ -96,7 +96,7 @@ def test_an_idle_client_is_silent_wakes_for_a_command_and_honours_a_revocation(g
     laptop.sh("xos logout")
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-away")
 @pytest.mark.timeout(600)
 def test_commands_end_when_given_up_revoked_or_logged_out(grid, laptop):
     shell = laptop.terminal()

@@ -111,7 +111,7 @@ def test_a_job_cannot_have_its_agent_copy_a_folder_of_the_node(grid):
     assert done.returncode == 77
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-copy")
 @pytest.mark.timeout(900)
 def test_a_project_runs_with_the_laptops_software_under_strict_rules_on_a_node_with_one_slot():
     with own_lab(f"copy-{os.getpid()}", "--nodes", "1", timeout_s=300) as lab, added(lab) as laptop:

@@ -15,7 +15,7 @@ from kits.grid import PROMPT, own_lab, until
 from kits.laptop import added
 from xtreemos.node.jobs.orphans import ORPHAN_S
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="laptop-night"), pytest.mark.timeout(900)]
 NIGHT_S = 13 * 3600
 NODES = ("n1", "n2")
 LINES = 1_500_000

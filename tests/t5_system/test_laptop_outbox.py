@@ -61,7 +61,7 @@ def test_a_job_has_no_outbox(grid):
     assert (done.returncode, b"--later needs" in done.stderr) == (2, True), done
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-outbox")
 @pytest.mark.timeout(900)
 def test_every_job_runs_once_while_commands_agents_the_laptop_and_managers_die():
     with (

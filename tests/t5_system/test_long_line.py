@@ -1,4 +1,4 @@
-"""Two machines with 100 ms and 1 % loss between them; for `make soak`: XOS_ROUTERS=1."""
+"""Two machines with 100 ms and 1 % loss between them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from kits import longline
 from kits.grid import Grid
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_ROUTERS"), reason="mostly waits: make soak"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.soak(case="long-line"), pytest.mark.timeout(600)]
 
 NUMBERS = "seq 2000000"  # 15 MB
 WAYS = {

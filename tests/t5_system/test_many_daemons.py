@@ -1,4 +1,4 @@
-"""Many real daemons in three sites: `make soak CASE=many-daemons`. XOS_DAEMONS is their number; 60 need about 10 GB of memory.
+"""Many real daemons in three sites: `make soak CASE=many-daemons`. XOS_DAEMONS is their number, at least 6; 60 need about 10 GB of memory.
 
 n1 is the core node, n2 and n3 are heads, and the other nodes go round the sites in turn.
 """
@@ -18,11 +18,11 @@ from xtreemos.node.files.heartbeats import SMALL_NODES
 from xtreemos.xtreemfs.model import OSD_QUIET_S
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
 
-COUNT = int(os.environ.get("XOS_DAEMONS", "0"))
+COUNT = int(os.environ.get("XOS_DAEMONS", "6"))
 NODES = {f"n{index + 1}": ("core", "s2", "s3")[index % 3] for index in range(COUNT)}
 PLAIN = ("n4", "n5", "n6")
 WAIT_S = 120 + 5 * COUNT
-pytestmark = [pytest.mark.soak, pytest.mark.skipif(COUNT < 6, reason="set XOS_DAEMONS to 6 or more"), pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.soak(case="many-daemons"), pytest.mark.timeout(3600)]
 
 
 @pytest.fixture(scope="module")

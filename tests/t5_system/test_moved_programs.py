@@ -21,8 +21,7 @@ def test_a_shell_a_server_and_a_database_move_three_times_and_leave_the_same_byt
     assert done.stdout.count(b"| moves |") == 3
 
 
-@pytest.mark.soak
-@pytest.mark.soak
+@pytest.mark.soak(case="moved-programs")
 @pytest.mark.timeout(3000 if ALL else 400)
 def test_programs_move_three_times_and_leave_the_same_bytes(grid):
     if ALL:

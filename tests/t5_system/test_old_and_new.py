@@ -295,7 +295,7 @@ def test_the_kept_grid_works_with_one_of_its_two_nodes_upgraded(node):
         released.check_checkpoint(new, node, old.maker())
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-old-grid")
 @pytest.mark.timeout(900)
 def test_a_laptop_works_with_a_grid_of_a_released_version(old):
     with added(Grid(old.name)) as laptop:

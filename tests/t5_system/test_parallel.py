@@ -6,7 +6,6 @@ import contextlib
 import json
 import os
 import re
-import shutil
 
 import pytest
 
@@ -36,10 +35,8 @@ def test_open_mpi_needs_no_setting(grid):
     assert grid.out(f"{BOTH} -- mpirun -N 1 /usr/bin/python3 -c '{program}'") == "p0 p1\n"
 
 
-@pytest.mark.parametrize("launcher", ["mpirun.openmpi", "mpiexec.hydra"])
+@pytest.mark.parametrize("launcher", ["mpirun.openmpi", pytest.param("mpiexec.hydra", marks=pytest.mark.soak(case="mpich"))])
 def test_mpi_starts_a_rank_on_each_booked_core(grid, launcher):
-    if not shutil.which(launcher):
-        pytest.skip(f"{launcher} is not installed")
     count = min(2, len(os.sched_getaffinity(0))) if launcher == "mpiexec.hydra" else 1  # neither is the launcher's default
     rank = "sh -c 'echo $(hostname):$(env -u OMP_NUM_THREADS nproc)'"
     assert sorted(grid.out(f"{BOTH} --cpus {count} -- {launcher} {rank}").split()) == [f"p0:{count}"] * count + [f"p1:{count}"] * count

@@ -1,4 +1,4 @@
-"""Parallel jobs that move and are saved, on three nodes with vxlan between two of them; for `make soak`: XOS_PART_ROUNDS=20."""
+"""Parallel jobs that move and are saved, on three nodes with vxlan between two of them. XOS_PART_ROUNDS is the number of rounds."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ import pytest
 from kits.grid import Grid, Shell, until
 from kits.parts import RING, with_parts
 
-ROUNDS = int(os.environ.get("XOS_PART_ROUNDS", "0"))
-pytestmark = [pytest.mark.skipif(not ROUNDS, reason="takes minutes: XOS_PART_ROUNDS=20"), pytest.mark.timeout(300 + 60 * ROUNDS)]
+ROUNDS = int(os.environ.get("XOS_PART_ROUNDS", "2"))
+pytestmark = [pytest.mark.soak(case="parts"), pytest.mark.timeout(300 + 60 * ROUNDS)]
 
 WHOLE = "p0:whole p1:whole p2:whole"
 MPI = """

@@ -1,4 +1,4 @@
-"""Machines of a lab of four lose their power under programs. For `make soak`; the longer series needs XOS_POWER_CUTS."""
+"""Machines of a lab of four lose their power under programs."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def survive(series, cut, capsys, meanwhile=lambda: None):
     assert outcome.problems == []
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="power-cuts")
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
     """A core node dies whose names they use: another one serves these."""
 
@@ -51,7 +51,7 @@ def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, s
     survive(series, Cut("n3", for_good=False, folder=f"{machines.volumes['n3']}/off"), capsys, while_n3_is_off)
 
 
-@pytest.mark.skipif("XOS_POWER_CUTS" not in os.environ, reason="minutes of power cuts: `make soak` runs them")
+@pytest.mark.soak(case="power-cuts")
 def test_everyday_programs_end_right_and_a_lost_disk_loses_nothing(machines, series, capsys):
     survive(series, under_programs(machines, "n3", installed()), capsys)
     survive(series, Cut("n4", for_good=True, folder=f"{machines.volumes['n3']}/lost"), capsys)

@@ -1,4 +1,4 @@
-"""A machine behind a router has three relays, and the one in use loses its power; for `make soak`: XOS_ROUTERS=1."""
+"""A machine behind a router has three relays, and the one in use loses its power."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kits.grid import Grid, until
 
 CORES = ("n1", "n2", "n3")
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_ROUTERS"), reason="a lab of four nodes: make soak"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="relay-dies"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ def need_namespaces(lab):
         pytest.skip("this kernel gives ordinary users no user namespaces")
 
 
-@pytest.fixture(scope="module", params=["plain", pytest.param("namespace", marks=pytest.mark.soak)])
+@pytest.fixture(scope="module", params=["plain", pytest.param("namespace", marks=pytest.mark.soak(case="rootless"))])
 def lender(lab, request):
     """A node whose account also runs a program of its own. The plain one shares its machine with a full node."""
     if not (is_plain := request.param == "plain"):
@@ -92,7 +92,7 @@ def test_the_lenders_programs_outlive_a_killed_job_and_a_killed_jobd(lender):
     assert "went down" in until(lambda: lender.grid.row(job).get("exit"), "its end is recorded")["reason"]
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_the_lenders_programs_outlive_time_limits_and_killed_keepers(lender):
     lender.use(f"run --time 1s -- sh -c '{ESCAPE}; {LEFT}'; true")
     only_the_job_ends(lender)
@@ -103,7 +103,7 @@ def test_the_lenders_programs_outlive_time_limits_and_killed_keepers(lender):
         only_the_job_ends(lender)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_a_terminal_stops_interrupts_and_hangs_up(lab, lender):
     shell = Shell(lab)
     shell.sendline(f"cd; xos run --node {lender.node} -- {LEFT}")
@@ -120,7 +120,7 @@ def test_a_terminal_stops_interrupts_and_hangs_up(lab, lender):
     only_the_job_ends(lender)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_a_job_outlives_a_restart_and_is_retried_after_a_stop(lender):
     job = begin(lender, "--retry 3")
     before = lender.processes(LEFT)
@@ -135,7 +135,7 @@ def test_a_job_outlives_a_restart_and_is_retried_after_a_stop(lender):
     only_the_job_ends(lender)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_jobs_that_need_root_and_bad_commands_are_refused(lender):
     for options in ("--memory 1G", "--cpus 1", "--keep 1m", "--gpus 1", "--nodes 2"):
         assert "began" not in lender.use(f"! run {options} -- echo began")
@@ -147,7 +147,7 @@ def test_jobs_that_need_root_and_bad_commands_are_refused(lender):
     )
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_two_users_share_a_full_nodes_machine_at_the_levels_that_they_find(lab):
     need_namespaces(lab)
     lab.out("install -m 0 /dev/null /run/closed; mount --bind /run/closed /dev/fuse", user=None)
@@ -164,7 +164,7 @@ def test_two_users_share_a_full_nodes_machine_at_the_levels_that_they_find(lab):
     lab.out("umount /dev/fuse; xos status", user=None)
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 @pytest.mark.parametrize("options", ["--no-sandbox", ""])
 def test_the_output_of_jobs_outlives_the_node(lab, options):
     need_namespaces(lab)
@@ -180,7 +180,7 @@ def test_the_output_of_jobs_outlives_the_node(lab, options):
         assert one.use(f"xos logs {job}") == "kept\nalice\n"
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_a_node_that_was_removed_ends_its_jobs_and_says_what_to_do(lab):
     one = Lender(lab, "laptop", 61007)
     with one.joined():
@@ -204,7 +204,7 @@ if not os.fork():
 """
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="rootless")
 def test_a_node_in_the_foreground_starts_child_jobs_and_ends_with_its_caller(lab):
     need_namespaces(lab)
     one = Lender(lab, "laptop", 61005)

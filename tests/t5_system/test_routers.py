@@ -1,13 +1,12 @@
-"""Four nodes, of which two are behind routers at the same private address; for `make soak`: XOS_ROUTERS=1.
+"""Four nodes, of which two are behind routers at the same private address.
 
-Programs that are not installed are skipped: `tools/parallel-clients.sh` fetches them.
+The soak case `routers` fetches the parallel programs with `tools/parallel-clients.sh`.
 """
 
 from __future__ import annotations
 
 import itertools
 import os
-import shutil
 
 import pytest
 
@@ -52,7 +51,7 @@ with SLURMCluster(cores=1, memory="1GB", n_workers=3) as cluster, Client(cluster
 """
 THREE = "xos run --nodes 3 --on 'node!=n1' --"
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_ROUTERS"), reason="a lab of four nodes: make soak"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="routers"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")
@@ -63,8 +62,6 @@ def four():
 
 def client(grid: Grid, name: str) -> str:
     """Show the fetched programs as site software; return the words that run one."""
-    if not (CLIENTS / "bin" / name).exists():
-        pytest.skip(f"no {name}: tools/parallel-clients.sh")
     for node in ("n2", "n3", "n4"):
         grid.out(f"mountpoint -q /opt || mount --bind {CLIENTS} /opt", user=None, node=node)
     return f"{THREE.removesuffix('--')} -e PATH=/opt/bin:/usr/bin --"
@@ -78,8 +75,6 @@ def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four
 @pytest.mark.parametrize(("kind", "ranks"), [("openmpi", 6), ("mpich", 2)])
 def test_a_token_goes_round_a_ring(four, kind, ranks):
     """Debian 12's MPICH often hangs in MPI_Finalize with three ranks or more over TCP, also without a grid."""
-    if not shutil.which(f"mpicc.{kind}"):
-        pytest.skip(f"no {kind}: tools/parallel-clients.sh")
     assert four.out(f"mpicc.{kind} -x c - -o ring; {THREE} mpirun.{kind} -n {ranks} ./ring", stdin=RING.encode(), timeout_s=300) == f"{ranks}\n"
 
 

@@ -9,7 +9,7 @@ import pytest
 from kits.grid import Shell, until
 from kits.sites import SETTLE_S, site_lab, wait_on_fabric
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.soak(case="selection"), pytest.mark.timeout(400)]
 
 FETCH = """xos run --files none -- python3 -c "import urllib.request as u; print(u.urlopen('http://{}:8000').status)" """
 

@@ -11,7 +11,7 @@ import pytest
 from kits.grid import Grid, own_lab, until
 from kits.services import WEB, furnish
 
-CUTS = int(os.environ.get("XOS_SERVICE_CUTS", "0"))
+CUTS = int(os.environ.get("XOS_SERVICE_CUTS", "1"))
 REQUESTS = int(os.environ.get("XOS_SERVICE_REQUESTS", "10000"))  # at least; the client asks until the last node was drained
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 OTHERS = "--on 'node!=n1'"
@@ -24,7 +24,7 @@ until [ -e enough ]; do
 done
 """
 
-pytestmark = [pytest.mark.skipif(not CUTS, reason="minutes: make soak"), pytest.mark.timeout(600 + 120 * CUTS)]
+pytestmark = [pytest.mark.soak(case="service-faults"), pytest.mark.timeout(600 + 120 * CUTS)]
 
 
 @pytest.fixture(scope="module")
@@ -79,7 +79,6 @@ def test_three_copies_lose_no_request_while_their_nodes_are_drained_in_turn_and_
         four.kill_all()
 
 
-@pytest.mark.skipif(POSTGRES is None, reason="no PostgreSQL here")
 def test_postgresql_keeps_every_commit_through_power_cuts(four):
     def committed() -> list[str]:
         return four.out("cat committed").split()

@@ -14,7 +14,7 @@ import pytest
 
 from kits.grid import ROOT, Grid, until
 
-SECONDS = int(os.environ.get("XOS_SOAK_S", "0"))
+SECONDS = int(os.environ.get("XOS_SOAK_S", "40"))
 SETTLE_S = 180
 CORES, USER_NODE = ("n1", "n2", "n3"), "n4"
 KINDS = ("active", "passive", "restart")
@@ -23,7 +23,7 @@ PROGRAMS = (ROOT / "tests/kits/service_users.py").read_text()
 
 pytestmark = [
     pytest.mark.timeout(SECONDS + 900),
-    pytest.mark.skipif(not SECONDS or os.geteuid() != 0, reason="part of make soak; a lab needs root"),
+    pytest.mark.soak(case="services"),
 ]
 
 

@@ -1,6 +1,6 @@
 """One story is typed at a real terminal into a plain bash and into the grid shell, on four nodes of two sites; both must show the same.
 
-It is the tutorial's, without the words `xos run`. For `make soak`: XOS_STORY=1.
+It is the tutorial's, without the words `xos run`.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ sh -c 'kill -9 $$'; echo $?
 printf 'all: a b\na b:\n\tseq 2 > $@\n' > Makefile; make -sj16; cat a b
 """
 
-pytestmark = pytest.mark.skipif(not os.environ.get("XOS_STORY"), reason="a lab of four nodes: make soak")
+pytestmark = pytest.mark.soak(case="shell-story")
 
 
 def tell(grid: Grid, shell: Shell, folder: str) -> list[str]:

@@ -9,7 +9,7 @@ import pytest
 from kits.grid import until
 from kits.sites import SETTLE_S, core_cut_off, site_lab, wait_on_fabric
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="site-files"), pytest.mark.timeout(900)]
 DATA = "/xos/demo/data"
 
 

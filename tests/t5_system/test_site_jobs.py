@@ -13,7 +13,7 @@ from kits.grid import USER, until
 from kits.sites import site_lab
 from xtreemos.names import array_of
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="site-jobs"), pytest.mark.timeout(900)]
 
 HEADS = ("n2", "n3", "n4")
 BURN_S = 0.1

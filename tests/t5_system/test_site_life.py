@@ -12,7 +12,7 @@ from kits.grid import Shell, own_lab, until
 from kits.laptop import added
 from kits.sites import SETTLE_S, core_cut_off, site_lab, submit, vo_status, wait_on_fabric, wait_running
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="site-heads"), pytest.mark.timeout(900)]
 
 SITE_FOLDER = "/var/lib/xtreemos/node/vo/demo/site"
 

@@ -10,8 +10,7 @@ from kits.grid import Shell, own_lab, until
 from kits.slurm import FOLDER, NODE, OPTIONS, Cluster
 
 pytestmark = [
-    pytest.mark.soak,
-    pytest.mark.skipif(not os.environ.get("XOS_SLURM"), reason="needs Slurm: `make soak CASE=slurm-pilots`"),
+    pytest.mark.soak(case="slurm-pilots"),
     pytest.mark.timeout(600),
 ]
 PILOT_S = 180

@@ -3,7 +3,6 @@
 import json
 import os
 import shlex
-import shutil
 from pathlib import Path
 
 import cloudpickle
@@ -12,7 +11,7 @@ import pytest
 from kits.grid import own_lab, until
 from xtreemos.xtreemfs.mrc import volatile
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(700)]
+pytestmark = [pytest.mark.soak(case="spread"), pytest.mark.timeout(700)]
 
 MAKEFILE = """
 wave = $(foreach n,$(shell seq 10 41),$(1)$(n).o)
@@ -129,7 +128,6 @@ def test_make_gives_the_same_bytes_while_a_machine_is_added_and_one_drained(hall
     assert drained not in nodes("c")
 
 
-@pytest.mark.skipif(not shutil.which("parallel"), reason="the soak case `spread` installs GNU parallel")
 def test_gnu_parallel_spreads_also_from_an_exported_function(hall):
     submit = "f() { ./where; }; export -f f; xos sub --spread --node hall-c -o out -- parallel -j6 f ::: 1 2 3 4 5 6"
     hall.home("n1", "where").write_text("#!/bin/sh\necho $XOS_JOB\n")

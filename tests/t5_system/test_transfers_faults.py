@@ -12,7 +12,7 @@ import pytest
 from kits.grid import own_lab, until
 from kits.laptop import added
 
-pytestmark = [pytest.mark.root, pytest.mark.soak, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.soak(case="transfers"), pytest.mark.timeout(600)]
 MIB = 1 << 20
 SFTP_SERVER = "/usr/lib/openssh/sftp-server"
 
@@ -78,7 +78,6 @@ def test_a_mount_does_not_hang_after_the_end_of(laptop, ending):
     until(lambda: "sshfs" not in laptop.out("cat /proc/mounts"), "it is unmounted")
 
 
-@pytest.mark.skipif(not shutil.which("rclone"), reason="needs rclone 1.65 or later: make soak CASE=transfers")
 def test_rclone_uploads_its_cache_before_it_is_unmounted(laptop):
     shutil.copy(shutil.which("rclone"), laptop.file("rclone"))
     laptop.out("PATH=$PATH:$HOME xos fs mount --with rclone grid && echo two > grid/by-rclone && xos fs umount grid", timeout_s=180)

@@ -40,7 +40,7 @@ tail starts twice out code failed; xos nodes; xos ps -a | tail -n 20
 for job in $(xos ps -a | awk '/driver.sh|child.sh/ {print $1}' | tail -n 10); do echo "== $job"; timeout 10 xos logs $job | tail -n 5; done
 """
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_TREE_FAULTS"), reason="some minutes: make soak"), pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.soak(case="tree-faults"), pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ def test_a_page_can_be_followed_word_for_word(page):
 ALICE_IN_A_LAB = "```console\nhost# xos lab up --nodes 3\n...\nhost# xos lab exec n1 --user alice -- bash\n```\n"
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="user-pages")
 @pytest.mark.timeout(900)
 def test_the_shell_sessions_of_the_user_pages_print_what_the_pages_show(tmp_path):
     pages = [page.read_text() for page in sorted((ROOT / "docs" / "use").glob("*.md")) if page.name != "laptop.md"]

@@ -23,7 +23,7 @@ from kits.traces import STATE, nats_accounts, traces
 
 pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"),
-    pytest.mark.skipif(not os.environ.get("XOS_STORY"), reason="takes minutes: set XOS_STORY=1"),
+    pytest.mark.soak(case="vo-life"),
     pytest.mark.timeout(1500),
 ]
 

@@ -15,7 +15,7 @@ from kits.grid import own_lab, until
 from xtreemos.names import array_of
 
 pytestmark = [
-    pytest.mark.skipif(not os.environ.get("XOS_WEEK"), reason="a lab of its own, for minutes: make soak"),
+    pytest.mark.soak(case="weeks-work"),
     pytest.mark.timeout(1500),
 ]
 

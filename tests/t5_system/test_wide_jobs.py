@@ -15,7 +15,7 @@ from kits.grid import own_lab, until
 from kits.wide import OWN, start_agent
 from xtreemos.foundation.tools import native
 
-pytestmark = [pytest.mark.skipif(not os.environ.get("XOS_WIDE"), reason="needs a lab: XOS_WIDE=1"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.soak(case="wide-jobs"), pytest.mark.timeout(600)]
 
 FIVE_PARTS = """
 core.parts_of = lambda *job: [one for one in parallel.parts_of(*job) if one.part.index in (0, 15, 255, 4091, 4092)]

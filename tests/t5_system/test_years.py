@@ -12,8 +12,6 @@ from kits.grid import Grid, own_lab, until
 from kits.years import DAY_S, switch_off, switch_on
 
 YEAR_S = 365 * DAY_S
-PAUSES = [1] * 10 if "XOS_EACH_YEAR" in os.environ else [1, 11]
-"""Years. After the last one even the VO's authority has ended. `make soak` takes a year at a time."""
 LIFE_S = 120
 SHORT = {
     "vo/model.py": {"SKEW_S": 5, "CREDENTIAL_S_MAX": LIFE_S, "NODE_CREDENTIAL_S": LIFE_S},
@@ -47,9 +45,11 @@ def _check_service(grid: Grid) -> None:
 
 
 @pytest.mark.timeout(1800)
-def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid):
+@pytest.mark.parametrize("pauses", [[1, 11], pytest.param([1] * 10, marks=pytest.mark.soak(case="years"))], ids=["twice", "yearly"])
+def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid, pauses):
+    """The pauses are in years. After the last one, even the VO's authority has ended."""
     old_grid.out("xos sub --node n2 --always -- sh -c 'date +%Y >>years; exec sleep 100000'", user="bob")
-    for year in itertools.accumulate(PAUSES):
+    for year in itertools.accumulate(pauses):
         switch_off(old_grid, "n1", "n2")
         for node in ("n2", "n1") if year == 1 else ("n1", "n2"):  # who is on first may wait for the others
             switch_on(old_grid, node, year * YEAR_S)
@@ -57,7 +57,7 @@ def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid):
         _check_service(old_grid)
 
 
-@pytest.mark.skipif("XOS_EACH_YEAR" not in os.environ, reason="takes six minutes: part of make soak")
+@pytest.mark.soak(case="years")
 @pytest.mark.timeout(1800)
 def test_a_grid_that_is_never_switched_off_renews_all_that_ends(old_grid):
     switch_off(old_grid, "n1", "n2")

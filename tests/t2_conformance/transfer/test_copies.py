@@ -330,7 +330,7 @@ PATHS = st.lists(st.sampled_from(["a", "b", "a", "out", "..", ".", ".git", ""]) 
 KINDS = st.sampled_from(["gone", "folder", "link", "chunk", "file", "left"])
 
 
-@pytest.mark.soak
+@pytest.mark.soak(case="laptop-copy")
 @pytest.mark.timeout(900)
 @settings(max_examples=1000, deadline=None, suppress_health_check=list(HealthCheck))
 @given(
