@@ -71,8 +71,8 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/laptop.py
 	@$(PYTHON) bench/console_pages.py
 
-soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds
-	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(CASE)
+soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds, CONTINUE=1 continues the latest run
+	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)
 
 docs: setup  ## build the site into site/, warnings are errors
 	@$(PYTHON) tools/reference.py

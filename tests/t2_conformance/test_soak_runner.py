@@ -13,7 +13,7 @@ import pytest
 
 from instruments.soak.cases import CASES, OWN
 from instruments.soak.cases import PYTEST as WITH_ORDINARY
-from instruments.soak.runner import ROOT, Case, group_is_alive
+from instruments.soak.runner import ROOT, Case, Outcome, Progress, group_is_alive
 from kits.grid import until
 from kits.soak import named_cases
 
@@ -115,6 +115,42 @@ def test_an_interrupted_run_lets_fixtures_clean_up_and_sums_up(tmp_path, number)
         runner.send_signal(number)
     assert finish(runner)[:2] == (128 + number, {"first": "passed", "hangs": "INTERRUPTED", "last": "not run"})
     assert (tmp_path / "taken-down").exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+def test_a_stopped_run_continues_at_its_size_with_one_summary(tmp_path, number):
+    note = f"cd {tmp_path}; echo <NAME><-full|> >>ran"
+    hangs = f"{note}; test -e group || {{ echo $$ >new; mv new group; exec sleep 100; }}"
+    rows = [("good", note, 1), ("bad", f"{note}; false", 1), ("hangs", hangs, 1), ("last", note, 1), ("other", note, 1)]
+    runner = start(tmp_path, rows, "--short", "good", "bad", "hangs", "last")
+    try:
+        until((tmp_path / "group").exists, "the third case runs")
+        until(lambda: "INTERRUPTED" in log(tmp_path, "hangs").with_name("summary.txt").read_text(), "its start is recorded")
+        assert "is still running" in finish(start(tmp_path, rows, "--continue=latest"))[2]
+    finally:
+        runner.send_signal(number)
+        finish(runner)
+    group = int((tmp_path / "group").read_text())
+    assert group_is_alive(group) == (number == signal.SIGKILL)
+    code, results, _ = finish(start(tmp_path, rows, "--continue=latest"))
+    assert (code, results) == (1, {"good": "passed", "bad": "FAILED", "hangs": "passed", "last": "passed"})
+    assert (tmp_path / "ran").read_text().split() == ["good", "bad", "hangs", "hangs", "last"]
+    assert not group_is_alive(group)
+
+
+def test_named_cases_extend_a_run_and_a_reused_process_group_is_left_alone(tmp_path):
+    rows = [("a", "true", 1), ("b", "true", 1), ("c", "false", 1)]
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, start_new_session=True) as bystander:
+        Progress(False, {"a": Outcome("a", "FAILED"), "c": Outcome("c", "passed")}, bystander.pid).save(tmp_path)
+        assert finish(start(tmp_path, rows, f"--continue={tmp_path}", "a", "b"))[:2] == (0, dict.fromkeys("abc", "passed"))
+        assert bystander.poll() is None
+
+
+def test_only_an_existing_run_of_the_same_size_is_continued(tmp_path):
+    Progress(False, {"a": Outcome("a")}).save(tmp_path)
+    for earlier, why in (("latest", "no run to continue"), (tmp_path, "has the full size")):
+        code, _, output = finish(start(tmp_path, [("a", "true", 1)], "--short", f"--continue={earlier}"))
+        assert (code, why in output) == (2, True), output
 
 
 def test_the_table_has_distinct_names_and_commands_whose_files_exist():
