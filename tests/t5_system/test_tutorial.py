@@ -17,13 +17,14 @@ def test_a_page_can_be_followed_word_for_word(page):
     assert done.returncode == 0
 
 
+NEED_ANOTHER_LAB = {"laptop.md", "spreading.md"}  # test_laptop_copy.py and test_cluster.py type these pages
 ALICE_IN_A_LAB = "```console\nhost# xos lab up --nodes 3\n...\nhost# xos lab exec n1 --user alice -- bash\n```\n"
 
 
 @pytest.mark.soak(case="user-pages")
 @pytest.mark.timeout(900)
 def test_the_shell_sessions_of_the_user_pages_print_what_the_pages_show(tmp_path):
-    pages = [page.read_text() for page in sorted((ROOT / "docs" / "use").glob("*.md")) if page.name != "laptop.md"]
+    pages = [page.read_text() for page in sorted((ROOT / "docs" / "use").glob("*.md")) if page.name not in NEED_ANOTHER_LAB]
     joined = tmp_path / "use.md"
     joined.write_text("\n".join([ALICE_IN_A_LAB, *pages]))
     typist = [sys.executable, str(ROOT / "tools/run_tutorial.py"), "--name", f"use-{os.getpid()}", str(joined)]
