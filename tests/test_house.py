@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from kits.lacking import LACKING
+from kits.soak import outside_the_soak
 
 ROOT = Path(__file__).resolve().parent.parent
 SRC = ROOT / "src"
@@ -261,6 +262,30 @@ def test_every_claim_of_security_names_its_test():
 def test_a_claim_without_a_test_is_found(line, is_found):
     page = f"| who | cannot | shown by |\n|---|---|---|\n{line}\n"
     assert bool(list(untested_claims(page, "def test_there("))) == is_found
+
+
+def test_every_promise_names_a_test_outside_the_soak():
+    usual = {name for path in Path(__file__).parent.glob("t[0-5]_*/**/test_*.py") for name in outside_the_soak(path.read_text())}
+    for page in ("security.md", "guarantees.md"):
+        text = (ROOT / "docs" / page).read_text()
+        tables = re.findall(r"\| (?:shown by|test) \|\n.*\n((?:\|.*\n)+)", text)
+        assert tables
+        promises = {*"".join(tables).splitlines(), *re.findall(r"^.*`test_\w+`.*", text, re.MULTILINE)}
+        assert not [line for line in sorted(promises) if usual.isdisjoint(re.findall(r"`(test_\w+)`", line))]
+
+
+@pytest.mark.parametrize(
+    ("line", "is_usual"),
+    [
+        ("@pytest.mark.root", True),
+        ("@SOAK", False),
+        ("pytestmark = [pytest.mark.root, SOAK(case='a')]", False),
+        ("@pytest.mark.parametrize('n', [1, pytest.param(2, marks=SOAK)])", True),
+        ("@pytest.mark.parametrize('n', [pytest.param(2, marks=SOAK)])", False),
+    ],
+)
+def test_a_test_that_only_the_soak_runs_is_found(line, is_usual):
+    assert bool(outside_the_soak(f"{line}\ndef test_it(): ...".replace("SOAK", "pytest.mark.soak"))) == is_usual
 
 
 def swallows(handler: ast.ExceptHandler) -> bool:

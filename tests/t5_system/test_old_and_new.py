@@ -202,7 +202,6 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 
 
-@pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("release", [released.NEWEST])
 def test_an_old_node_takes_no_job_of_a_temporary_or_isolated_vo(old):

@@ -51,7 +51,7 @@ with SLURMCluster(cores=1, memory="1GB", n_workers=3) as cluster, Client(cluster
 """
 THREE = "xos run --nodes 3 --on 'node!=n1' --"
 
-pytestmark = [pytest.mark.soak(case="routers"), pytest.mark.timeout(900)]
+pytestmark = pytest.mark.timeout(900)
 
 
 @pytest.fixture(scope="module")
@@ -73,21 +73,25 @@ def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four
 
 
 @pytest.mark.parametrize(("kind", "ranks"), [("openmpi", 6), ("mpich", 2)])
+@pytest.mark.soak(case="routers")
 def test_a_token_goes_round_a_ring(four, kind, ranks):
     """Debian 12's MPICH often hangs in MPI_Finalize with three ranks or more over TCP, also without a grid."""
     assert four.out(f"mpicc.{kind} -x c - -o ring; {THREE} mpirun.{kind} -n {ranks} ./ring", stdin=RING.encode(), timeout_s=300) == f"{ranks}\n"
 
 
 @pytest.mark.parametrize("benchmark", ["helloworld", "ringtest -n 1000000 -l 5"])
+@pytest.mark.soak(case="routers")
 def test_mpi4py_runs_its_benchmarks(four, benchmark):
     said = four.out(f"{THREE} mpirun.openmpi -N 1 /usr/bin/python3 -m mpi4py.bench {benchmark}", timeout_s=300)
     assert "of 3 on p2" in said or "(3 processes" in said
 
 
+@pytest.mark.soak(case="routers")
 def test_torchrun_sums_over_its_parts(four):
     assert four.out(f"cat >sum.py; {client(four, 'torchrun')} torchrun sum.py", stdin=TORCH.encode(), timeout_s=600) == "3\n"
 
 
+@pytest.mark.soak(case="routers")
 def test_dask_jobqueue_computes_on_workers_in_separate_jobs_behind_routers(four):
     client(four, "dask")
     four.out(f"mountpoint -q /opt || mount --bind {CLIENTS} /opt", user=None)
@@ -95,17 +99,20 @@ def test_dask_jobqueue_computes_on_workers_in_separate_jobs_behind_routers(four)
     assert four.out(script, stdin=JOBQUEUE.encode(), timeout_s=600) == "3000000 3\n"
 
 
+@pytest.mark.soak(case="routers")
 def test_dask_computes_on_its_parts(four):
     start = "dask scheduler --host p0 & for part in p1 p2; do $XOS_RSH $part dask worker --no-nanny & done"
     script = f"cat >compute.py; {client(four, 'dask')} sh -c '({start}) >/dev/null 2>&1; python compute.py'"
     assert four.out(script, stdin=DASK.encode(), timeout_s=600) == "4950 p1 p2\n"
 
 
+@pytest.mark.soak(case="routers")
 def test_fifty_jobs_that_each_want_all_nodes_all_end(four):
     script = "for n in $(seq 50); do xos run --nodes 4 -- sh -c 'sleep 3; $XOS_RSH p3 hostname' & done; wait"
     assert four.out(script, timeout_s=600) == "p3\n" * 50
 
 
+@pytest.mark.soak(case="routers")
 def test_a_job_ends_with_the_reason_when_a_node_is_cut_off_in_a_barrier(four):
     program = "from mpi4py import MPI\nopen('in-barrier', 'w')\nwhile True: MPI.COMM_WORLD.Barrier()"
     four.out(f'rm -f code in-barrier; ({THREE} nice mpirun.openmpi -N 1 /usr/bin/python3 -c "{program}" 2>err; echo $? >code) </dev/null &>/dev/null &')
@@ -124,6 +131,7 @@ def configure(grid: Grid, node: str, **settings: object) -> None:
     grid.out("python3 - && xos up --restart", stdin=change.encode(), user=None, node=node, timeout_s=200)
 
 
+@pytest.mark.soak(case="routers")
 def test_the_others_hear_that_a_part_is_lost_and_go_on(four):
     program = """
 import os, socket, time
@@ -150,6 +158,7 @@ while os.environ["XOS_PART"] != "0" and not os.path.getsize("heard"):
     assert four.out("cat code heard").split() == ["0", "ConnectionResetError", "ConnectionRefusedError", "p0", "p1"]
 
 
+@pytest.mark.soak(case="routers")
 def test_parts_speak_by_vxlan_where_both_owners_call_their_network_private(four):
     talk = "head -c 50M /dev/zero | $XOS_RSH p1 cat | wc -c; $XOS_RSH -n p2 hostname; ip -o route get 10.245.0.2; ip -o route get 10.245.0.3"
     for node, devices in (("n1", ["xg0", "xg0"]), ("n2", ["xv0", "xg0"])):
@@ -159,6 +168,7 @@ def test_parts_speak_by_vxlan_where_both_owners_call_their_network_private(four)
         assert (count, name, [route.split()[2] for route in routes]) == (str(50 << 20), "p2", devices)
 
 
+@pytest.mark.soak(case="routers")
 def test_a_machine_behind_a_router_keeps_files_if_its_owner_says_so(four):
     def write(name: str) -> str:
         return four.out(f"head -c 20M /dev/urandom >{name}; sync {name}; xos fs stat {name}", node="n3")
@@ -171,6 +181,7 @@ def test_a_machine_behind_a_router_keeps_files_if_its_owner_says_so(four):
     assert "n1 relays for n3: " in four.out("xos top -n 1")
 
 
+@pytest.mark.soak(case="routers")
 def test_ray_computes_on_its_parts(four):
     start = "ray get-auth-token --generate && ray start --head --disable-usage-stats --node-ip-address p0 --num-cpus 0 --include-dashboard false"
     start += " && for part in p1 p2; do $XOS_RSH -n $part ray start --address p0:6379 --num-cpus 1 || exit; done"
@@ -180,6 +191,7 @@ def test_ray_computes_on_its_parts(four):
     assert four.out(script, stdin=program.encode(), timeout_s=600).splitlines()[-1] == "p1 p2"
 
 
+@pytest.mark.soak(case="routers")
 def test_a_notebook_starts_once_opens_in_the_browser_and_tells_what_it_lacks(four):
     assert b"pip install jupyterlab" in four.sh("xos notebook --on 'node!=n1'", timeout_s=200).stderr
     client(four, "jupyter")

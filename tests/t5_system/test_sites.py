@@ -78,6 +78,20 @@ def test_a_detached_job_runs_at_another_site_with_its_home_and_is_followed_from_
     sites.out("rm ~/crossed")
 
 
+def test_a_volume_at_a_site_is_stored_there_and_shared_with_another_site(sites):
+    file = "/xos/demo/of-s2/f"
+    create = "xos fs mkvol of-s2 --site s2; xos fs quota of-s2"  # the head's metadata server may still be starting
+    until(lambda: not sites.sh(create, node="n4").returncode, "a volume at the site", SETTLE_S)
+    [row] = [row for row in json.loads(sites.out("xos fs volumes --json")) if row["name"] == "of-s2"]
+    assert (row["site"], row["mrc"]) == ("s2", "n2")
+    sites.out(f"echo core >{file} && sync {file}")
+    assert sites.out(f"echo site >>{file} && cat {file}", node="n4") == sites.out(f"cat {file}") == "core\nsite\n"
+    holders = {"n1", "n2", "n3", "n4"} & set(sites.out(f"xos fs stat {file}").replace(",", " ").split())
+    assert holders
+    assert holders <= {"n2", "n4"}
+    sites.out("xos fs rmvol --force --yes of-s2")
+
+
 def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
     def printed(command):
         return sites.sh(command, node="n4").stdout.decode()

@@ -1,4 +1,4 @@
-"""`xos join --slurm` on Debian's Slurm, whose compute nodes have no way out: the soak case `slurm-pilots`."""
+"""`xos join --slurm` on Debian's Slurm, whose compute nodes have no way out."""
 
 import json
 import os
@@ -9,10 +9,7 @@ import pytest
 from kits.grid import Shell, own_lab, until
 from kits.slurm import FOLDER, NODE, OPTIONS, Cluster
 
-pytestmark = [
-    pytest.mark.soak(case="slurm-pilots"),
-    pytest.mark.timeout(600),
-]
+pytestmark = pytest.mark.timeout(600)
 PILOT_S = 180
 SUB = f"xos sub --node {NODE}"
 
@@ -39,6 +36,24 @@ def test_bad_options_are_refused_and_spend_no_token(hpc):
     hpc.out("PATH=$(xos batch path):$PATH xos join --slurm - && xos leave --user", stdin=token)
 
 
+def test_a_pilot_shows_no_secret_while_it_is_pending_and_then_runs_jobs_in_the_home(hpc):
+    grid = hpc.grid
+    with hpc.joined("--pilots 1 -- -c4 --begin now+1hour"):
+        job = grid.out(f"echo here >asked; {SUB} -- cp asked answered").strip()
+        (pilot,) = until(hpc.queue, "the job makes the login node submit a pilot")
+        token = json.loads(hpc.out(f"cat {FOLDER}/pilots/*/order.json"))["token"]
+        stored = hpc.out("cat /root/slurm/hash.*/job.*/* | tr -cd '[:print:]'; scontrol show job; ps -eww -o args", user="root")
+        assert all(text in stored for text in ("xtreemos.node.slurm.pilot", "PATH=", f"JobId={pilot}", "slurmctld"))
+        assert token not in stored
+        assert hpc.out(f"stat -c %a {FOLDER}") == "700\n"
+        hpc.out(f"scontrol update job={pilot} StartTime=now", user="root")
+        assert grid.out(f"xos wait {job} && cat answered", timeout_s=PILOT_S) == "here\n"
+        done = grid.sh(f"xos run --node {NODE} -- sh -c 'tr a-z A-Z; exit 3'", stdin=b"piped")
+        assert (done.returncode, done.stdout) == (3, b"PIPED")
+        assert hpc.queue() == [pilot]
+
+
+@pytest.mark.soak(case="slurm-pilots")
 def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(hpc):
     grid = hpc.grid
     assert grid.sh("timeout 2 bash -c '</dev/tcp/10.78.1.11/7601'", node="c1", user=None).returncode
@@ -66,18 +81,14 @@ def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(
         assert not hpc.out("ls /tmp; ps -u me -o args= | grep 'xtreemo[s]\\.'; true", node="c1")
 
 
-def test_a_pending_pilot_shows_no_secret_and_is_found_again_by_a_restarted_login_node(hpc):
+@pytest.mark.soak(case="slurm-pilots")
+def test_a_pending_pilot_is_found_again_by_a_restarted_login_node(hpc):
     grid = hpc.grid
     with hpc.joined("--idle 10s -- --begin now+1hour"):
         job = grid.out(f"{SUB} -- true").strip()
         (pilot,) = until(hpc.queue)
         pending = f"Slurm job {pilot} is pending (BeginTime)"
         until(lambda: pending in grid.row(job)["reason"], pending)
-        token = json.loads(hpc.out(f"cat {FOLDER}/pilots/*/order.json"))["token"]
-        stored = hpc.out("cat /root/slurm/hash.*/job.*/* | tr -cd '[:print:]'; scontrol show job; ps -eww -o args", user="root")
-        assert "xtreemos.node.slurm.pilot" in stored
-        assert token not in stored
-        assert hpc.out(f"stat -c %a {FOLDER}") == "700\n"
         hpc.out("kill -9 $(ps -u me -o pid=)", user="root")
         until(lambda: pending not in grid.row(job)["reason"], "the login node is missed")
         hpc.out("xos up --user")
@@ -98,6 +109,7 @@ def test_a_pending_pilot_shows_no_secret_and_is_found_again_by_a_restarted_login
     ],
     ids=["own-limit", "slurms-limit", "cancelled", "sigkill"],
 )
+@pytest.mark.soak(case="slurm-pilots")
 def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
     grid = hpc.grid
     with hpc.joined(f"--pilots 1 -- -c4 -w c1 -t {minutes}"):
@@ -115,6 +127,7 @@ def test_a_pilot_that_ends_loses_no_job(hpc, minutes, end):
         assert "has pilots for jobs of at most" in grid.row(long)["reason"]
 
 
+@pytest.mark.soak(case="slurm-pilots")
 def test_jobs_get_sigterm_at_the_limit_and_their_last_words_are_kept(hpc):
     grid, program = hpc.grid, """sh -c 'trap "echo saved; exit 0" TERM; sleep 500 & wait'"""
     with hpc.joined("--pilots 1 -- -c4 -t 2"):
@@ -130,6 +143,7 @@ def test_jobs_get_sigterm_at_the_limit_and_their_last_words_are_kept(hpc):
             hpc.out("scontrol update partition=batch state=up", user="root")
 
 
+@pytest.mark.soak(case="slurm-pilots")
 def test_a_job_that_does_not_name_the_cluster_needs_a_time_and_never_runs_twice(hpc):
     grid = hpc.grid
     with hpc.joined("--pilots 1 -- -c4"):
@@ -150,6 +164,7 @@ def test_a_job_that_does_not_name_the_cluster_needs_a_time_and_never_runs_twice(
         assert "only jobs with --time" in grid.row(untimed)["reason"]
 
 
+@pytest.mark.soak(case="slurm-pilots")
 def test_a_compute_node_with_a_way_out_uses_no_gateway(hpc):
     hpc.out("nft delete table ip cluster", user="root", node="c2")
     with hpc.joined("-- -w c2"):
@@ -157,6 +172,7 @@ def test_a_compute_node_with_a_way_out_uses_no_gateway(hpc):
         assert "reached directly" in hpc.out(f"cat {FOLDER}/*.log")
 
 
+@pytest.mark.soak(case="slurm-pilots")
 def test_without_a_sandbox_the_output_outlives_the_pilot_on_the_cluster(hpc):
     with hpc.joined("--no-sandbox --idle 10s"):
         job = hpc.grid.out(f"{SUB} -- seq 100000").strip()
