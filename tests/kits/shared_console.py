@@ -32,6 +32,20 @@ def password_of(grid: Grid, user: str) -> str:
     return store.load_users(grid.name)[user]
 
 
+def session_keys(grid: Grid, user: str) -> int:
+    """Count a member's live session keys of this node. /proc/keys lists them only for a process that possesses them."""
+    program = f"""
+import os, pwd, re
+from xtreemos.foundation import keyring
+place = os.stat("/var/lib/xtreemos")
+keyring.join_new_session()
+os.setuid(pwd.getpwnam("{user}.demo").pw_uid)
+keyring.link_user_keyring()
+print(len(re.findall(" I--Q.* xos:session:demo:%d:%d: " % (place.st_dev, place.st_ino), open("/proc/keys").read())))
+"""
+    return int(grid.out(f"{grid.python} -", stdin=program.encode(), user=None, node=NODE))
+
+
 def wait_nothing_left(grid: Grid) -> None:
     until(lambda: not as_owner(grid, f"{PROCESSES}; ls /run/xtreemos/console; true"), "no process or folder of a sign-in is left")
 

@@ -303,8 +303,9 @@ def test_in_the_volume_of_somebody_else_a_large_file_is_copied_and_one_that_the_
     job.go_back(moment)
     assert job.files() == then
     job.groups.sh(job.node.top / job.below, "umask 077; echo secret > his; cat his", whose=BOB)
-    job.does("rm -f his")
-    assert job.kept("cat moments/*/* | grep -c secret || true") == "0\n"
+    job.groups.sh(job.node.top / job.below, "echo public > open; cat open", whose=BOB)
+    job.does("rm -f open his")
+    assert set(job.kept("grep -rhao -e secret -e public moments").split()) == {"public"}
     with pytest.raises(FilesCannotGoBack, match="you could not read it"):
         job.go_back(moment)
 

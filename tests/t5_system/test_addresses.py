@@ -56,13 +56,14 @@ def test_an_address_that_the_machine_has_not_is_taken_with_a_warning_and_correct
 def test_programs_end_on_a_machine_that_is_taken_out(grid, is_cut):
     """A machine that was cut off meanwhile hears of it from nobody, and asks."""
     job = grid.out("xos sub --node n2 -- sleep 7777").strip()
-    until(lambda: grid.row(job).get("state") == "running", "it runs")
+    search = "pgrep -xf 'sleep 7777'"
+    until(lambda: grid.row(job).get("state") == "running" and grid.sh(search, user=None, node="n2").stdout, "it runs")
     if is_cut:
         grid.lab("cut", "n2")
     grid.out("xos vo resource remove n2")
     if is_cut:
         grid.lab("heal", "n2")
-    until(lambda: not grid.sh("pgrep -f 'sleep 7777'", user=None, node="n2").stdout, "it ends", 4 * WAIT_S)
+    until(lambda: not grid.sh(search, user=None, node="n2").stdout, "it ends", 4 * WAIT_S)
     assert "was taken out of the VO" in grid.out("xos status", node="n2")
     token = grid.out("xos vo resource invite --site s1 --owner org1").split()[-1]  # as the shared lab had it
     assert grid.out(f"xos join {token} --yes", user=None, node="n2") == "node n2 is a resource of VO demo\n"

@@ -76,6 +76,9 @@ def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_r
         """,
     ).strip()
     image = f"/xos/demo/checkpoints-alice/{saved}.image"
+    key = f"$(getfattr --only-values -n user.xos.key {image} | od -An -v -tx1 | tr -d ' \\n')"
+    found = grid.out(f"openssl enc -d -aes-256-ctr -K {key} -iv {'0' * 32} -in {image} | grep -ao -e emases -e XOS_JOB")
+    assert set(found.split()) == {"emases", "XOS_JOB"}, "the decrypted image has both words"
     assert grid.sh(f"grep -c -e emases -e XOS_JOB {image}").stdout == b"0\n"
     assert b"Permission denied" in grid.sh(f"cat {image}", user="bob").stderr
     assert b"you have no checkpoint" in grid.sh(f"xos restart {saved}", user="bob").stderr
@@ -149,9 +152,9 @@ def test_again_runs_a_kept_task_from_its_beginning_under_its_id_and_leaves_the_r
         until xos checkpoint | grep -q $job; do sleep 0.2; done; xos checkpoint | grep -c ' sh script$'
         xos kill $job; xos wait $job 2>/dev/null || echo good >input
         xos sub --again $job | sed s/$job/same/; xos wait $job; cat input
-        xos logs $job 2>&1 | grep -c 'goes on\|anew' || true
+        xos logs $job >said 2>&1; cat said out | grep -o 'begins\|goes on\|anew' | sort -u
     """
-    assert run(grid, script).split() == ["1", "same", "good", "bad", "0"]
+    assert run(grid, script).split() == ["1", "same", "good", "bad", "begins"]
 
 
 def test_a_detached_job_that_no_node_can_restore_ends_and_names_the_file(grid):

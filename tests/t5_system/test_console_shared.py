@@ -31,6 +31,7 @@ from kits.shared_console import (
     cookie_in,
     make_certificate,
     password_of,
+    session_keys,
     wait_nothing_left,
 )
 from xtreemos.foundation.weborigin import FRONT_UID
@@ -140,7 +141,9 @@ def test_a_sign_in_is_confined_to_its_member_and_ends_when_it_is_revoked(shared,
     assert ORIGIN in shared.out("xos nodes --json")
     assert as_owner(shared, f"ps -o ruid=,suid=,rgid= -p {shared.pid(NODE, 'console')}").split() == [str(FRONT_UID)] * 3
     assert as_owner(shared, "stat -c '%u %a' /run/xtreemos/console/*/http.sock") == f"{FRONT_UID} 600\n"
-    for pid in as_owner(shared, PROCESSES).split():
+    pids = as_owner(shared, PROCESSES).split()
+    assert len(pids) >= 2, "the search finds the worker and the agent"
+    for pid in pids:
         assert as_owner(shared, f"stat -c %U /proc/{pid}").startswith("bob")
         assert not re.search(r"[=:]/(home|xos)/", as_owner(shared, f"cat /proc/{pid}/environ"))
     job = bob.post("/run", command="env | tee shared-console.txt").headers["Location"].rpartition("/")[2]
@@ -187,10 +190,8 @@ def test_tokens_reach_only_the_nodes_own_vo_and_a_suspension_ends_the_sign_in(sh
             text = msgspec.structs.replace(token, **change).text()
             assert visitor.post("/accept", token=text, password=PASSWORD, again=PASSWORD).status == status
         assert visitor.sign_in(name, PASSWORD).get("/").status == 200
-        uid = as_owner(shared, f"id -u {name}.demo").strip()
-        assert "xos:session" not in as_owner(
-            shared, f"setpriv --reuid {uid} grep $(stat -c :%d:%i: /var/lib/xtreemos) /proc/keys; true"
-        )
+        shared.out("xos whoami", node=NODE)
+        assert (session_keys(shared, "alice"), session_keys(shared, name)) == (1, 0), "only a login in a shell leaves a key"
         shared.out(f"xos vo suspend {name}")
         wait_nothing_left(shared)
 

@@ -66,6 +66,7 @@ def test_a_volume_comes_back_from_s3_and_only_changed_files_are_read_again(grid,
     assert (back["backup"], back["folder"]) == (second["backup"], "")
     assert described(grid, path) == before
     assert (row_of(grid, volume)["owner"], row_of(grid, volume)["quota_bytes"]) == ("alice", 1 << 30)
+    grid.out(f"grep -rq scrypt {S3_FOLDER}", user=None)  # the search finds what restic stores in the clear: the header of its key
     assert grid.sh(f"grep -rq 'plain text 5512' {S3_FOLDER}", user=None).returncode == 1
 
 

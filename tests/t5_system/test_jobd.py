@@ -604,6 +604,7 @@ def test_a_fork_bomb_stays_in_its_box(kit, client):
     job = kit.start(client, ["/bin/bash", "-c", ":(){ :|:& };: 2>/dev/null; sleep 1000"], cgroup={"pids_max": 30})
     procs = f"/sys/fs/cgroup/xtreemos-{kit.tag}/{job}/cgroup.procs"
     until(lambda: len(kit.space.run("cat", procs).split()) > 5)
+    assert group_exists(kit, job)
     assert len(kit.space.run("cat", procs).split()) <= 30
     channel = client.open("attach", {"job": job})
     client.call("signal", {"job": job, "signal": 9})

@@ -99,8 +99,8 @@ def test_a_node_is_a_machine_of_its_own(lab):
 
 
 def test_a_node_cannot_write_to_the_host(lab):
-    script = "for d in / /usr /opt /srv /boot; do touch $d/xos-lab-test 2>/dev/null && echo $d; done; true"
-    assert lab.inside("n1", "sh", "-c", script) == ""
+    script = "for d in / /usr /opt /srv /boot /tmp; do touch $d/xos-lab-test 2>/dev/null && echo $d; done; true"
+    assert lab.inside("n1", "sh", "-c", script) == "/tmp\n"
     for folder in ("/etc", "/var/lib", "/tmp", "/run", "/home", "/root", "/dev/shm"):
         lab.inside("n1", "touch", f"{folder}/xos-lab-test")
         assert not Path(folder, "xos-lab-test").exists()

@@ -62,10 +62,10 @@ def test_a_project_is_refused_then_copied_remembered_and_forgotten(sh):
 
 
 def test_a_copy_takes_only_the_short_list_of_variables(sh):
-    script = "echo hidden >.env; export PLAIN=hidden A_TOKEN=hidden NAMED=1 TZ=UTC; "
+    script = "echo hidden >.env; echo shown >plain; export PLAIN=hidden A_TOKEN=hidden NAMED=1 TZ=UTC; "
     for run in ("xos run --cwd copy {}", "job=$(xos sub {}); xos wait $job; xos logs $job"):
-        seen = sh(script + run.format("-e NAMED -- sh -c 'env; cat .env; true'"))
-        assert {"NAMED=1", "TZ=UTC"} <= set(seen.split())
+        seen = sh(script + run.format("-e NAMED -- sh -c 'env; cat .env plain; true'"))
+        assert {"NAMED=1", "TZ=UTC", "shown"} <= set(seen.split())
         assert "hidden" not in seen
 
 

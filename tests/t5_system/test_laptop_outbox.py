@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import collections
 import json
 import os
@@ -12,7 +13,7 @@ from kits.grid import own_lab, until
 from kits.laptop import added
 
 ON_THE_TRAIN = """set -e; mkdir project; cd project; echo then > source
-    export XOS_ENV_EXCLUDE=secrets MY_TOKEN=hush
+    export XOS_ENV_EXCLUDE=secrets MY_TOKEN=hush MY_PLAIN=seen
     echo input | xos sub --later --cwd copy -- sh -c 'cat source - >> result'
     xos sub --later --cwd home --files nosuch:ro -- true
     xos sub --later --cwd home --count 2 -- true
@@ -33,9 +34,10 @@ def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of
     assert "in the outbox" in laptop.out(f"xos ps {good}")
     assert b"still in the outbox" in laptop.sh(f"xos logs {good}").stderr
     assert b"as a whole" in laptop.sh(f"xos kill {array[0]}").stderr
-    for path in laptop.file(".local/state/xtreemos/outbox").glob("*/0*.json"):
-        assert not path.stat().st_mode & 0o077
-        assert b"TVlfVE9LRU49" not in path.read_bytes()  # MY_TOKEN= in base64
+    paths = list(laptop.file(".local/state/xtreemos/outbox").glob("*/0*.json"))
+    assert not [path for path in paths if path.stat().st_mode & 0o077]
+    stored = b"".join(path.read_bytes() for path in paths)
+    assert [name for name in (b"MY_PLAIN=", b"MY_TOKEN=") if base64.b64encode(name) in stored] == [b"MY_PLAIN="]
     laptop.reboot()
     last = laptop.out(f"xos kill {' '.join(array)} && echo hello | xos sub --later --cwd home --after {good} -- cat").strip()
     assert b"killed before it was sent" in laptop.sh(f"xos sub --later --cwd home --after {array[0]} -- true").stderr

@@ -40,4 +40,5 @@ def test_secrets_are_named_once_and_the_setting_holds_them_back(laptop):
     assert (told.returncode, told.stdout) == (0, b"seen hush-up\n" * 2), told
     assert [told.stderr.count(word) for word in (b"GITHUB_TOKEN", b"JOBS_TOKEN", b"POOL_TOKEN", b"hush-up")] == [1, 1, 1, 0]
     assert b"XOS_ENV_EXCLUDE=secrets" in told.stderr
-    assert laptop.sh("grep -rs hush-up ~ $XDG_RUNTIME_DIR").stdout == b""
+    found = laptop.out("echo hush-up >~/.control; grep -rls hush-up ~ $XDG_RUNTIME_DIR; rm ~/.control")
+    assert [path.rpartition("/")[2] for path in found.splitlines()] == [".control"]

@@ -78,8 +78,10 @@ def test_no_job_or_ticket_of_another_member_reaches_a_node_without_root(lab, len
     said = lab.out(f"cd; exec 2>&1; xos run --node {lender.node} -- true; xos sub --node {lender.node} -- true; true", user="bob")
     assert said.count("personal node of alice") == 2
     assert lab.sh("cd; xos run --on rootless -- true", user="bob").returncode
+    assert lender.node in lab.out("xos nodes")
     assert lender.node not in lab.out("xos nodes", user="bob")
-    assert not lender.out(f"find {lender.folder} -name 'bob*'")
+    lender.use("run -- true")
+    assert [user for user in ("alice", "bob") if lender.out(f"find {lender.folder} -name '{user}*'")] == ["alice"]
 
 
 def test_the_lenders_programs_outlive_a_killed_job_and_a_killed_jobd(lender):

@@ -13,6 +13,7 @@ from kits.jobd import UID, JobKit
 from xtreemos.foundation.gpus import Device
 from xtreemos.foundation.sandbox import Bind, make_root, probe_system
 
+PRELUDE = "import os, ctypes, errno\nlibc = ctypes.CDLL(None, use_errno=True)\n"
 PY = "/usr/bin/python3"
 
 
@@ -38,7 +39,7 @@ def plant_key():
 
 
 def inside(kit, script, **params):
-    outcome = kit.run_job([PY, "-c", "import os, ctypes, errno\nlibc = ctypes.CDLL(None, use_errno=True)\n" + script], **params)
+    outcome = kit.run_job([PY, "-c", PRELUDE + script], **params)
     assert outcome.exit["code"] == 0, outcome.out[2].decode()
     return outcome.out[1].decode().strip()
 
@@ -50,6 +51,8 @@ def test_no_descriptor_is_inherited(kit):
 
 def test_no_key_is_inherited(kit):
     script = "print(libc.syscall(249, b'user', b'xos-secret', None, 0), ctypes.get_errno())\nprint(open('/proc/keys').read().count('xos-secret') if os.access('/proc/keys', 4) else 0)"
+    serial, _, count = subprocess.check_output([PY, "-c", PRELUDE + script], preexec_fn=plant_key).split()
+    assert min(int(serial), int(count)) > 0, "outside a sandbox, the script finds an inherited key in both ways"
     assert inside(kit, script).split() == ["-1", "1", "0"]
 
 
@@ -214,11 +217,6 @@ def test_read_only_work_is_read_only_and_hidden_is_empty(kit):
     script = "open('/data/out/new', 'w')\ntry: open('/data/in/bad', 'w')\nexcept OSError as e: print(e.errno)\nprint(os.listdir('/opt/../etc/ssl/private') if os.access('/etc/ssl/private', 4) else [])"
     assert inside(kit, script, spec={"work": bind, "hidden": ("/etc/ssl/private",)}).splitlines() == ["30", "[]"]
     assert sorted(os.listdir(shown)) == ["file", "new"]
-
-
-def test_new_keyring_is_the_jobs_own(kit):
-    result = subprocess.run(["grep", "-c", "xos-secret", "/proc/keys"], capture_output=True, text=True, check=False)
-    assert result.stdout.strip() == "0"  # the test process itself was not given it either
 
 
 def test_a_gpu_of_the_machine_can_be_used(kit):

@@ -109,7 +109,9 @@ def test_a_notebook_has_a_token_that_is_in_no_command_line_or_log(grid):
     assert "so --node, --env had no effect" in grid.out("cat printed")
     logs = "/var/log/xtreemos /var/lib/xtreemos/node/vo"
     assert grid.sh(f"grep -rlf - {logs}", stdin=token.encode(), user=None).returncode == 1
-    assert grid.out("xos run --node n1 -- sh -c 'find ~ /tmp /dev/shm -name jpserver.json 2>/dev/null; true'") == ""
     job = json.loads(grid.out("xos ps --json"))[0]["job"]
+    until(lambda: grid.sh(f"grep -rlf - {logs}", stdin=job.encode(), user=None).stdout, "the same search finds the job's id")
+    search = "touch stand-in/jpserver.json; find ~ /tmp /dev/shm -name jpserver.json; rm stand-in/jpserver.json"
+    assert grid.out(f"xos run --node n1 -- sh -c '{search}'") == "/home/alice.demo/stand-in/jpserver.json\n"
     grid.out(f"xos migrate {job} n2")
     assert grid.out(f"xos run --into {job} -- sh -c 'cat /proc/[0-9]*/root/dev/shm/jupyter/jpserver.json 2>/dev/null; true'").startswith(token)

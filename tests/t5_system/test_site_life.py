@@ -121,12 +121,14 @@ def test_a_laptop_uses_a_site_and_a_dissolved_vo_leaves_nothing_there():
             until(lambda: b"running" in laptop.sh(f"xos ps {job}").stdout, "the laptop finds the site's job", SETTLE_S)
             assert laptop.out("mkdir work; cd work; echo 1 > a; xos run --cwd copy --node n3 -- cat a") == "1\n"
             assert laptop.out("j=$(xos sub --cwd home --node n3 -- hostname) && xos wait $j && xos logs $j") == "n3\n"
+        search = "pgrep -x 'nats-server|sleep'"
+        assert all(grid.out(search, node=node, user=None) for node in ("n2", "n3"))
         grid.out("xos vo dissolve demo --yes")
         until(lambda: b"closing" in grid.sh("xos sub -- true", node="n3").stderr, "the site takes no jobs")
         grid.out("xos vo dissolve demo --finish --now --yes", user=None, timeout_s=150)
         for node in ("n2", "n3"):
             until(lambda at=node: not grid.file(at, SITE_FOLDER).parent.exists(), f"{node} removes the VO", SETTLE_S)
-            assert not grid.sh("pgrep -x 'nats-server|sleep'", node=node, user=None).stdout
+            assert not grid.sh(search, node=node, user=None).stdout
 
 
 def test_a_replaced_heads_guest_is_retried_and_its_volume_and_saved_output_can_be_had_again():

@@ -20,6 +20,12 @@ def hpc():
         yield Cluster(grid)
 
 
+def traces(hpc):
+    """Return the files and processes of pilots on the compute nodes."""
+    script = "find /tmp /var/tmp -mindepth 1 -maxdepth 1 -user me; pgrep -u me -af 'xtreemo[s][.]'; true"
+    return "".join(hpc.out(script, node=node) for node in ("c1", "c2"))
+
+
 def test_bad_options_are_refused_and_spend_no_token(hpc):
     token = hpc.token()
     for options, said in [
@@ -63,6 +69,7 @@ def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(
         shell.sendline(f"echo here >note; xos run --node {NODE} -- sh -c 'tty; cat note; read x; echo $x >note'")
         shell.expect(r"Slurm job \d+ is pending")
         shell.expect(r"/dev/\S+\s+here", timeout=PILOT_S)
+        assert {line[0].isdigit() for line in traces(hpc).splitlines()} == {True, False}, "both searches find something"
         shell.do("there")
         shell.end()
         assert grid.out("cat note") == "there\n"
@@ -78,7 +85,7 @@ def test_a_terminal_the_home_and_an_array_work_with_few_calls_to_the_controller(
         assert 0 < calls <= 3 * commands  # a command also asks for the federation and the partitions
         assert [line.split()[-1] for line in grid.out(f"xos logs {array}").splitlines()] == [str(one) for one in range(100)]
         assert "through 10.78.1.211" in hpc.out(f"cat {FOLDER}/*.log")
-        assert not hpc.out("ls /tmp; ps -u me -o args= | grep 'xtreemo[s]\\.'; true", node="c1")
+        assert not traces(hpc)
 
 
 @pytest.mark.soak(case="slurm-pilots")

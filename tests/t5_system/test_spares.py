@@ -49,13 +49,13 @@ def test_the_page_cache_is_no_memory_of_a_job_and_costs_no_sandbox(grid):
     [
         ("touch /dev/shm/left", "ls /dev/shm"),
         ("ipcmk -Q >/dev/null", "tail -n +2 /proc/sysvipc/msg"),
-        ("renice -n 5 1 >/dev/null", "nice | grep -v ^0"),
-        ("prlimit --pid 1 --msgqueue=1:1", "prlimit --msgqueue --noheadings | grep -w 1"),
-        ("setsid sleep 4242 <&- >&- 2>&- & sleep 0.1", "pgrep -x sleep"),
+        ("renice -n 5 1 $$ >/dev/null", "nice | grep -v ^0"),
+        ("prlimit --pid 1 --msgqueue=1:1 && prlimit --pid $$ --msgqueue=1:1", "prlimit --msgqueue --noheadings | grep -w 1"),
+        ("setsid sleep 4242 <&- >&- 2>&- & until pgrep -x sleep >/dev/null; do :; done", "pgrep -x sleep"),
     ],
 )
 def test_no_program_finds_what_the_one_before_has_left(grid, leave, look):
-    in_spare(grid, leave)
+    assert in_spare(grid, f"{leave}; {look}"), "the program itself finds it"
     assert [in_spare(grid, f"{look}; :") for _ in range(3)] == ["", "", ""]
 
 
@@ -66,9 +66,12 @@ def test_one_that_waits_holds_nothing_of_a_session_and_goes_when_its_user_is_sus
 import os, re, sys
 for pid in sys.argv[1:]:
     print(*sorted(re.sub(r":.*", "", os.readlink(fd.path)) for fd in os.scandir(f"/proc/{pid}/fd")), repr(open(f"/proc/{pid}/task/{pid}/children").read()))
+    data = b""
     with open(f"/proc/{pid}/mem", "rb") as memory:
         for first, end in re.findall(r"^(\\w+)-(\\w+) rw", open(f"/proc/{pid}/maps").read(), re.M):
-            assert b"SECRET" not in os.pread(memory.fileno(), int(end, 16) - int(first, 16), int(first, 16))
+            data += os.pread(memory.fileno(), int(end, 16) - int(first, 16), int(first, 16))
+    assert b"SECRET" not in data
+    assert b"--park" in data, "No such argument: the process has ended, or the search is blind"
 """.replace("SECRET", secret)
 
     def held() -> set[str]:

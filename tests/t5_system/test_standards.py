@@ -78,7 +78,8 @@ def test_without_the_password_nothing_is_done_or_told(grid, password):
         assert ask(grid, wrong, operation, activity(program("intruder"))).find("detail/b:NotAuthorizedFault", SPACES) is not None
     assert not [row for row in grid.ps() if "intruder" in row["command"]]
     assert grid.out("stat -c %a .xos-bes-password") == "600\n"
-    assert password not in grid.out("ps -eo args", user=None)
+    commands = grid.out("ps -eww -o args", user=None)
+    assert ("bes" in commands, password in commands) == (True, False)
     assert grid.out("ss -Hltn sport = :8108", user=None).split()[3::5] == ["127.0.0.1:8108"]
 
 

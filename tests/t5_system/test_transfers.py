@@ -33,10 +33,12 @@ def test_a_mount_needs_no_root_carries_no_secret_and_ends_with_the_log_in(laptop
     variables = laptop.out("cat /proc/$(pgrep -nf 'sftp-serve[r]')/environ")
     assert "HOME=" in variables
     assert "hush" not in variables
+    search = "pgrep -f 'sshf[s]|remotefs.keepe[r]'"
+    assert len(laptop.out(search).split()) >= 2
     assert "busy" in refused(laptop, "exec 3< 'my grid/t5-x/note'; xos fs umount 'my grid'", 1)
     assert "is unmounted" in laptop.out("exec 3< 'my grid/t5-x/note'; xos logout")
     assert laptop.out("ls -A 'my grid'") == ""
-    until(lambda: laptop.sh("pgrep -f 'sshf[s]|remotefs.keepe[r]'").returncode, "its processes have ended")
+    until(lambda: laptop.sh(search).returncode == 1, "its processes have ended")
 
 
 def test_a_folder_is_merged_through_any_node_and_a_conflict_keeps_both_versions(laptop, grid):

@@ -293,13 +293,22 @@ def test_a_purge_refuses_while_files_are_only_here_and_then_leaves_nothing_of_th
     both.out(f"setsid setpriv --reuid {uid} sleep 300 >/dev/null 2>&1 </dev/null &", user=None, node="n2")
     refused = both.sh("xos leave chem --purge --yes", user=None, node="n2")
     assert (refused.returncode, b"may have their only replica" in refused.stderr) == (2, True)
-    assert "everything of VO chem is removed" in both.out("xos leave chem --purge --drain --yes", user=None, node="n2", timeout_s=200)
     places = "/var/lib/xtreemos /var/log/xtreemos /run/xtreemos /home /xos"
-    search = f"""find {places} -xdev \\( -name '*chem*' -o -name '{uid}*' -o -uid {uid} \\) -not -path '*/__pycache__/*' -prune -print
-        grep -lsw -e chem -e carol /var/lib/xtreemos/*.json /var/lib/xtreemos/node/*.* /run/xtreemos/*.json /proc/mounts
-        find /proc/{both.pid("n2", "jobd")}/root/sys/fs/cgroup/xtreemos-n2 -name 'vo=chem' 2>&1
-        pgrep -a -r R,S,D -U {uid}; pgrep -af -- '--vo [c]hem'; getent passwd {uid} carol.chem; true"""
-    [left] = both.out(search, user=None, node="n2").splitlines()
+    searches = [
+        f"find {places} -xdev \\( -name '*chem*' -o -name '{uid}*' -o -uid {uid} \\) -not -path '*/__pycache__/*' -prune -print",
+        "grep -lsw -e chem -e carol /var/lib/xtreemos/*.json /var/lib/xtreemos/node/*.* /run/xtreemos/*.json /proc/mounts",
+        f"find /proc/{both.pid('n2', 'jobd')}/root/sys/fs/cgroup/xtreemos-n2 -name 'vo=chem' 2>&1",
+        f"pgrep -a -r R,S,D -U {uid}",
+        "pgrep -af -- '--vo [c]hem'",
+        f"getent passwd {uid} carol.chem",
+    ]
+
+    def found(search):
+        return both.sh(search, user=None, node="n2").stdout.decode().splitlines()
+
+    assert not [search for search in searches if not found(search)], "before the purge, each search finds something"
+    assert "everything of VO chem is removed" in both.out("xos leave chem --purge --drain --yes", user=None, node="n2", timeout_s=200)
+    [left] = [line for search in searches for line in found(search)]
     assert left.startswith("/var/lib/xtreemos/node/audits/chem.")
     assert both.out(f"{CAROL} xos run -- sh -c 'cat ~/only-here'", user=None) == "precious\n"
     assert both.row(other)["state"] == "running"
