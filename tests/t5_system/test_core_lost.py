@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 
 import pytest
 
-from kits.grid import LABS, own_lab, until
+from kits.grid import LABS, Shell, own_lab, until
 
 pytestmark = [pytest.mark.waits, pytest.mark.timeout(500), pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
 
@@ -38,7 +39,12 @@ def test_a_grid_outlives_all_its_first_core_nodes_if_each_is_replaced(four):
     volume = next(row.split()[0] for row in four.out("xos fs volumes").splitlines() if " n3 " in row)
     four.out(f"echo bytes > /xos/demo/{volume}/f; sync /xos/demo/{volume}/f")
 
-    lose(four, "n3")
+    four.out(f"cd /xos/demo/{volume}; echo before > open; sync open .")
+    with contextlib.closing(Shell(four, node="n2")) as shell:
+        shell.do(f"cd /xos/demo/{volume}; exec 3<> open")
+        lose(four, "n3")
+        said = shell.do("cat <&3 && echo after >&3 && sync open && mv open renamed && cat renamed", 120)
+        assert said.split() == ["before", "before", "after"], "a program goes on with its open file while the node is off"
     four.lab("start", "n3")  # which founds a grid of its own, as the unit at boot does
     replace(four, "n3", by="n3")
     assert four.pid("n3", "nats-server")

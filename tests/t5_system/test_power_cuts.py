@@ -40,6 +40,7 @@ def survive(series, cut, capsys, meanwhile=lambda: None):
     assert outcome.problems == []
 
 
+@pytest.mark.soak(case="power-cuts")
 def test_programs_go_on_and_nothing_synced_is_lost_when_machines_die(machines, series, capsys):
     """A core node dies whose names they use: another one serves these."""
 
