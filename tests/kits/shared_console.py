@@ -35,13 +35,18 @@ def password_of(grid: Grid, user: str) -> str:
 def session_keys(grid: Grid, user: str) -> int:
     """Count a member's live session keys of this node. /proc/keys lists them only for a process that possesses them."""
     program = f"""
-import os, pwd, re
+import os, pathlib, pwd
+from xtreemos.aem.agent.login.session import keyring_names
 from xtreemos.foundation import keyring
-place = os.stat("/var/lib/xtreemos")
+name = keyring_names("demo", pathlib.Path("/var/lib/xtreemos"))[0]
 keyring.join_new_session()
 os.setuid(pwd.getpwnam("{user}.demo").pw_uid)
 keyring.link_user_keyring()
-print(len(re.findall(" I--Q.* xos:session:demo:%d:%d: " % (place.st_dev, place.st_ino), open("/proc/keys").read())))
+control = keyring.add(name + ":control", b"x", keyring=keyring.USER_KEYRING, timeout_s=60)
+found = {{int(line.split()[0], 16) for line in open("/proc/keys") if " I--Q" in line and name + ":" in line}}
+keyring.revoke(control)
+assert control in found, "the search is blind"
+print(len(found) - 1)
 """
     return int(grid.out(f"{grid.python} -", stdin=program.encode(), user=None, node=NODE))
 

@@ -190,8 +190,7 @@ def test_tokens_reach_only_the_nodes_own_vo_and_a_suspension_ends_the_sign_in(sh
             text = msgspec.structs.replace(token, **change).text()
             assert visitor.post("/accept", token=text, password=PASSWORD, again=PASSWORD).status == status
         assert visitor.sign_in(name, PASSWORD).get("/").status == 200
-        shared.out("xos whoami", node=NODE)
-        assert (session_keys(shared, "alice"), session_keys(shared, name)) == (1, 0), "only a login in a shell leaves a key"
+        assert session_keys(shared, name) == 0
         shared.out(f"xos vo suspend {name}")
         wait_nothing_left(shared)
 
