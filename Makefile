@@ -2,21 +2,24 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup browser demo check test fresh package client trial vm vm-shell bench soak docs screenshots fmt clean distclean
+.PHONY: help setup dev browser demo check test fresh package client trial vm vm-shell bench soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
 
-setup:  ## install what is needed: system packages, .venv, native programs, crun with CRIU
+setup:  ## install what the product and the demo use: system packages, .venv, native programs, crun with CRIU
 	@tools/setup.sh
 
-browser:  ## set up, and install Chromium for the tests of the console
+dev:  ## set up, and install the tools of tests, checks, pages and packages
+	@tools/setup.sh --dev
+
+browser:  ## the same, and Chromium for the tests of the console
 	@tools/setup.sh --browser
 
 demo: setup  ## start a small grid on this machine, use it, take it down
 	@$(PYTHON) -m xtreemos.lab.demo
 
-check: setup  ## lint, types, house checks, pure tests: for while one works
+check: dev  ## lint, types, house checks, pure tests: for while one works
 	@tools/test.sh tests/test_house.py tests/t0_pure tests/t1_wire
 
 test: browser  ## lint, types, pages, house checks, all test tiers
@@ -26,10 +29,10 @@ SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)
 	@for suite in $(SUITES); do tools/fresh.sh --suite $$suite || exit 1; done
 
-package: setup  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13 and Ubuntu 24.04; ARCH=arm64 for that processor
+package: dev  ## build/xtreemos_VERSION_ARCHITECTURE.deb, for Debian 12 and 13 and Ubuntu 24.04; ARCH=arm64 for that processor
 	@tools/package.sh
 
-client: setup  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
+client: dev  ## build/xtreemos-VERSION-py3-none-any.whl, which installs on any client without a C compiler or npm
 	@tree=$$(mktemp -d) && trap 'rm -rf "$$tree"' EXIT && tools/sources.sh "$$tree" && \
 		XOS_PORTABLE=1 $(PYTHON) -m pip -q --disable-pip-version-check wheel --no-deps --no-build-isolation -w build "$$tree"
 	@ls build/xtreemos-*-any.whl
@@ -48,7 +51,7 @@ KIND ?= package
 vm-shell: package  ## a root shell in that virtual machine: KIND=package or checkout
 	@$(PYTHON) -m kits.guest $(SUITE) $(KIND)
 
-bench: setup  ## benchmarks side by side with peers, as ratios
+bench: dev  ## benchmarks side by side with peers, as ratios
 	@$(PYTHON) bench/run.py
 	@$(PYTHON) bench/fs.py
 	@$(PYTHON) bench/fs_home.py
@@ -74,14 +77,14 @@ bench: setup  ## benchmarks side by side with peers, as ratios
 soak: browser  ## long runs with faults: CASE="a b" runs some, SHORT=1 fewer rounds, CONTINUE=1 continues the latest run
 	@exec $(PYTHON) -m instruments.soak $(if $(filter-out 0,$(SHORT)),--short) $(addprefix --continue=,$(patsubst 1,latest,$(filter-out 0,$(CONTINUE)))) $(CASE)
 
-docs: setup  ## build the site into site/, warnings are errors
+docs: dev  ## build the site into site/, warnings are errors
 	@$(PYTHON) tools/reference.py
 	@NO_MKDOCS_2_WARNING=1 $(PYTHON) -m mkdocs build --strict --quiet
 
 screenshots: browser  ## make the pictures of the console in docs/media anew
 	@$(PYTHON) tools/screenshots.py
 
-fmt: setup  ## sort imports and format, except the files that ruff-unformatted.toml lists
+fmt: dev  ## sort imports and format, except the files that ruff-unformatted.toml lists
 	@.venv/bin/ruff check --fix-only --quiet src instruments tests tools bench examples && .venv/bin/ruff format
 
 clean:  ## remove what builds and tests leave; keep .venv and build/tools

@@ -391,7 +391,7 @@ def test_dependencies_are_pinned():
 
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     pins = {re.sub(r"[-_.]+", "-", line.partition("==")[0]).lower() for line in (ROOT / "constraints.txt").read_text().splitlines()}
-    wanted = [*project["project"]["dependencies"], *project["dependency-groups"]["dev"]]
+    wanted = [*project["project"]["dependencies"], *(line for group in project["dependency-groups"].values() for line in group)]
     names = [re.split(r"[<>=!~\[; ]", line)[0] for line in wanted]  # they have bounds
     assert not [name for name in names if re.sub(r"[-_.]+", "-", name).lower() not in pins]
     assert not [line for line in (ROOT / "constraints.txt").read_text().splitlines() if "://" in line or "@" in line]

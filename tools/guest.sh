@@ -2,7 +2,7 @@
 # guest.sh SUITE KIND: builds the disk of a virtual machine with that Debian suite's stock kernel and systemd, and prints its folder.
 #
 #   KIND package    has build/xtreemos_*.deb installed (`make package`), and no compiler
-#   KIND checkout   has this checkout's files in /root/xtreemos, set up by `make setup`
+#   KIND checkout   has this checkout's files in /root/xtreemos, set up by `make dev`
 #
 # The guest has no network, and its emulated processor is slow, so software is installed beforehand, by chroot. The systems stay in build/vm/SUITE;
 # remove that folder to get a newer kernel. tests/kits/guest.py boots the disk. Needs root.
@@ -88,7 +88,7 @@ install_checkout() { # the system and what set-up has made stay for the next tim
 	mkdir -p "$root/root/xtreemos"
 	find "$root/root/xtreemos" -mindepth 1 -maxdepth 1 ! -name .venv ! -name build -exec rm -r {} +
 	tools/sources.sh "$root/root/xtreemos"
-	inside "$root" '/root/xtreemos/tools/setup.sh'
+	inside "$root" '/root/xtreemos/tools/setup.sh --dev'
 }
 
 recipe=$(declare -f build_base | sha256sum)

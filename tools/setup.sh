@@ -1,8 +1,13 @@
 #!/bin/bash
 # Sets a checkout up: system packages, .venv, native programs, crun with CRIU. Fast when there is nothing to do, safe to repeat.
 #
+#   tools/setup.sh             what the product and the demo use
+#   tools/setup.sh --dev       also the tools of tests, checks, pages and packages
+#   tools/setup.sh --browser   also those, and Chromium
+#
 # Works on Debian 12 and 13 and Ubuntu 24.04, as root or by sudo. Nothing outside the checkout changes except installed system
 # packages. Every step decides by itself whether it has anything to do; a step that costs time keeps a stamp under build/stamps.
+# Only success is stamped, so the next set-up repeats a step that has failed.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 umask 022
@@ -33,17 +38,24 @@ apt_update() {
 apt_install() {
 	apt_update
 	say "installing $*"
-	as_root env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 apt-get -q -y -o DPkg::Lock::Timeout=300 install \
-		--no-install-recommends "$@" </dev/null >>build/apt.log 2>&1 ||
+	as_root env DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 ${SYSTEMD_OFFLINE:+SYSTEMD_OFFLINE=1} \
+		apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends "$@" </dev/null >>build/apt.log 2>&1 ||
 		{ tail -n 15 build/apt.log >&2; die "apt-get install failed; the whole story is in build/apt.log"; }
 }
-install_packages() {
-	command -v dpkg-query >/dev/null || die "this is neither Debian nor Ubuntu: install the equivalents of tools/apt-packages.txt by hand"
+install_packages() { # install_packages LIST
+	command -v dpkg-query >/dev/null || die "this is neither Debian nor Ubuntu: install the equivalents of $1 by hand"
 	local name missing=()
 	while read -r name _; do
 		[ -z "$name" ] || [ "${name:0:1}" = "#" ] || installed "$name" || missing+=("$name")
-	done <tools/apt-packages.txt
+	done <"$1"
 	[ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
+}
+install_slurm() { # labs start these daemons inside their machines; the host starts none, neither now nor at its next boot
+	local name added=()
+	for name in munge slurmctld slurmd; do installed $name || added+=("$name.service"); done
+	SYSTEMD_OFFLINE=1 install_packages tools/apt-packages-slurm.txt
+	[ ${#added[@]} = 0 ] || ! command -v systemctl >/dev/null && return
+	as_root systemctl disable "${added[@]}" >>build/apt.log 2>&1 || die "cannot disable ${added[*]}; see build/apt.log"
 }
 
 # --- Python ----------------------------------------------------------------------------------------------------------------
@@ -55,21 +67,24 @@ find_python() {
 	done
 	die "no Python >= 3.11 with venv: install python3 and python3-venv"
 }
-install_python() {
-	local python want
-	[ -x .venv/bin/python ] && .venv/bin/python -c '' 2>/dev/null || { python=$(find_python); "$python" -m venv --clear .venv; rm -f build/stamps/venv; }
+install_group() { # install_group NAME: the product's dependencies and that dependency group of pyproject.toml
+	local want
 	want=$(sum pyproject.toml constraints.txt)
-	if ! stamped venv "$want"; then
-		say "installing Python packages into .venv"
-		.venv/bin/python - <<'PY' >build/requirements.txt
-import tomllib
+	stamped "venv-$1" "$want" && return
+	say "installing Python packages into .venv (group $1)"
+	.venv/bin/python - "$1" <<'PY' >build/requirements.txt
+import sys, tomllib
 project = tomllib.load(open("pyproject.toml", "rb"))
-print(*project["project"]["dependencies"], *project["dependency-groups"]["dev"], sep="\n")
+print(*project["project"]["dependencies"], *project["dependency-groups"][sys.argv[1]], sep="\n")
 PY
-		.venv/bin/python -m pip install -q --disable-pip-version-check --no-input -r build/requirements.txt -c constraints.txt >build/pip.log 2>&1 ||
-			{ tail -n 15 build/pip.log >&2; die "pip failed; the whole story is in build/pip.log"; }
-		stamp venv "$want"
-	fi
+	.venv/bin/python -m pip install -q --disable-pip-version-check --no-input -r build/requirements.txt -c constraints.txt >build/pip.log 2>&1 ||
+		{ tail -n 15 build/pip.log >&2; die "pip failed; the whole story is in build/pip.log"; }
+	stamp "venv-$1" "$want"
+}
+install_python() {
+	local python
+	[ -x .venv/bin/python ] && .venv/bin/python -c '' 2>/dev/null || { python=$(find_python); rm -f build/stamps/venv*; "$python" -m venv --clear .venv; }
+	install_group checkout
 	# Relative, so that the checkout may be bind-mounted at another path. `instruments` and `kits` are for tests and measurements only.
 	local site
 	for site in .venv/lib/python3.*/site-packages; do printf '../../../../%s\n' src . tests >"$site/xtreemos.pth"; done
@@ -142,39 +157,38 @@ install_crun() {
 
 # --- an S3 server for the tests of backups: Debian has none -----------------------------------------------------------------
 install_s3_server() {
-	[ -x build/s3/bin/minio ] || stamped s3 failed || ! command -v micromamba >/dev/null && return
+	[ -x build/s3/bin/minio ] || ! command -v micromamba >/dev/null && return
 	say "installing MinIO from conda-forge into build/s3"
+	rm -rf build/s3 # micromamba refuses the remains of a failed attempt
 	micromamba create -q -y -p "$PWD/build/s3" -c conda-forge minio-server >build/s3.log 2>&1 </dev/null ||
-		{ stamp s3 failed; say "the tests of backups to S3 are skipped (build/s3.log); remove build/stamps/s3 to try again"; }
+		say "MinIO is missing, which the tests of backups to S3 need (build/s3.log); the next set-up tries again"
 }
 
 # --- an OpenID provider for the tests of log-in: Debian has no certified one -------------------------------------------------
 install_openid_provider() {
 	local want
 	want=$(sum tests/kits/provider/package-lock.json)
-	stamped provider "$want" || stamped provider "failed $want" || ! command -v npm >/dev/null && return
+	stamped provider "$want" || ! command -v npm >/dev/null && return
 	say "installing oidc-provider from npm into build/provider"
 	mkdir -p build/provider
 	cp tests/kits/provider/package{,-lock}.json build/provider/
 	if npm ci --prefix build/provider --ignore-scripts --no-audit --no-fund >build/provider.log 2>&1 </dev/null; then
 		stamp provider "$want"
 	else
-		stamp provider "failed $want"
-		say "the tests with an OpenID provider are skipped (build/provider.log); remove build/stamps/provider to try again"
+		say "oidc-provider is missing, which the tests of log-in need (build/provider.log); the next set-up tries again"
 	fi
 }
 
 # --- skopeo for images; umoci, siftool and a registry for their tests---------------------------------------------------------
 # Unpacked, not installed: the registry's package starts a server on all addresses, and skopeo's brings network plug-ins.
-install_image_tools() {
-	local names="skopeo umoci docker-registry siftool" deb name missing=()
-	stamped images "$names" || stamped images failed && return
+unpack_image_tools() { # unpack_image_tools STAMP PACKAGE...
+	local names="${*:2}" deb name missing=()
+	stamped "$1" "$names" && [ -x "build/images/usr/bin/$2" ] && return
 	apt_update
 	say "unpacking $names into build/images"
-	rm -rf build/images && mkdir -p build/images/debs
-	# shellcheck disable=SC2086
-	(cd build/images/debs && apt-get -q download $names) >build/images.log 2>&1 ||
-		{ stamp images failed; say "the tests of images are skipped (build/images.log); remove build/stamps/images to try again"; return; }
+	rm -rf build/images/debs && mkdir -p build/images/debs
+	(cd build/images/debs && apt-get -q download "${@:2}") >"build/$1.log" 2>&1 ||
+		{ say "cannot download $names (build/$1.log); the next set-up tries again"; return; }
 	for deb in build/images/debs/*.deb; do
 		dpkg-deb -x "$deb" build/images
 		for name in $(dpkg-deb -f "$deb" Depends | tr ',' '\n' | awk '$1 ~ /^lib/ { print $1 }'); do
@@ -183,7 +197,7 @@ install_image_tools() {
 	done
 	rm -r build/images/debs
 	[ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
-	stamp images "$names"
+	stamp "$1" "$names"
 }
 
 # --- the console's JavaScript libraries, fonts and icons; a browser for its tests ---------------------------------------------
@@ -198,13 +212,21 @@ install_browser() {
 	if grep -q '^ID=debian' /etc/os-release; then apt_install chromium; else say "without chromium, the tests in a browser are skipped"; fi
 }
 
-install_packages
+case "$*" in "" | --dev | --browser) ;; *) die "usage: tools/setup.sh [--dev | --browser]" ;; esac
+
+install_packages tools/apt-packages.txt
 install_python
 build_native
 install_command
 install_crun
 install_console_assets
+unpack_image_tools skopeo skopeo
+[ -n "$*" ] || exit 0
+
+install_packages tools/apt-packages-dev.txt
+install_slurm
+install_group dev
 install_s3_server
 install_openid_provider
-install_image_tools
-[ "${1:-}" != --browser ] || install_browser
+unpack_image_tools images umoci docker-registry siftool
+[ "$1" != --browser ] || install_browser

@@ -14,7 +14,7 @@ from kits.checkout import ROOT
 from kits.grid import Grid, until
 
 MINIO = ROOT / "build/s3/bin/minio"
-needs_s3 = pytest.mark.skipif(not MINIO.exists(), reason="needs MinIO, which `make setup` installs if micromamba is there")
+needs_s3 = pytest.mark.skipif(not MINIO.exists(), reason="needs MinIO, which `make dev` installs if micromamba is there")
 PASSWORD, KEY_ID, KEY = "pass word 7361", "key-id-4410", "secret-key-90817"
 SECRETS = f"RESTIC_PASSWORD={PASSWORD}\nAWS_ACCESS_KEY_ID={KEY_ID}\nAWS_SECRET_ACCESS_KEY={KEY}\nAWS_DEFAULT_REGION=us-east-1\n"
 S3 = "s3:http://127.0.0.1:9123/volumes"

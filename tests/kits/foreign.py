@@ -124,7 +124,7 @@ def aarch64(place: Path, work: Path) -> None:
     (place / "pyvenv.cfg").write_text(f"home = {root}/usr/bin\n")
     python.write_text(f'#!/bin/sh\nexec qemu-aarch64 -L {root} -0 {python} {root}/usr/bin/python3 "$@"\n')
     python.chmod(0o755)
-    _run("make", "-s", "-C", ROOT, "-o", "setup", "client")
+    _run("make", "-s", "-C", ROOT, "-o", "dev", "client")
     wheel = ROOT / f"build/xtreemos-{__version__}-py3-none-any.whl"
     _run(*PIP, "install", *PINNED, *pip_target(manylinux("aarch64")), "--no-compile", "--target", packages, wheel)
     modules = (

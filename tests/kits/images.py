@@ -32,7 +32,7 @@ _TOOLS = Path(__file__).parents[2] / "build/images/usr/bin"
 
 def tool(name: str) -> str:
     """Return skopeo, umoci, siftool or docker-registry; skip the test if set-up has not got it."""
-    return shutil.which(name, path=str(_TOOLS)) or pytest.skip(f"{name} is not in build/images: run `make setup`")
+    return shutil.which(name, path=str(_TOOLS)) or pytest.skip(f"{name} is not in build/images: run `make dev`")
 
 
 def entry(name: str, kind: bytes, *, data: bytes = b"", mode: int = 0o755, target: str = "", mtime: int = MTIME) -> Entry:

@@ -1,4 +1,4 @@
-"""npm's certified `oidc-provider` on loopback, and a person who fills in its forms. `tools/setup.sh` installs it into build/provider."""
+"""npm's certified `oidc-provider` on loopback, and a person who fills in its forms. `make dev` installs it into build/provider."""
 
 from __future__ import annotations
 
