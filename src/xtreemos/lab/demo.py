@@ -15,7 +15,8 @@ import re
 import signal
 import sys
 import time
-from itertools import groupby
+from itertools import groupby, pairwise
+from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, Self
 
@@ -112,20 +113,20 @@ def log_in(stage: Stage) -> str:
             shell.type("xos login alice@demo && xos whoami || echo exit code $?", password=typed)
         screen = "\n".join(shell.show())
     refused, _, accepted = screen.rpartition(PROMPT)
-    stage.check("a wrong password is refused", "exit code" in refused and "logged in" not in refused)
+    stage.check("a wrong password is refused", "exit code 77" in refused and "logged in" not in refused)
     stage.check("the right one is accepted, and not shown", "logged in as alice@demo" in accepted and password not in screen)
-    session = json.loads(stage.run("xos whoami --json", show=False))["sid"]
+    session = json.loads(stage.run("xos whoami --json 2>/dev/null", show=False))["sid"]
     stage.check("other shells use this session; no password is asked from here on", f"session {session[:8]}" in accepted)
     return "one password, once, for all shells of the user"
 
 
 def find_nodes(stage: Stage) -> str:
     """Ask the nodes about themselves."""
-    stage.check("all three nodes answer", _listed(stage.run("xos nodes")) == ["n1", "n2", "n3"])
-    some = stage.run("xos nodes --where 'cpus>=1 and memory>=256M and node!=n1'")
+    stage.check("all three nodes answer", _listed(stage.listing("xos nodes")) == ["n1", "n2", "n3"])
+    some = stage.listing("xos nodes --where 'cpus>=1 and memory>=256M and node!=n1'")
     stage.check("a query selects the two that match", _listed(some) == ["n2", "n3"])
-    none = stage.run("xos nodes --where 'cpus>=4096' --json")
-    stage.check("no node claims to have 4096 cores", _of_program(none) == ["[]"])
+    none = stage.listing("xos nodes --where 'cpus>=4096' --json")
+    stage.check("no node claims to have 4096 cores", json.loads(none) == [])
     return "range queries, answered by the nodes themselves"
 
 
@@ -172,7 +173,7 @@ def one_home(stage: Stage) -> str:
     took_s = time.monotonic() - began
     nodes = _ran_on(stage, "gcc -c")
     where = ", ".join(sorted(set(nodes)))
-    stage.check("21 objects were compiled by 21 jobs, on more than one node", len(nodes) == 21 and len(set(nodes)) > 1, f"they ran on {nodes}")
+    stage.check("21 objects were compiled by 21 jobs, on more than one node", len(nodes) == 21 and set(nodes) == {"n1", "n3"}, f"they ran on {nodes}")
     stage.check("the program linked from them is right", _of_program(text) == ["4950"])
     stage.check("the home is on the grid's file system", "fuse.xtreemfs" in stage.run("df -h --output=fstype,size,target ~"))
     return f"one home on three machines; 21 files compiled by jobs on {where} and linked in {took_s:.0f} s"
@@ -194,8 +195,7 @@ def full_screen(stage: Stage) -> str:
         lines = shell.screen.wait(lambda lines: lines[:-1] == drawn and "INSERT" not in lines[-1], "what was typed")
         stage.box(lines, f"terminal of alice on n1: vi {name} on n2")
         stage.check("vi is a process of n2", _state(stage, "n2", f"vi {name}") == "running")
-        shell.screen.keys(":wq\r")
-        shell.wait_prompt(1)
+        shell.press(":wq\r")
     stage.check("what was typed in vi is in the file", _of_program(stage.run(f"xos run --node n2 -- cat {name}")) == LETTER)
     return "vi on n2, driven by keys on n1, its screen drawn right"
 
@@ -205,7 +205,15 @@ def pipeline(stage: Stage) -> str:
     text = stage.run("seq 200000 | sed 's/.*\\(.\\)$/\\1/' | xos run --node n2 -- sort | xos run --node n3 -- uniq -c | head -3")
     is_right = [line.split() for line in _of_program(text)] == [["20000", digit] for digit in "012"]
     stage.check("sorted on n2, counted on n3, cut here", is_right and (_ran_on(stage, "sort"), _ran_on(stage, "uniq")) == (["n2"], ["n3"]))
-    text = stage.run("xos run --node n2 -- yes | head -1; echo exit code ${PIPESTATUS[0]}")
+
+    def on_line(line: str) -> None:
+        if line == "y":  # the pipe stays open until `yes` has been found: otherwise its absence would prove nothing
+            stage.check("`yes` is a process of n2", _state(stage, "n2", "yes") == "running")
+            stage.run("touch seen", show=False)
+
+    command = "xos run --node n2 -- yes | head -1; echo exit code ${PIPESTATUS[0]}"
+    held = command.replace("head -1", "{ head -1; until [ -e seen ]; do sleep 0.2; done; }")
+    text = stage.run(held, shown_as=command, on_line=on_line)
     stage.wait("the end of `yes` on n2", lambda: _state(stage, "n2", "yes") == "gone")
     stage.check("SIGPIPE ended `yes` on n2, which would run for ever", _of_program(text) == ["y", "exit code 141"])
     return "bytes flow through n2 and n3 as through local programs; a closed pipe stops the far end"
@@ -229,7 +237,7 @@ def job_control(stage: Stage) -> str:
         shell.type("echo exit code $?")
         shell.type("xos run --node n3 -- sleep 2000 &")
         _wait_state(stage, "n3", "sleep 2000", "running")
-        shell.type("kill %1; wait %1; echo exit code $?")
+        shell.type("kill %1; wait $!; echo exit code $?")
         lines = shell.show()
         _wait_state(stage, "n2", "sleep 1000", "gone")  # before the terminal closes: a hang-up would end them too
         _wait_state(stage, "n3", "sleep 2000", "gone")
@@ -244,7 +252,7 @@ def detached(stage: Stage) -> str:
     stage.run("cat task")
     jobs = _of_program(stage.run("xos sub --count 4 -- sh task | tee ids"))
     stage.wait("the jobs to start", lambda: {row["job"] for row in _jobs(stage, "sh task") if row["state"] not in ("queued", "starting")} >= {*jobs})
-    stage.check("four jobs outlive the shell that submitted them", len(jobs) == 4 and "4 running" in stage.run("xos ps"))
+    stage.check("four jobs outlive the shell that submitted them", len(jobs) == 4 and "4 running" in stage.listing("xos ps"))
     text = stage.run("touch start; xos wait $(cat ids); echo exit code $?")
     rows = {row["job"]: row for row in _jobs(stage, "sh task")}
     codes = [(rows[job].get("exit") or {}).get("code") for job in jobs]
@@ -280,20 +288,26 @@ def power_cut(stage: Stage) -> str:
 
 def moving(stage: Stage) -> str:
     """Move a program that counts in its terminal to another system and back, then pull the plug of its node."""
-    systems = {row["node"]: row["os"] for row in json.loads(stage.run("xos nodes --json 2>/dev/null", show=False))}
+    systems = {row["node"]: row["os"] for row in json.loads(stage.listing("xos nodes --json", show=False))}
     stage.say(f"  n2 runs {systems['n2']}, and n3 runs {systems['n3']}. To keep this short, their owners let only a few programs be captured.")
     for node in ("n2", "n3"):
         stage.run_as_owner(node, SMALL_CAPTURE)
-    stage.run("cat > count", show=False, stdin=COUNTER.encode())
-    with _Shell(stage, rows=300, cols=100) as shell:
+    stage.run("cat > count; sync count", show=False, stdin=COUNTER.encode())
+    with _Shell(stage, cols=100) as shell:
         command = "xos run --keep 5s --on 'node!=n1' -- sh count"
         stage.prompt(command)
         shell.screen.keys(command + "\r")
         first = _counts(shell.screen.wait(lambda lines: bool(_counts(lines)), "the count"))[0][0]
         other, job = _other(first), next(row["job"] for row in _jobs(stage, "sh count") if not row["exit"])
-        for node in (other, first):
-            stage.run(f"xos migrate {job}")
-            _wait_count(shell, node)
+        stage.run(f"xos migrate {job}")
+        _wait_count(shell, other)
+        if OTHER_SOFTWARE in store.load(stage.lab).unkind:
+            counter = min((one.folder for one in stage.processes(other) if one.command == "sh count"), key=lambda one: int(one.name))
+            is_taken_along = _libc(counter) == _libc(stage.init_of(first)) != _libc(stage.init_of(other))
+            is_listed = f"mine:{first}" in stage.run("xos image ls")
+            stage.check(f"on {systems[other]} it runs with the software of {systems[first]}", is_taken_along and is_listed)
+        stage.run(f"xos migrate {job}")
+        _wait_count(shell, first)
         moved_at = time.time()
         stage.wait(
             "a new checkpoint",
@@ -302,26 +316,39 @@ def moving(stage: Stage) -> str:
         stage.run("xos checkpoint")
         # One number more, which is in the file but not in the checkpoint: the rollback has to remove it.
         _wait_count(shell, first, beyond=len(stage.run("cat counted", show=False).split()))
+        before = shell.lines()
         _switch_off(stage, first)
         cut_at = time.monotonic()
         _wait_count(shell, other)
         pause_s = time.monotonic() - cut_at
+        at_end = shell.lines()  # Ctrl-C discards pending output, and may end `hostname` first
         shell.press("\x03")
-        lines = [line for line in shell.screen.lines() if line][1:-1]
-    stage.box(lines, "terminal of alice on n1")
-    *before, (_node, after) = _counts(lines)
-    numbers = [number for _node, run in before for number in run]
-    is_whole = [node for node, _run in before] == [first, other, first] and numbers == list(range(1, len(numbers) + 1))
-    stage.check("two moves lost no number and repeated none", is_whole)
-    if OTHER_SOFTWARE in store.load(stage.lab).unkind:
-        is_taken_along = systems[first] != systems[other] and f"mine:{first}" in stage.run("xos image ls")
-        stage.check(f"on {systems[other]} it ran with the software of {systems[first]}", is_taken_along)
-    at_last_move = before[-1][1][0]
-    stage.check("after the power cut it counted on from its checkpoint", after[0] >= at_last_move, f"it went from {numbers[-1]} to {after[0]}")
-    counted = [int(word) for word in stage.run("cat counted", show=False).split()]
-    stage.check("its file has each number once: it went back with the memory", counted == list(range(1, max(len(counted), after[-1]) + 1)))
+        lines = shell.lines()
+    stage.box(lines[1:-1], "terminal of alice on n1")
+    last, resumed = check_count(stage, before, at_end, stage.run("cat counted", show=False))
     _switch_on(stage, first)
-    return f"moved from {systems[first]} to {systems[other]} and back; {first} lost its power at {numbers[-1]}, and after {pause_s:.0f} s the count went on from {after[0]}, on {other}"
+    return f"moved from {systems[first]} to {systems[other]} and back; {first} lost its power at {last}, and after {pause_s:.0f} s the count went on from {resumed}, on {other}"
+
+
+def check_count(stage: Stage, before: list[str], at_end: list[str], file: str) -> tuple[int, int]:
+    """Check the counter's terminal before the power cut and at the end, and its file; return its numbers on both sides of the cut.
+
+    The counter can be frozen between reading the host name and printing it, so its first line after a move or a restore may name the
+    previous node. The names therefore cannot tell which lines were printed before the power cut.
+    """
+    runs = _counts(before)
+    numbers = [number for _node, run in runs for number in run]
+    stage.check("two moves lost no number and repeated none", len(runs) == 3 and numbers == list(range(1, len(numbers) + 1)))
+    shown = [number for _node, run in _counts(at_end) for number in run]
+    jumps = [(one, following) for one, following in pairwise(shown) if following != one + 1]
+    last, resumed = jumps[0] if jumps else (numbers[-1], numbers[-1] + 1)
+    at_last_move = runs[1][1][-1]
+    stage.check("after the power cut it counted on from its checkpoint", len(jumps) <= 1 and resumed >= at_last_move, f"it jumped {jumps}")
+    counted = [int(word) for word in file.split()]
+    # On a slow machine a further checkpoint can come just before the power cut, and then nothing is rolled back.
+    claim = "its file has each number once" + (": it went back with the memory" if resumed <= last else "")
+    stage.check(claim, counted == list(range(1, max(len(counted), shown[-1]) + 1)), f"it has {counted}")
+    return last, resumed
 
 
 STEPS = (
@@ -364,17 +391,15 @@ class _Shell:
     def __exit__(self, *_: object) -> None:
         self.screen.close()
 
-    def wait_prompt(self, count: int) -> None:
-        """Wait until the screen has so many prompts, the last one empty. The far terminal's echo of a Ctrl-Z may come only when its program goes on."""
-        self.screen.wait(
-            lambda lines: _count(lines, PROMPT) >= count and _last(lines).replace("^Z", "").strip() == PROMPT.strip(), "the shell's prompt"
-        )
+    def lines(self) -> list[str]:
+        """Return the lines that are not empty, including those that have scrolled off the screen."""
+        return [line for line in self.screen.scrollback() + self.screen.lines() if line]
 
     def press(self, keys: str) -> None:
-        """Press keys and wait for the shell's next prompt."""
-        prompts = _count(self.screen.lines(), PROMPT)
+        """Press keys and wait for the shell's next prompt. A job in the background may print behind it."""
+        prompts = _count(self.lines(), PROMPT)
         self.screen.keys(keys)
-        self.wait_prompt(prompts + 1)
+        self.screen.wait(lambda _: _count(self.lines(), PROMPT) > prompts, "the shell's prompt")
 
     def type(self, command: str, *, password: str = "") -> None:
         """Type a command, and the password if it asks for one; wait until the shell has ended it."""
@@ -386,7 +411,7 @@ class _Shell:
 
     def show(self) -> list[str]:
         """Print the screen without the last, empty prompt; return its lines."""
-        lines = [line for line in self.screen.lines() if line][:-1]
+        lines = self.lines()[:-1]
         for line in lines:
             if line.startswith(PROMPT):
                 self.stage.prompt(line.removeprefix(PROMPT))
@@ -416,7 +441,7 @@ def _switch_on(stage: Stage, node: str) -> None:
     stage.prompt(f"xos lab start {node}{_option(stage)}", "root@host#")
     stage.say(f"    {lab.start(stage.lab, node)}")
     stage.wait(f"{node} to answer", lambda: node in _listed(stage.run("xos nodes", code=None, show=False)))
-    stage.run("xos nodes")
+    stage.listing("xos nodes")
 
 
 def _other(node: str) -> str:
@@ -425,8 +450,8 @@ def _other(node: str) -> str:
 
 
 def _listed(table: str) -> list[str]:
-    """Return the names in a table of `xos nodes`."""
-    return sorted(re.findall(r"^(n\d) ", table, re.MULTILINE))
+    """Return the nodes that have reported their cores in a table of `xos nodes`."""
+    return sorted(re.findall(r"^(n\d) +\d", table, re.MULTILINE))
 
 
 def _of_program(text: str) -> list[str]:
@@ -436,15 +461,15 @@ def _of_program(text: str) -> list[str]:
 
 def _counts(lines: list[str]) -> list[tuple[str, list[int]]]:
     """Return the counter's numbers on a screen: rows of (node, numbers), a new row whenever the node changes."""
-    found = [match for line in lines if (match := re.fullmatch(r"(\d+) on (n\d)", line))]
+    found = [match for line in lines if (match := re.match(r"(\d+) on (n\d)", line))]
     return [(node, [int(match[1]) for match in run]) for node, run in groupby(found, lambda match: str(match[2]))]
 
 
 def _wait_count(shell: _Shell, node: str, *, beyond: int = 0) -> None:
     """Wait until the counter's latest number comes from `node` and is greater than `beyond`."""
 
-    def is_there(lines: list[str]) -> bool:
-        latest, numbers = _counts(lines)[-1]
+    def is_there(_screen: list[str]) -> bool:
+        latest, numbers = _counts(shell.lines())[-1]
         return latest == node and numbers[-1] > beyond
 
     shell.screen.wait(is_there, f"the count on {node}")
@@ -454,13 +479,14 @@ def _count(lines: list[str], text: str) -> int:
     return sum(text.strip() in line for line in lines)
 
 
-def _last(lines: list[str]) -> str:
-    return next((line for line in reversed(lines) if line), "")
+def _libc(process: Path) -> bytes:
+    """Return the C library in the file tree of a process, which is given by its folder in /proc."""
+    return (process / f"root/usr/lib/{os.uname().machine}-linux-gnu/libc.so.6").read_bytes()
 
 
 def _jobs(stage: Stage, command: str) -> list[dict[str, Any]]:
     """Return the rows of `xos ps -a` whose command begins with `command`."""
-    return [row for row in json.loads(stage.run("xos ps -a --json 2>/dev/null", show=False)) if row["command"].startswith(command)]
+    return [row for row in json.loads(stage.listing("xos ps -a --json", show=False)) if row["command"].startswith(command)]
 
 
 def _ran_on(stage: Stage, command: str) -> list[str]:

@@ -55,6 +55,10 @@ class Screen:
             self._lines = [line.rstrip() for line in self._screen.display]
         return self._lines
 
+    def scrollback(self) -> list[str]:
+        """The rows that have scrolled off the top, the oldest first."""
+        return ["".join(row[column].data for column in range(self._screen.columns)).rstrip() for row in self._screen.history.top]
+
     def wait(self, shown: Callable[[list[str]], bool], what: str, timeout_s: float = WAIT_S) -> list[str]:
         """Wait until `shown(lines)` is true; return the lines.
 

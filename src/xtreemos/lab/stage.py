@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import subprocess
 import sys
@@ -46,6 +47,8 @@ class Done:
 class Process:
     """A process of a node, as the kernel reports it."""
 
+    folder: Path
+    """Its folder in the node's /proc, as the host reaches it."""
     command: str
     is_stopped: bool
     has_terminal: bool
@@ -119,7 +122,7 @@ class Stage:
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # the process has just ended
                 command = (folder / "cmdline").read_text(errors="replace").replace("\0", " ").strip()
                 state, _parent, group, _session, _terminal, foreground = (folder / "stat").read_text().rpartition(")")[2].split()[:6]
-                found.append(Process(command, is_stopped=state == "T", has_terminal=group == foreground))
+                found.append(Process(folder, command, is_stopped=state == "T", has_terminal=group == foreground))
         return found
 
     # -- typing ----------------------------------------------------------------------------------------------------------
@@ -162,6 +165,22 @@ class Stage:
                 raise
         if code is not None and child.returncode != code:
             raise StepFailed(f"`{command}` ended with {child.returncode}, expected {code}: {text.strip()[-300:]}")
+        return text
+
+    def listing(self, command: str, *, show: bool = True) -> str:
+        """Return the output of a listing that every node has answered. Raises StepFailed.
+
+        A listing warns of a late node instead of waiting for it, so the command is repeated until it prints no warning.
+        """
+        end = time.monotonic() + WAIT_S
+        while warning := re.search(r"^xos: .*", text := self.run(command, show=False), re.MULTILINE):
+            if time.monotonic() > end:
+                raise StepFailed(f"`{command}` still warns after {WAIT_S:.0f} s: {warning[0]}")
+            time.sleep(_LOOK_EVERY_S)
+        if show:
+            self.prompt(command)
+            for line in text.splitlines():
+                self.say(f"    {line}")
         return text
 
     def run_as_owner(self, node: str, script: str) -> None:
