@@ -127,10 +127,9 @@ def aarch64(place: Path, work: Path) -> None:
     _run("make", "-s", "-C", ROOT, "-o", "dev", "client")
     wheel = ROOT / f"build/xtreemos-{__version__}-py3-none-any.whl"
     _run(*PIP, "install", *PINNED, *pip_target(manylinux("aarch64")), "--no-compile", "--target", packages, wheel)
-    modules = (
-        "xtreemos.cli.__main__, xtreemos.aem.agent.__main__, xtreemos.aem.ghost_fallback, xtreemos.console.local, typer.rich_utils"
-    )
-    _run(python, "-I", "-c", f"import {modules}")  # the laptop's account cannot write byte code, and qemu compiles slowly
+    modules = "xtreemos.aem.agent.__main__, xtreemos.aem.ghost_fallback, xtreemos.console.local, typer.rich_utils"
+    # The laptop's account cannot write byte code, and qemu compiles slowly.
+    _run(python, "-I", "-c", f"import {modules}; from xtreemos.cli.__main__ import app")
     _write_front(place)
 
 

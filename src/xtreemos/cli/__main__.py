@@ -1,4 +1,4 @@
-"""`xos`: one file per group of commands; this one only puts them together.
+"""`xos`: one file per group of commands; this one only puts them together, and imports only the file of the command that is named.
 
 The C front (native/ghost.c) answers `run`, `ps` and the like through the session's agent without starting Python; they come here
 only if there is no agent, the package was built without a C compiler, or somebody asks for help.
@@ -30,7 +30,9 @@ if __name__ == "__main__" and sys.argv[1:2] == ["batch"] and sys.argv[2:] and sy
 if __name__ == "__main__":
     gc.disable()  # loading modules leaves next to no garbage, but would start many collections
 
-from typing import Annotated, NoReturn
+import importlib
+from collections.abc import Iterable
+from typing import Annotated, Any, Final, NoReturn
 
 import typer
 from typer.core import TyperGroup
@@ -39,14 +41,46 @@ from typer.main import get_command_name
 
 from xtreemos import __version__, urls
 from xtreemos.aem.agent.commands import table
-from xtreemos.cli import agent_commands, cluster, console, context, event, fs, image, node, owner, session, shell, site, usage
-from xtreemos.cli import batch as batch_commands
-from xtreemos.cli import lab as lab_commands
-from xtreemos.cli import topics as topic_commands
-from xtreemos.cli import vo as vo_commands
+from xtreemos.cli import agent_commands, context
 from xtreemos.errors import UsageError, XosError
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.tools import as_client_only
+
+_ANY_OPTIONS: Final = {"ignore_unknown_options": True}  # for `pub` and `event`, -5 is a value
+COMMANDS: Final[dict[str, tuple[str, str, str] | None]] = {
+    "up": ("node", "up", table.MACHINE),
+    "down": ("node", "down", table.MACHINE),
+    "status": ("node", "status", table.MACHINE),
+    "join": ("node", "join", table.MACHINE),
+    "leave": ("node", "leave", table.MACHINE),
+    "trust": ("owner", "trust", table.MACHINE),
+    "pause": ("owner", "pause", table.MACHINE),
+    "balance": ("owner", "balance", table.MACHINE),
+    "login": ("session", "login", table.ACCOUNT),
+    "logout": ("session", "logout", table.ACCOUNT),
+    "usage": ("usage", "usage", table.ACCOUNT),
+    "console": ("console", "console", table.ACCOUNT),
+    **dict.fromkeys(table.COMMANDS),
+    "shell": ("shell", "shell", table.JOBS),
+    "batch": ("batch", "batch", table.JOBS),
+    "event": ("event", "event", table.JOBS),
+    "pub": ("topics", "pub", table.SERVICES),
+    "topic": ("topics", "topic", table.SERVICES),
+    "topics": ("topics", "app", table.SERVICES),
+    "image": ("image", "app", table.JOBS),
+    "fs": ("fs", "app", table.FILES),
+    "vo": ("vo", "app", table.ADMINISTRATION),
+    "cluster": ("cluster", "app", table.MACHINE),
+    "site": ("site", "app", table.ADMINISTRATION),
+    "lab": ("lab", "app", table.ADMINISTRATION),
+}
+"""By name, in the order of the help: the module, its function or group, and the section. None marks a command of the agent."""
+_PARSING: Final[dict[str, dict[str, Any]]] = {
+    "shell": {"context_settings": _ANY_OPTIONS | {"allow_interspersed_args": False}},
+    "batch": {"context_settings": _ANY_OPTIONS | {"allow_extra_args": True}, "add_help_option": False},
+    "event": {"context_settings": _ANY_OPTIONS},
+    "pub": {"context_settings": _ANY_OPTIONS},
+}
 
 
 class ByTask(TyperGroup):
@@ -57,23 +91,12 @@ class ByTask(TyperGroup):
         return sorted(self.commands, key=lambda name: places.get(getattr(self.commands[name], "rich_help_panel", ""), len(places)))
 
 
-app = typer.Typer(
-    name="xos",
-    cls=ByTask,
-    help="XtreemOS: the machines of a virtual organisation as one Linux machine.",
-    no_args_is_help=True,
-    pretty_exceptions_enable=False,
-    context_settings={"help_option_names": ["-h", "--help"]},
-)
-
-
 def _version(wanted: bool) -> None:
     if wanted:
         print(f"xos {__version__}")
         raise typer.Exit
 
 
-@app.callback()
 def main(
     grid: Annotated[
         str | None, typer.Option("--grid", metavar="DIR", help="Folder of the grid; else XOS_GRID, else the default.")
@@ -88,7 +111,6 @@ def main(
     context.choose(grid, vo)
 
 
-@app.command(rich_help_panel=table.MACHINE)
 def doctor(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
     as_node: Annotated[
@@ -107,28 +129,45 @@ def doctor(
     raise typer.Exit(check(as_json, as_node=as_node, user=user))
 
 
-for function in (node.up, node.down, node.status, node.join, node.leave, owner.trust, owner.pause, owner.balance):
-    app.command(rich_help_panel=table.MACHINE)(function)
-app.command(rich_help_panel=table.ACCOUNT)(session.login)
-app.command(rich_help_panel=table.ACCOUNT)(session.logout)
-app.command(rich_help_panel=table.ACCOUNT)(usage.usage)
-app.command(rich_help_panel=table.ACCOUNT)(console.console)
-agent_commands.register(app)
-_ANY_OPTIONS = {"ignore_unknown_options": True}  # for `pub` and `event`, -5 is a value
-app.command(rich_help_panel=table.JOBS, context_settings=_ANY_OPTIONS | {"allow_interspersed_args": False})(shell.shell)
-app.command(rich_help_panel=table.JOBS, add_help_option=False, context_settings=_ANY_OPTIONS | {"allow_extra_args": True})(
-    batch_commands.batch
-)
-app.command(rich_help_panel=table.JOBS, context_settings=_ANY_OPTIONS)(event.event)
-app.command(rich_help_panel=table.SERVICES, context_settings=_ANY_OPTIONS)(topic_commands.pub)
-app.command(rich_help_panel=table.SERVICES)(topic_commands.topic)
-app.add_typer(topic_commands.app, name="topics", rich_help_panel=table.SERVICES)
-app.add_typer(image.app, name="image", rich_help_panel=table.JOBS)
-app.add_typer(fs.app, name="fs", rich_help_panel=table.FILES)
-app.add_typer(vo_commands.app, name="vo", rich_help_panel=table.ADMINISTRATION)
-app.add_typer(cluster.app, name="cluster", rich_help_panel=table.MACHINE)
-app.add_typer(site.app, name="site", rich_help_panel=table.ADMINISTRATION)
-app.add_typer(lab_commands.app, name="lab", rich_help_panel=table.ADMINISTRATION)
+def _loaded(names: Iterable[str]) -> typer.Typer:
+    """Import these rows of COMMANDS, and return a command line that has them."""
+    app = typer.Typer(
+        name="xos",
+        cls=ByTask,
+        callback=main,
+        help="XtreemOS: the machines of a virtual organisation as one Linux machine.",
+        no_args_is_help=True,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+    app.command(rich_help_panel=table.MACHINE)(doctor)
+    for name in names:
+        if (row := COMMANDS[name]) is None:
+            agent_commands.register(app, table.COMMANDS[name])
+            continue
+        module, attribute, section = row
+        found = getattr(importlib.import_module(f"xtreemos.cli.{module}"), attribute)
+        if isinstance(found, typer.Typer):
+            app.add_typer(found, name=name, rich_help_panel=section)
+        else:
+            app.command(name, rich_help_panel=section, **_PARSING.get(name, {}))(found)
+    return app
+
+
+def command_line(words: list[str]) -> typer.Typer:
+    """Return the part of the command line that these arguments need. The main help, completion and an unknown name need all of it."""
+    before = table.global_options(["xos", *words])
+    named = words[len(before) :] if table.HELP_OPTIONS.isdisjoint(before) else []
+    rows = [name for name in named[:1] if name in COMMANDS]
+    part = _loaded(rows)
+    return narrowed(part, named) or (part if rows or words == ["--version"] else _loaded(COMMANDS))
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """`app` is the whole command line, for tools that list it. It is loaded only when it is asked for."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return _loaded(COMMANDS)
 
 
 def _fail_by_usage(error: TyperException) -> NoReturn:
@@ -182,7 +221,7 @@ def run() -> None:
     if agent_commands.is_agent_command(words):
         agent_commands.run(["xos", *words])
     try:
-        sys.exit((narrowed(app, words) or app)(_with_paths(words), prog_name="xos", standalone_mode=False))
+        sys.exit(command_line(words)(_with_paths(words), prog_name="xos", standalone_mode=False))
     except TyperException as error:
         _fail_by_usage(error)
     except typer.Abort:

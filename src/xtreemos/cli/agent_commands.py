@@ -76,16 +76,15 @@ def _without_session(argv: list[str], error: XosError) -> NoReturn:
     context.fail(error)
 
 
-def register(app: typer.Typer) -> None:
-    """List the commands in `xos --help`; `run` above takes them before typer sees them."""
-    for row in table.COMMANDS.values():
+def register(app: typer.Typer, row: table.Command) -> None:
+    """List a command in `xos --help`; `run` above takes it before typer sees it."""
 
-        def command() -> None:
-            raise AssertionError("taken before")
+    def command() -> None:
+        raise AssertionError("taken before")
 
-        app.command(
-            row.name,
-            help=row.summary,
-            rich_help_panel=row.group,
-            context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
-        )(command)
+    app.command(
+        row.name,
+        help=row.summary,
+        rich_help_panel=row.group,
+        context_settings={"allow_extra_args": True, "ignore_unknown_options": True},
+    )(command)

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import getpass
-import logging
 import os
 import sys
 import time
@@ -73,6 +71,9 @@ def fail(error: XosError) -> NoReturn:
 
 def run(work: Coroutine[Any, Any, Any]) -> Any:
     """Run a command's coroutine; errors become one line and an exit code."""
+    import asyncio
+    import logging
+
     logging.basicConfig(level=logging.CRITICAL)
     try:
         return asyncio.run(work)
@@ -95,6 +96,8 @@ async def node_status() -> dict[str, Any]:
 
 
 async def _xosd_call(socket: Path, method: str, params: dict[str, Any] | None, timeout_s: float | None) -> Any:
+    import asyncio
+
     from xtreemos.fabric import rpc
 
     need_node()

@@ -16,7 +16,7 @@ from xtreemos.cli import doctor_client
 from xtreemos.cli.context import node_paths, node_status
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import EXIT_FAILURE, UsageError, XosError
-from xtreemos.foundation.doctor import Check
+from xtreemos.foundation.checks import Check
 from xtreemos.foundation.doctor_probe import examine, probe_job_rules, probe_vxlan
 from xtreemos.foundation.formats import NewerFormat
 from xtreemos.foundation.paths import has_node

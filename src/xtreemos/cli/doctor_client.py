@@ -10,8 +10,8 @@ from xtreemos.aem.agent.runs.description import environment
 from xtreemos.aem.withheld import SECRETS, looks_secret
 from xtreemos.cli import context
 from xtreemos.errors import XosError
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.clocks import moment
-from xtreemos.foundation.doctor import Check, ok
 from xtreemos.foundation.platform import can_run_node
 from xtreemos.names import ENV_EXCLUDE
 from xtreemos.remotefs import doctor as of_files

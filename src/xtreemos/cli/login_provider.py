@@ -8,16 +8,18 @@ import hmac
 import re
 import sys
 import threading
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import parse_qsl, urlsplit
 
 from xtreemos.cli import context
 from xtreemos.errors import TryLater, XosError
 from xtreemos.names import BadName
-from xtreemos.vo.client import CdaClient, client_for
 from xtreemos.vo.errors import LoginRefused
 from xtreemos.vo.grid import VoEntry, load_grid
 from xtreemos.vo.tokens import PREFIX
+
+if TYPE_CHECKING:
+    from xtreemos.vo.client import CdaClient
 
 WAIT_S: Final = 600.0
 SLOWER_S: Final = 5
@@ -50,6 +52,8 @@ def without_link(who: str) -> str:
 
 def get_ticket(entry: VoEntry, provider: str, *, browser: bool, user: str, password: str) -> tuple[str, str]:
     """Return the member's name and a ticket. With `user` and `password`, that member is linked to the provider's account."""
+    from xtreemos.vo.client import client_for
+
     params = {"provider": provider, "user": user, "password": password}
     try:
         answer = asyncio.run(asyncio.wait_for((_by_browser if browser else _by_code)(client_for(entry), params), WAIT_S))
@@ -60,6 +64,7 @@ def get_ticket(entry: VoEntry, provider: str, *, browser: bool, user: str, passw
 
 def get_ticket_from(entry: VoEntry, home: VoEntry, *, user: str, password: str) -> tuple[str, str]:
     """As `get_ticket`, by the session that the user has in the VO `home`."""
+    from xtreemos.vo.client import client_for
 
     async def work() -> Any:
         vouched = await context.agent_call("cda", {"method": "vouch", "params": {"audience": entry.root_sha256}}, vo=home.vo)

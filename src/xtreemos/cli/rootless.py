@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from xtreemos.cli import slurm
 from xtreemos.cli.troubles import full_disks, troubles
 from xtreemos.errors import UsageError, XosError
-from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.mountinfo import mount_list, mount_rows
 from xtreemos.node import start
 from xtreemos.node.rootless import life, trial

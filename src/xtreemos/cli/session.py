@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 
 from xtreemos.aem.agent.login.default import default_vo
-from xtreemos.cli import context, fs_remote
+from xtreemos.cli import context
 from xtreemos.cli.vo_end_dates import remind
 from xtreemos.cli.vo_login import with_code
 from xtreemos.errors import NotLoggedIn, RemoteError, Unreachable, UsageError, XosError
@@ -73,6 +73,8 @@ def login(
 
 def logout(vo: Annotated[str | None, typer.Option(help="The VO, if you are logged in to several.")] = None) -> None:
     """End the session on all machines. Foreground jobs get SIGHUP; detached jobs continue, unlike after `xos vo revoke`."""
+    from xtreemos.cli import fs_remote
+
     try:
         fs_remote.umount_all(vo or context.vo_option() or default_vo(agent_dir()))
         answer = context.run(_logout(vo))

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.fabric import diskroom
+from xtreemos.foundation.checks import Check
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.dayclock import off_line
-from xtreemos.foundation.doctor import Check
 from xtreemos.foundation.paths import NodePaths
 
 NAMED_MAX = 10

@@ -10,8 +10,6 @@ from typing import Annotated, Any
 import typer
 
 from xtreemos.aem.agent.login.default import default_vo, set_default
-from xtreemos.aem.manager.model import GONE_S
-from xtreemos.aem.options import duration_s
 from xtreemos.cli import (
     context,
     vo_applications,
@@ -362,6 +360,8 @@ def renew(
 
 
 def _duration_s(text: str) -> float:
+    from xtreemos.aem.options import duration_s
+
     try:
         return duration_s(text)
     except ArgumentTypeError as error:
@@ -375,6 +375,7 @@ def lost_after(
     vo: Vo = None,
 ) -> None:
     """Show or set how long a machine may be silent before its detached jobs end as lost. `xos sub --lost-after` says it for one job."""
+    from xtreemos.aem.manager.model import GONE_S
 
     def work() -> None:
         answer = _cda("settings", {}, vo) if time is None else _cda("set_settings", {"lost_after_s": _duration_s(time)}, vo)

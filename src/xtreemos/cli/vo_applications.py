@@ -8,7 +8,6 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.aem.options import duration_s
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json
@@ -43,6 +42,7 @@ def form_add(
     vo: Vo = None,
 ) -> None:
     """Open the VO for applications; prints the link to publish."""
+    from xtreemos.aem.options import duration_s
 
     async def work() -> None:
         from xtreemos.foundation import documents

@@ -11,7 +11,6 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.aem.options import duration_s
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
@@ -229,6 +228,8 @@ def robot_token(
     vo: Vo = None,
 ) -> None:
     """Print a new token, which the robot gives to `xos login --password-stdin` (administrators)."""
+    from xtreemos.aem.options import duration_s
+
     try:
         times = {"life_s": int(duration_s(life)), "session_s": int(duration_s(session))}
     except ArgumentTypeError as error:

@@ -7,7 +7,6 @@ from typing import Annotated, Any
 
 import typer
 
-from xtreemos.aem.scheduling.fairshare import share_of
 from xtreemos.cli import context
 from xtreemos.cli import fs_text as text
 from xtreemos.cli.fs_options import Json, Vo
@@ -61,6 +60,8 @@ def _parse(number: str) -> float | None:
 
 def rows_of(shares: Mapping[str, float], members: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return a row for each share that is set or that a member has by default, with the members who are served under it."""
+    from xtreemos.aem.scheduling.fairshare import share_of
+
     served: dict[str, list[str]] = {holder: [] for holder in shares}
     for member in members:
         served.setdefault(share_of(member["user"], member["groups"], shares).holder, []).append(member["user"])

@@ -8,17 +8,15 @@ from __future__ import annotations
 
 import math
 import re
-from dataclasses import dataclass, replace
-from typing import Literal
+from dataclasses import replace
 
+from xtreemos.foundation.checks import Check, State, ok
 from xtreemos.foundation.firewall import Rules, blocks_jobs, blocks_port, let_jobs_pass, open_node_ports
 from xtreemos.foundation.jobnet import VXLAN_PORT
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.jobrules import TABLE
 from xtreemos.foundation.mountinfo import mount_rows
 from xtreemos.foundation.resolver import MACHINES, serves_jobs
-
-State = Literal["ok", "warn", "fail"]
 
 NAMESPACES = ("cgroup", "ipc", "mnt", "net", "pid", "user", "uts")
 CONTROLLERS = ("cpu", "memory", "pids")
@@ -28,22 +26,6 @@ RESEND_MENDED = ((6, 12, 111), (6, 18, 51))  # and 7.2.3: from 6.9 on, a file sy
 TIME_ERROR = 5  # adjtimex(2): the clock is not synchronised
 
 CRIU_LEAST = (4, 2)  # earlier ones cannot save sockets on Linux 6.16 or newer
-
-
-@dataclass(frozen=True, slots=True)
-class Check:
-    """One row of the table."""
-
-    name: str
-    state: State
-    detail: str  # what was found, or what is missing
-    cost: str = ""  # what cannot be done because of it; empty if ok
-    mend: str = ""  # a command or a setting; empty if ok or if nothing helps
-
-
-def ok(name: str, detail: str) -> Check:
-    """Return a row with nothing to mend."""
-    return Check(name, "ok", detail)
 
 
 def mend_installed(check: Check) -> Check:

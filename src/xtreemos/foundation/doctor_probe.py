@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.foundation import doctor, jobrules, loopdisk, paths, tools
-from xtreemos.foundation.doctor import Check
+from xtreemos.foundation.checks import Check
 from xtreemos.foundation.firewall import Rules, legacy_ruleset
 from xtreemos.foundation.jobd.container import PRELOAD
 from xtreemos.foundation.jobranges import DEFAULTS, PREFIX, Ranges

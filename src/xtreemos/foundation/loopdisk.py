@@ -20,7 +20,7 @@ from typing import Final
 
 from xtreemos.errors import XosError
 from xtreemos.foundation import portable
-from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.tools import SYSTEM_PATH
 
 BLOCK_BYTES: Final = 4096  # of the device too: direct I/O works on disks whose sectors are that large

@@ -17,7 +17,8 @@ from pathlib import Path
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.fabric import rpc
 from xtreemos.foundation import sandbox
-from xtreemos.foundation.doctor import Check, judge_trial_job
+from xtreemos.foundation.checks import Check
+from xtreemos.foundation.doctor import judge_trial_job
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.grouppaths import cgroup_path, node_path
 from xtreemos.foundation.jobd import launch

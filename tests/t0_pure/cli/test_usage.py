@@ -10,7 +10,7 @@ import sys
 import pytest
 from typer.main import get_command
 
-from xtreemos.cli.__main__ import app, narrowed, run
+from xtreemos.cli.__main__ import app, command_line, run
 
 
 def type_words(monkeypatch, words: str) -> int:
@@ -55,9 +55,43 @@ def test_only_the_parser_of_the_named_command_is_built():
     everything = paths_of(get_command(app))
     assert ("vo", "resource", "invite") in everything
     for path in everything:
-        assert paths_of(get_command(narrowed(app, [*path, "--help"]))) == [path]
-    assert narrowed(app, ["--help"]) is narrowed(app, ["vo", "bogus"]) is None
+        assert paths_of(get_command(command_line([*path, "--help"]))) == [path]
+    assert paths_of(get_command(command_line(["--vo", "fs", "vo", "members"]))) == [("vo", "members")]
+    for words in ([], ["--help", "vo"], ["bogus"]):
+        assert paths_of(get_command(command_line(words))) == everything
     assert paths_of(get_command(app)) == everything
+
+
+LIST_MODULES = """
+import atexit, runpy, sys
+atexit.register(lambda: print(*sys.modules))
+runpy.run_module("xtreemos.cli", run_name="__main__")
+"""
+GROUPS = {"cli.vo", "cli.fs", "cli.lab", "cli.node", "cli.session", "cli.image", "cli.site"}
+SLOW_TO_IMPORT = {"asyncio", "cryptography", "rich", "nats", "aiohttp", "aem.jobspec", "foundation.firewall", "vo.client"}
+
+
+@pytest.mark.parametrize(
+    ("words", "needed"),
+    [
+        ("--version", set()),
+        ("vo members", {"cli.vo", "asyncio"}),
+        ("--vo absent fs volumes", {"cli.fs", "asyncio"}),
+        ("lab exec", {"cli.lab"}),
+        ("login alice@absent", {"cli.session", "asyncio", "cryptography"}),
+        ("status --bogus", {"cli.node", "asyncio"}),
+    ],
+)
+def test_a_command_imports_only_what_it_needs(tmp_path, words, needed):
+    """There is no grid, so each command runs until it misses one, or an argument."""
+    env = {**os.environ, **dict.fromkeys(("HOME", "XOS_GRID", "XOS_AGENT_DIR"), str(tmp_path))}
+    done = subprocess.run(
+        [sys.executable, "-c", LIST_MODULES, *words.split()], env=env, capture_output=True, text=True, check=False
+    )
+    assert "Traceback" not in done.stderr
+    loaded = {name.removeprefix("xtreemos.") for name in done.stdout.split()}
+    assert "typer" in loaded
+    assert loaded & (GROUPS | SLOW_TO_IMPORT) == needed
 
 
 def test_ctrl_c_while_the_program_loads_ends_it_without_a_word(tmp_path):

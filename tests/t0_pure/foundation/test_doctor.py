@@ -8,7 +8,7 @@ import pytest
 
 from xtreemos.cli import doctor as command
 from xtreemos.foundation import doctor, doctor_probe, loopdisk
-from xtreemos.foundation.doctor import Check
+from xtreemos.foundation.checks import Check
 from xtreemos.foundation.firewall import Rules
 from xtreemos.foundation.paths import NodePaths
 

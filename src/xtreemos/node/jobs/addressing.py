@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from xtreemos.foundation import forwarding, jobranges
-from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.files import write_atomically
 from xtreemos.foundation.jobnet import JobNetPool, NetworkFailed
 from xtreemos.foundation.jobranges import DEFAULTS, SETTINGS, Ranges, Route

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from xtreemos.errors import TryLater, XosError
 from xtreemos.foundation import sandbox
-from xtreemos.foundation.doctor import Check, ok
+from xtreemos.foundation.checks import Check, ok
 from xtreemos.foundation.jobd.launch import init_path
 from xtreemos.foundation.paths import GRID_FILES
 from xtreemos.foundation.rootless.runtime import crun_words
