@@ -16,6 +16,7 @@ if [ ! -e "$folder/ready" ]; then
 		cp -a build/stamps/crun "$folder/build/stamps/"
 	fi
 	sed -i '/^dev = \[/,/^]/{//!d}' "$folder/pyproject.toml" # what only its own tests need takes most of the time
+	sed -i -E '/^install_(s3_server|openid_provider)$/d' "$folder/tools/setup.sh" # release 0.3 installs these test tools unasked
 	"$folder/tools/setup.sh" >&2
 	touch "$folder/ready"
 fi

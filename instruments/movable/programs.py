@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Program:
-    """`script` is for bash. `terminal`: the parts are typed. `usual`: set-up installs it, so it moves without further packages. `stays`: what `xos migrate` says."""
+    """`script` is for bash. `terminal`: the parts are typed. `usual`: `make dev` installs it, so it moves without further packages. `stays`: what `xos migrate` says."""
 
     name: str
     script: str
