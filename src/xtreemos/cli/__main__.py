@@ -91,6 +91,13 @@ class ByTask(TyperGroup):
         return sorted(self.commands, key=lambda name: places.get(getattr(self.commands[name], "rich_help_panel", ""), len(places)))
 
 
+def _resume_collection() -> None:
+    """Turn the garbage collector on again. What has been loaded is left out of its work, which also shortens the exit."""
+    if not gc.isenabled():
+        gc.freeze()
+        gc.enable()
+
+
 def _version(wanted: bool) -> None:
     if wanted:
         print(f"xos {__version__}")
@@ -106,6 +113,7 @@ def main(
 ) -> None:
     """Options before the subcommand."""
     del version
+    _resume_collection()  # not earlier: typer imports pydantic while it parses
     if signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # from here on there may be something to put in order
     context.choose(grid, vo)
@@ -219,6 +227,7 @@ def run() -> None:
     if words[:1] == ["far"]:  # the grid shell's link of that name, without an agent
         words[0] = "run"
     if agent_commands.is_agent_command(words):
+        _resume_collection()
         agent_commands.run(["xos", *words])
     try:
         sys.exit(command_line(words)(_with_paths(words), prog_name="xos", standalone_mode=False))
@@ -241,6 +250,4 @@ def run() -> None:
 
 
 if __name__ == "__main__":
-    gc.freeze()
-    gc.enable()
     run()

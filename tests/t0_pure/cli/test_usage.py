@@ -63,8 +63,8 @@ def test_only_the_parser_of_the_named_command_is_built():
 
 
 LIST_MODULES = """
-import atexit, runpy, sys
-atexit.register(lambda: print(*sys.modules))
+import atexit, gc, runpy, sys
+atexit.register(lambda: print(*sys.modules, f"collects={gc.isenabled()}"))
 runpy.run_module("xtreemos.cli", run_name="__main__")
 """
 GROUPS = {"cli.vo", "cli.fs", "cli.lab", "cli.node", "cli.session", "cli.image", "cli.site"}
@@ -91,6 +91,7 @@ def test_a_command_imports_only_what_it_needs(tmp_path, words, needed):
     assert "Traceback" not in done.stderr
     loaded = {name.removeprefix("xtreemos.") for name in done.stdout.split()}
     assert "typer" in loaded
+    assert "collects=True" in loaded or words == "--version"
     assert loaded & (GROUPS | SLOW_TO_IMPORT) == needed
 
 
