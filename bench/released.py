@@ -16,10 +16,11 @@ from functools import partial
 from pathlib import Path
 
 import moves
+from xtreemos.foundation import releases
 from xtreemos.lab import groups
 
 ROOT = Path(__file__).resolve().parents[1]
-FIRST, NEWEST = "8ca72deb", "e7f427b9"
+RELEASES = (ROOT / "tests/released/commits").read_text().split()[::2]
 MOVES = 4
 MOVE = "pause of a move"
 STARTS = 100
@@ -95,10 +96,11 @@ def main() -> None:
     """Entry point."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--release", choices=(FIRST, NEWEST), default=NEWEST)
+    parser.add_argument("--release", choices=RELEASES, default=RELEASES[-1])
     parser.add_argument("--only", default="", metavar="TEXT", help="only the rows whose titles contain this text")
     chosen = parser.parse_args()
-    rounds, measures = chosen.rounds, {title: one for title, one in MEASURES.items() if (title, chosen.release) != (MOVE, FIRST)}
+    can_move = releases.can(releases.parse(chosen.release), releases.Feature.CHECKPOINTS)
+    rounds, measures = chosen.rounds, {title: one for title, one in MEASURES.items() if can_move or title != MOVE}
     measures = {title: one for title, one in measures.items() if chosen.only in title}
     released = Path(subprocess.run([ROOT / "tools/released.sh", chosen.release], check=True, stdout=subprocess.PIPE, text=True).stdout.strip())
     labs = {f"cpu{os.getpid()}-ours": ROOT, f"cpu{os.getpid()}-released": released}

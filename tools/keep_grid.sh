@@ -1,17 +1,29 @@
 #!/bin/bash
-# keep_grid.sh COMMIT: makes a small grid with the software of a released version, uses it, shuts it down and keeps what its two nodes stored in
-# tests/released/COMMIT.tar.xz. tests/t5_system/test_upgrade.py opens it with the software of this checkout and finds all of it: whoever adds to one adds
-# to the other. Keys and passwords in it are of this grid only, which nobody uses.
+# keep_grid.sh NUMBER: makes a small grid with the software of a released version, uses it, shuts it down and keeps what its three nodes stored in
+# tests/released/NUMBER.tar.xz. tests/t5_system/test_upgrade.py opens it with the software of this checkout and finds all of it: whoever adds to one adds
+# to the other. Keys and passwords in it are of this grid only, which nobody uses. It needs the features of the newest release.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-xos=$(tools/released.sh "$1")/.venv/bin/xos
+software=$(tools/released.sh "$1")
+xos=$software/.venv/bin/xos
 lab=keep-$$
 states=$HOME/.local/state/xtreemos/lab/$lab
 trap '"$xos" lab down --name $lab >/dev/null' EXIT
 
 on() { "$xos" lab exec --name "$lab" "$@"; } # on NODE [--user USER] -- COMMAND
 
-"$xos" lab up --name "$lab" --nodes 2 --core 1
+"$xos" lab up --name "$lab" --nodes 3 --core 1
+
+# n3 is the head and only node of a site, which has a volume and an ended job.
+on n1 --user alice -- xos vo resource set n3 --site lyon
+on n3 -- xos site allow lyon
+on n1 --user alice -- xos site create lyon
+on n3 --user alice -- timeout 300 bash -e <<'ALICE'
+until xos status --json | grep -q '"site": "lyon"' && xos fs mkvol local --site lyon; do sleep 1; done
+echo 'stored at the site' >/xos/demo/local/text
+xos sub -n --node n3 -- sh -c 'hostname; exit 7' >site-job
+xos wait "$(cat site-job)" || [ $? = 7 ]
+ALICE
 
 on n1 --user alice -- bash -e <<'ALICE'
 xos vo group bob staff students
@@ -49,13 +61,23 @@ xos sub --node n1 -- sh -c 'echo said on stdout; echo said on stderr >&2; exit 3
 xos sub --count 3 --node n2 -- sh -c 'exit $XOS_INDEX' >array
 xos wait "$(cat job)" || [ $? = 3 ]
 xos wait $(cat array) || [ $? = 2 ]
+xos run -n --node n2 --cpus 1 -- sleep 2 # the only cores that bob ever books
 BOB
 
-# A snapshot, a checkpoint, a flow that is in its second step, and a service that runs: tests/kits/released.py checks them.
+# An image, a snapshot, a checkpoint, a flow that is in its second step, and a service that runs: tests/kits/released.py checks them.
 kept=$(mktemp -d)
 cc -Os -static -nostdlib -fno-stack-protector -s -o "$kept/remember" tests/released/remember.c
 on n1 --user alice -- sh -c 'mkdir saved && cat >saved/remember && chmod +x saved/remember' <"$kept/remember"
-rm "$kept/remember"
+PYTHONPATH=tests .venv/bin/python - "$kept" <<'IMAGE'
+import sys
+from pathlib import Path
+from kits import images
+kept = Path(sys.argv[1])
+program = images.file("usr/bin/remember", (kept / "remember").read_bytes(), 0o755)
+images.write_layout(kept / "oci", "1", [images.layer([program])])
+IMAGE
+tar -C "$kept" -c oci | on n1 --user alice -- sh -c 'tar -C /var/tmp -x && xos image add oci:/var/tmp/oci:1 tiny'
+rm -r "$kept/remember" "$kept/oci"
 on n1 --user alice -- timeout 300 bash -e <<'ALICE'
 xos fs mkvol results
 cd /xos/demo/results
@@ -64,6 +86,11 @@ echo 'only in the snapshot' >removed
 xos fs snapshot results draft
 echo 'second version' >changed
 rm removed
+
+mkdir ~/imaged && cd ~/imaged
+echo 'in the image' >word
+touch go
+xos run -n --node n1 --image tiny -- remember # only n1 has the image in its cache
 
 cd ~/saved
 echo 'only in memory' >word
@@ -100,18 +127,22 @@ on n2 -- bash -e <<'OWNER'
 echo 'forbid (principal, action, resource) when { context.program == "solitaire" };' >/var/lib/xtreemos/node/policy.cedar
 echo quiet >/var/lib/xtreemos/node/tags
 OWNER
+on n2 --user bob -- timeout 300 bash -e >"$kept/usage.json" <<'BOB'
+until xos usage --json | python3 -c 'import json, sys; sys.exit(json.load(sys.stdin)["total"]["booked_core_hours"] < 2 / 3600)'; do sleep 1; done
+xos usage --json
+BOB
 on n1 -- xos vo backup demo
-for node in n2 n1; do on $node -- xos down; done
+for node in n3 n2 n1; do on $node -- xos down; done
 
-for node in n1 n2; do
+for node in n1 n2 n3; do
 	mkdir -p "$kept/$node"
 	cp -a --sparse=always "$states/nodes/$node/state" "$kept/$node/"
 	rm -r "$kept/$node/state/bin" # made again at each start
-	sed -i "s#$PWD/build/released/$1#/opt/xtreemos#g" "$kept/$node/state/node/services.json"
+	sed -i "s#$software#/opt/xtreemos#g" "$kept/$node/state/node/services.json"
 done
 cp "$states/users.json" "$kept/"
 date +%s >"$kept/made_at"
-PYTHONPATH=tests .venv/bin/python -m kits.released "${xos%/.venv/bin/xos}" >"$kept/maker.json"
+PYTHONPATH=tests .venv/bin/python -m kits.released "$software" >"$kept/maker.json"
 tar -C "$kept" --sparse --xattrs --numeric-owner -cf - . | xz -9e >"tests/released/$1.tar.xz"
 rm -r "$kept"
 ls -l "tests/released/$1.tar.xz"

@@ -135,12 +135,12 @@ def prose(path: Path, text: str) -> str:
 
 
 def diary() -> dict[str, int]:
-    """Return how many dates and commits each page, comment or docstring tells: what was when is git's to know. Released versions may be named."""
+    """Return how many dates and commits each page, comment or docstring tells: what was when is git's to know. Releases are named by their numbers."""
     git = ["git", "-C", str(ROOT)]
     listed = subprocess.run([*git, "ls-files", "-z", "*.md", "*.py"], capture_output=True, text=True, check=False).stdout
     texts = {name: (ROOT / name).read_text(encoding="utf-8") for name in listed.split("\0") if name not in {"", "CHANGELOG.md"} and (ROOT / name).is_file()}
     ids = {name: set(COMMIT.findall(text)) for name, text in texts.items()}
-    asked = sorted(set().union(*ids.values()) - {path.name.partition(".")[0] for path in (ROOT / "tests" / "released").iterdir()})
+    asked = sorted(set().union(*ids.values()))
     told = subprocess.run([*git, "cat-file", "--batch-check"], input="\n".join(asked), capture_output=True, text=True, check=False).stdout
     commits = {one for one, line in zip(asked, told.splitlines(), strict=False) if " commit " in line}
     found = {}

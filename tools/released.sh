@@ -1,15 +1,17 @@
 #!/bin/bash
-# released.sh COMMIT: prints the folder of that version's checkout, set up with an environment of its own below build/released. For tests that let
-# it work together with this one, and for tools/keep_grid.sh. Exit code 3: this clone does not have that commit.
+# released.sh NUMBER: prints the folder of that release's checkout, set up with an environment of its own below build/released. For tests that let
+# it work together with this one, and for tools/keep_grid.sh. Exit code 3: this clone does not have its commit.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-git cat-file -e "$1^{commit}" 2>/dev/null || { echo "released.sh: commit $1 is not in this clone: git fetch --unshallow" >&2; exit 3; }
-folder=$PWD/build/released/$1
+commit=$(awk -v number="$1" '$1 "" == number { print $2 }' tests/released/commits)
+[ -n "$commit" ] || { echo "released.sh: tests/released/commits has no release $1" >&2; exit 2; }
+git cat-file -e "$commit^{commit}" 2>/dev/null || { echo "released.sh: release $1 (commit $commit) is not in this clone: git fetch --unshallow" >&2; exit 3; }
+folder=$PWD/build/released/$commit
 mkdir -p "$folder"
 exec 9>"$folder.lock"
 flock 9
 if [ ! -e "$folder/ready" ]; then
-	git archive "$1" | tar -x -C "$folder"
+	git archive "$commit" | tar -x -C "$folder"
 	if cmp -s tools/private-crun.sh "$folder/tools/private-crun.sh" && [ -e build/stamps/crun ]; then # what is fetched is the same
 		mkdir -p "$folder/build/stamps"
 		cp -a build/tools "$folder/build/"

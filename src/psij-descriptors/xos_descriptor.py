@@ -3,6 +3,8 @@
 from packaging.version import Version
 from psij.descriptor import Descriptor
 
+from xtreemos import __version__
+
 __PSI_J_EXECUTORS__ = [
-    Descriptor(name="xos", nice_name="XtreemOS", version=Version("0.1.0"), cls="xtreemos.adapters.psij_xos.XosJobExecutor"),
+    Descriptor(name="xos", nice_name="XtreemOS", version=Version(__version__), cls="xtreemos.adapters.psij_xos.XosJobExecutor"),
 ]

@@ -20,18 +20,31 @@ import msgspec
 import pytest
 
 from kits.grid import LABS, ROOT, Grid, until
+from kits.sites import wait_on_fabric
 from kits.years import switch_on
 from xtreemos.fabric import jwt
 from xtreemos.foundation.criu import fitness
+from xtreemos.foundation.releases import Feature, Release, can, parse
 
-FIRST = "8ca72deb"  # it had no checkpoints, snapshots, flows or services
-NEWEST = "e7f427b9"
-OLDER = (FIRST,)
-RELEASES = [NEWEST, *(pytest.param(release, marks=pytest.mark.soak) for release in OLDER)]
-"""Parameters for a fixture: `make test` tries the newest release, and `make soak` the older ones."""
-
-NODES = ("n1", "n2")
+KEPT = ROOT / "tests/released"
+COMMITS = dict(line.split() for line in (KEPT / "commits").read_text().splitlines())
+ALL = sorted(filter(None, map(parse, COMMITS)), reverse=True)
+"""The releases, newest first."""
 RESUMED_S = 120.0  # a job that ran when the grid was shut down counts as lost first
+
+
+def having(*features: Feature) -> list:
+    """Return the releases with all these features as parameters of a test. All but the newest belong to the soak."""
+    return _parameters([release for release in ALL if all(can(release, feature) for feature in features)])
+
+
+def lacking(feature: Feature) -> list:
+    """Return the releases without a feature as parameters of a test. All but the newest of them belong to the soak."""
+    return _parameters([release for release in ALL if not can(release, feature)])
+
+
+def _parameters(releases: list[Release]) -> list:
+    return [pytest.param(one, id=str(one), marks=() if one == releases[0] else pytest.mark.soak) for one in releases]
 
 
 class Maker(msgspec.Struct, frozen=True):
@@ -53,9 +66,9 @@ def this_maker(software: Path = ROOT) -> Maker:
     return Maker(fitness.this_machine(), f"{version} with libc.a {_sha256(libc)[:12]}", _sha256(software / "build/bin/init"))
 
 
-def checkout(release: str) -> Path:
+def checkout(release: Release) -> Path:
     """Return the checkout of a release, which is set up at its first use. Skips the test in a clone that lacks the commit."""
-    done = subprocess.run([ROOT / "tools/released.sh", release], capture_output=True, text=True, check=False)
+    done = subprocess.run([ROOT / "tools/released.sh", str(release)], capture_output=True, text=True, check=False)
     if done.returncode == 3:
         pytest.skip(done.stderr.strip())
     assert done.returncode == 0, done.stderr
@@ -63,26 +76,31 @@ def checkout(release: str) -> Path:
 
 
 class KeptGrid(Grid):
-    """A lab whose two machines have the disks that a release left. `software` is the checkout that runs on them."""
+    """A lab whose machines have the disks that a release left. `software` is the checkout that runs on them."""
 
-    def __init__(self, release: str, software: Path) -> None:
+    def __init__(self, release: Release, software: Path) -> None:
         super().__init__(f"t5-{os.getpid()}-kept", software)
         self.release = release
+        self.nodes = ("n1", "n2", "n3") if can(release, Feature.SITES) else ("n1", "n2")
         self.disks = LABS / self.name / "nodes"
 
     def unpack(self) -> None:
         """Give the machines, which are off, the kept disks."""
-        archive = lzma.decompress((ROOT / f"tests/released/{self.release}.tar.xz").read_bytes())
+        archive = lzma.decompress((KEPT / f"{self.release}.tar.xz").read_bytes())
         subprocess.run(["tar", "-C", self.disks, "--xattrs", "--numeric-owner", "-xf", "-"], input=archive, check=True)
         (self.disks / "users.json").replace(self.disks.parent / "users.json")
 
     def switch_on(self, later_s: int) -> None:
         """Switch the machines on, so many seconds after the release shut them down."""
         shift_s = int((self.disks / "made_at").read_text()) + later_s - int(time.time())
-        for node in NODES:
+        for node in self.nodes:
             switch_on(self, node, shift_s)
-        for node in NODES:
+        for node in self.nodes:
             wait_serving(self, node)
+
+    def usage(self) -> dict:
+        """Return `xos usage --json` from just before the shutdown."""
+        return json.loads((self.disks / "usage.json").read_text())
 
     def maker(self) -> Maker:
         """Describe the machine that made the kept checkpoint."""
@@ -90,12 +108,12 @@ class KeptGrid(Grid):
 
 
 @contextlib.contextmanager
-def kept_grid(release: str, software: Path = ROOT) -> Iterator[KeptGrid]:
+def kept_grid(release: Release, software: Path = ROOT) -> Iterator[KeptGrid]:
     """The kept grid of a release, ten minutes after it was shut down."""
     grid = KeptGrid(release, software)
     try:
-        grid.lab("up", "--bare", "--nodes", str(len(NODES)))
-        for node in NODES:
+        grid.lab("up", "--bare", "--nodes", str(len(grid.nodes)))
+        for node in grid.nodes:
             grid.lab("kill", node)
         grid.unpack()
         grid.switch_on(600)
@@ -137,6 +155,31 @@ def check_service(grid: Grid, node: str) -> None:
     fetch = "import urllib.request; print(urllib.request.urlopen('http://wiki:8080/page').read().decode(), end='')"
     until(lambda: any(row["nodes"] for row in json.loads(grid.out("xos services --json", node=node))), "it runs", RESUMED_S)
     assert grid.out(f'xos run -n -- python3 -c "{fetch}"', node=node) == "served since the released version\n"
+
+
+def check_image(grid: Grid, node: str) -> None:
+    """A program that only the image has runs on n1, which has cached the image, and on n2, which has not."""
+    script = "cd imaged; for node in n1 n2; do xos run -n --node $node --image tiny -- remember; done"
+    assert grid.out(script, node=node) == "ready\nin the image\n" * 2
+
+
+def check_site(grid: Grid, node: str) -> None:
+    """n3 is still the head of its site. It serves the site's volume, and its manager knows the old job and takes a new one."""
+    wait_on_fabric(grid, "n3", "lyon")
+    assert grid.out("xos site list", node=node).splitlines()[-1].split() == ["lyon", "n3", "1"]
+    assert grid.out("cat /xos/demo/local/text", node=node) == "stored at the site\n"
+    assert grid.out("xos wait $(cat site-job); echo $?; xos logs $(cat site-job)", node=node) == "7\nn3\n"
+    assert grid.out("job=$(xos sub -n --on site==lyon -- hostname); xos wait $job; xos logs -f $job", node=node) == "n3\n"
+
+
+def check_usage(grid: Grid, node: str, before: dict) -> None:
+    """The cores that bob booked on n2 are neither lost nor counted twice, by the core node and by n2 itself."""
+    booked = before["total"]["booked_core_hours"]
+    assert booked > 0
+    command = f"xos usage --json --month {before['to'][:7]}"
+    rows = json.loads(grid.out(command, node=node))["rows"]
+    assert [row["booked_core_hours"] for row in rows if row["user"] == "bob"] == [booked]
+    assert json.loads(grid.out(f"{command} --here", user=None, node="n2"))["total"]["booked_core_hours"] == booked
 
 
 def check_checkpoint(grid: Grid, node: str, maker: Maker) -> None:

@@ -1,6 +1,6 @@
 """The public surface of a version: what programs that were written against it may rely on.
 
-`python -m kits.surface COMMIT` records the surface of a release in tests/released/COMMIT.surface. Each line is `SUBJECT :: TOKEN...`:
+`python -m kits.surface NUMBER` records the surface of a release in tests/released/NUMBER.surface. Each line is `SUBJECT :: TOKEN...`:
 
     command xos fs quota :: 0: !0 --json --user=     arguments by position, flags, and options that take a value
     error node-full :: exit=75                       the code of an error, and its exit code
@@ -24,6 +24,8 @@ from pathlib import Path
 
 from kits import released
 from kits.grid import ROOT, Grid
+from xtreemos.aem.agent.commands.table import COMMANDS
+from xtreemos.foundation import releases
 
 Surface = dict[str, set[str]]
 
@@ -31,7 +33,7 @@ STATIC = ("command", "error", "python")
 IN_LAB = ("help", "run")
 USAGE = 2
 
-AGENT_COMMANDS = "run sub ps kill wait logs stat flow reserve attach migrate checkpoint restart services notebook forward open top nodes whoami ssh-config"
+AGENT_COMMANDS = " ".join(COMMANDS)
 
 PREPARE = """
 cd
@@ -132,7 +134,7 @@ def parse(text: str) -> Surface:
     return dict(surface)
 
 
-def kept(release: str, kinds: tuple[str, ...]) -> Surface:
+def kept(release: releases.Release, kinds: tuple[str, ...]) -> Surface:
     """Return the recorded subjects of these kinds."""
     whole = parse((ROOT / f"tests/released/{release}.surface").read_text())
     return {subject: tokens for subject, tokens in whole.items() if subject.split()[0] in kinds}
@@ -198,7 +200,7 @@ def in_lab(software: Path = ROOT) -> Surface:
         grid.lab("down")
 
 
-def record(release: str) -> None:
+def record(release: releases.Release) -> None:
     """Write the surface of a release. A usage error there only means that a feature came later, and is left out."""
     software = released.checkout(release)
     surface = static(software) | in_lab(software)
@@ -211,4 +213,4 @@ def record(release: str) -> None:
 
 
 if __name__ == "__main__":
-    record(sys.argv[1])
+    record(releases.parse(sys.argv[1]) or sys.exit("name a release by its number, such as 0.3"))

@@ -9,8 +9,9 @@ import tomllib
 import pytest
 
 from kits.checkout import ROOT
+from kits.released import COMMITS
 
-LAST_UNFORMATTED = "e7f427b9"  # no file that is newer than this commit may be on the list
+LAST_UNFORMATTED = COMMITS["0.2"]  # no file that is newer than this commit may be on the list
 LISTED_MAX = 462
 EXCLUDED = tomllib.loads((ROOT / "ruff-unformatted.toml").read_text())["format"]["exclude"]
 LISTED = [name.removeprefix("./") for name in EXCLUDED if name != "*.md"]

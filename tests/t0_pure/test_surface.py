@@ -10,7 +10,7 @@ def today():
     return surface.static()
 
 
-@pytest.mark.parametrize("release", [released.NEWEST, *released.OLDER])
+@pytest.mark.parametrize("release", released.ALL, ids=str)
 def test_commands_errors_and_python_names_of_a_release_are_still_there(today, release):
     kept = surface.kept(release, surface.STATIC)
     assert {subject.split()[0] for subject in kept} == set(surface.STATIC)

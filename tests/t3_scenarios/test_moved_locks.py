@@ -141,7 +141,7 @@ def test_an_heir_does_not_wait_for_a_lock_that_somebody_else_has_got_also_after_
     asyncio.run(Locks(nodes[1].paths).settle(ALICE, "late", 2))
 
 
-def test_the_records_of_e7f427b9_hand_on_a_lock_without_pids(nodes, groups, tmp_path):
+def test_the_records_of_release_0_2_hand_on_a_lock_without_pids(nodes, groups, tmp_path):
     take = TAKES["bsd"].format("opened('older')")
     program(groups, nodes[0], "older.1")(take)
     [(vo, lent)] = msgspec.msgpack.decode(lend(nodes[0], groups, "older.1", tmp_path)).items()

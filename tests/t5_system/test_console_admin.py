@@ -11,6 +11,7 @@ from playwright.sync_api import expect
 
 from kits.console import chromium, inspect, press, running
 from kits.grid import until
+from xtreemos.foundation.releases import CURRENT
 
 pytestmark = pytest.mark.root
 
@@ -212,6 +213,10 @@ def test_the_audit_is_searched_and_verified(console, page):
     assert "webnobody" not in console.get("/audit?q=bob").text
     press(page, "Verify")
     expect(page.locator("[data-result]")).to_contain_text("intact on 2 of 2")
+
+
+def test_the_page_of_a_machine_shows_its_release(member):
+    assert f"<dt>Release</dt><dd>{CURRENT}</dd>" in member.get("/machines/n2").text
 
 
 def test_a_member_reads_but_is_offered_no_change_and_is_refused_each(console, member):

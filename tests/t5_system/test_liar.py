@@ -17,7 +17,7 @@ from kits.grid import WAIT_S, own_lab, until
 from kits.liar import Liar, kind_of
 from kits.replay import Showing, Shown
 from kits.services import SERVER, WEB
-from xtreemos.foundation import filescope
+from xtreemos.foundation import releases
 from xtreemos.vo.statement import Statement
 
 pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.waits]
@@ -153,7 +153,7 @@ def test_the_proofs_that_a_node_is_given_open_only_what_their_purpose_needs(lab)
         found[f"killed job's credentials, for {target}"] = opened(grid, "n2", [ticket], job)
     assert found == OPENS
 
-    liar.switch(reports_no_end=True, claims={filescope.FACT: None})
+    liar.switch(reports_no_end=True, claims={releases.FACT: "0.2"})
     running = grid.out("xos sub --node n2 -- sleep 1000").strip()
     wait_running(grid, running, "n2")
     of_running = show(grid, "n2", [proof for proof in of_alice(liar) if kind_of(proof) == "submission"], running).signed["any node"]

@@ -15,6 +15,7 @@ from kits.laptop import added
 from kits.services import furnish
 from kits.sites import wait_on_fabric
 from kits.years import shift_server
+from xtreemos.foundation.releases import CURRENT, Feature, Release, can
 
 EVERYDAY = """
 cd && fail() { echo "NOT SO: $*"; }
@@ -77,7 +78,7 @@ def _show_checkout(grid: Grid, node: str) -> None:
         subprocess.run([sys.executable, "-c", SHOW, str(grid.init_pid(node)), str(ROOT)], check=True)
 
 
-@pytest.fixture(params=released.RELEASES)
+@pytest.fixture(params=released.having())
 def release(request):
     return request.param
 
@@ -100,15 +101,33 @@ def _upgrade(new: Grid, node: str) -> None:
     released.wait_serving(new, node)
 
 
-def _check_status(new: Grid, node: str, outdated: dict[str, bool]) -> None:
+def _releases(new: Grid) -> dict[str, str]:
+    return {row["node"]: row["release"] for row in json.loads(new.out("xos nodes --json", node="n3"))}
+
+
+def _check_numbers(old: Grid, new: Grid, release: Release) -> None:
+    """Only n3 is upgraded."""
+    expected = {"n1": str(release), "n2": str(release), "n3": str(CURRENT)}
+    assert _releases(new) == expected
+    assert new.out(f"xos run -n --on 'release>={CURRENT}' -- hostname", node="n3") == "n3\n"
+    assert json.loads(new.out("xos whoami --json", node="n3"))["release"] == str(CURRENT)
+    assert new.out("xos status", user=None, node="n3").splitlines()[0].endswith(f"  release {CURRENT}")
+    said = json.loads(new.out("xos status --json", user=None, node="n2"))["release"]
+    assert said == ("0.3 or older" if release <= Release(0, 3) else str(release))
+    if can(release, Feature.NODE_GUARDS):
+        for grid, node in ((old, "n2"), (new, "n3")):
+            assert json.loads(grid.out("xos status --json", user=None, node=node))["vos"][0]["outdated"] == []
+
+
+def _check_status(new: Grid, node: str, release: Release, outdated: dict[str, bool]) -> None:
     """`outdated`: the old nodes, each with whether it is a core node."""
-    rows = [{"node": name, "core": core} for name, core in outdated.items()]
+    rows = [{"node": name, "core": core, "release": str(release)} for name, core in outdated.items()]
     until(
         lambda: json.loads(new.out("xos status --json", user=None, node=node))["vos"][0]["outdated"] == rows, f"{rows} are outdated"
     )
-    line = f"VO demo: machines with an earlier version: {', '.join(outdated)}. Log-ins there hand out tickets"
+    line = f"VO demo: machines with a release before 0.3: {', '.join(outdated)}. Log-ins there hand out tickets"
     said = until(lambda: line in (text := new.out("xos status", node=node)) and text, "the old machines are named")
-    assert ("core nodes with an earlier version: n1. They do not check" in said) == any(outdated.values())
+    assert ("core nodes with a release before 0.3: n1. They do not check" in said) == any(outdated.values())
 
 
 def _check(grid: Grid, here: str, there: str) -> None:
@@ -146,6 +165,32 @@ def _check_attested(old: Grid, new: Grid) -> None:
     assert old.out("job=$(xos sub --on site==s1 -- hostname); xos wait $job; xos logs -f $job", node="n2") == "n1\n"
 
 
+def _check_old_manager(new: Grid, release: Release) -> None:
+    """The old core node either supports a feature, or the command on n3 is refused."""
+    first = new.out("xos sub -- true", node="n3").strip()
+    for option, feature in (
+        ("--label scan", Feature.JOB_LABELS),
+        ("--count 2 --at-once 1", Feature.ARRAY_LIMITS),
+        (f"--after {first}", Feature.DEPENDENCIES),
+    ):
+        if can(release, feature):
+            new.out(f"jobs=$(xos sub {option} -- true) && xos wait $jobs", node="n3")
+        else:
+            done = new.sh(f"xos sub {option} -- true", node="n3")
+            assert (done.returncode, done.stdout, b"manager is of an older version" in done.stderr) == (1, b"", True), done
+    if can(release, Feature.USAGE):
+        assert json.loads(new.out("xos usage --json", node="n3"))["vo"] == "demo"
+    else:
+        assert b"run an earlier version, which keeps no usage" in new.sh("xos usage", node="n3").stderr
+
+
+def _upgrade_core(new: Grid) -> None:
+    _upgrade(new, "n1")
+    until(lambda: released.is_guarded(new, "n1"), "the reply guard is on", 120)  # a first try that fails is repeated after 30 s
+    until(lambda: not new.sh("xos nodes", node="n3").stderr and len(_releases(new)) == 3, "the disconnected nodes are back")
+
+
+@pytest.mark.story
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     new = Grid(old.name)
@@ -156,34 +201,23 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
         _upgrade(new, "n3")
         session.communicate(b"6\n")
     assert session.returncode == 6, "an ssh session goes on over the upgrade of its node"
-    _check_status(new, "n3", {"n1": True, "n2": False})
+    _check_numbers(old, new, release)
     _check(old, "n1", "n3")
     _check(new, "n3", "n1")
-    assert b"run an earlier version, which keeps no usage" in new.sh("xos usage", node="n3").stderr
-    assert json.loads(new.out("xos usage --here --json", user=None, node="n3"))["total"]["core_hours"] > 0, "flat groups count"
-    first = new.out("xos sub -- true", node="n3").strip()
-    for option in ("--label scan", "--count 2 --at-once 1"):
-        refused = new.sh(f"xos sub {option} -- true", node="n3")
-        assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
-    if release == released.FIRST:
-        refused = new.sh(f"xos sub --after {first} -- true", node="n3")
-        assert (refused.returncode, refused.stdout, b"manager is of an older version" in refused.stderr) == (1, b"", True), refused
-    else:
-        new.out(f"job=$(xos sub --after {first} -- true) && xos wait $job", node="n3")
+    assert json.loads(new.out("xos usage --here --json", user=None, node="n3"))["total"]["core_hours"] > 0
+    _check_old_manager(new, release)
+    if can(release, Feature.CHECKPOINTS):
         assert old.out(f"set n3 n2\n{MOVE}", node="n2") == "n3\nn2\n"
-        refused = old.sh(f"set n2 n3\n{MOVE}\ntouch moved; xos wait $job", node="n2")
-        assert b"its jobd is of an earlier version" in refused.stderr, "no program is restored as root"
-        _upgrade(new, "n3")
+        if not can(release, Feature.NODE_GUARDS):
+            _upgrade(new, "n3")  # replaces its jobd, now that the node is idle
+        assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
+    if can(release, Feature.SERVICES):
         furnish(old)
         _check_services(old, new)
-        assert old.out(f"set n2 n3\n{MOVE}", node="n2") == "n2\nn3\n"
     running = old.out("xos sub --node n1 -- sh -c 'until test -e go; do sleep 0.2; done; exit 5'", node="n2").strip()
-    _upgrade(new, "n1")
-    until(lambda: released.is_guarded(new, "n1"), "the reply guard is on", 120)  # a first try that fails is repeated after 30 s
-    new.wait_nodes(3, node="n3")  # the switch has disconnected them
-    _check_status(new, "n1", {"n2": False})
-    _check_attested(old, new)
-    assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
+    _upgrade_core(new)
+    if not can(release, Feature.USAGE):
+        assert {"node": "n2", "reason": "never", "at": None} in json.loads(new.out("xos usage --json", node="n3"))["gaps"]
     _check(old, "n2", "n1")
     _check(new, "n1", "n2")
     follower = new.out(f"xos sub --after {running}:any -- test -e go", node="n3").strip()
@@ -192,23 +226,16 @@ def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):
     assert old.out(f"xos wait {follower}; echo $?", node="n2") == "0\n"
     driver = "xos run -n --node n2 -- hostname; job=$(xos sub -n --node n2 -- hostname); xos wait; xos logs $job"
     assert old.out(f"job=$(xos sub --node n3 -- sh -c '{driver}'); xos wait $job; xos logs -f $job", node="n2") == "n2\nn2\n"
-    if release == released.NEWEST:
-        _check_tickets(new)
+    if can(release, Feature.SERVICES):
         _check_services(old, new)
-        refused = old.sh("xos up --restart", user=None, node="n3")
-        assert b"osd-disk.json was written by a newer version" in refused.stderr, "its disk has packs"
-        new.out("xos down && mv /var/lib/xtreemos/node/fs/demo/osd /var/lib/xtreemos/osd.newer", user=None, node="n3")
+        if not can(release, Feature.PACKS):
+            new.out("xos down && mv /var/lib/xtreemos/node/fs/demo/osd /var/lib/xtreemos/osd.newer", user=None, node="n3")
         _upgrade(old, "n3")
         assert old.out(CONNECT_TO_N1) == "refused\n", "jobs keep their network on a node that goes back to the released version"
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [released.NEWEST])
-def test_an_old_node_takes_no_job_of_a_temporary_or_isolated_vo(old):
-    new = Grid(old.name)
-    _upgrade(new, "n3")
-    assert b"earlier version" in new.sh("xos vo isolate on", node="n3").stderr
-    _upgrade(new, "n1")
+def _check_isolation(old: Grid, new: Grid) -> None:
+    """n2 alone is old, and takes no job of a temporary or isolated VO. The VO stays isolated."""
     script = """
         cd; xos vo create lab --for $(xos sub --node n3 sleep 600) > /dev/null
         xos run --within lab --node n2 echo ran 2>&1 | grep -o 'does not match'
@@ -220,9 +247,35 @@ def test_an_old_node_takes_no_job_of_a_temporary_or_isolated_vo(old):
     assert set(new.out(script + "; xos run printenv XOS_NODE", node="n3").split()) <= {"n1", "n3"}
 
 
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("release", released.lacking(Feature.NODE_GUARDS))
+def test_a_node_without_the_guards_is_named_and_gets_no_job_that_needs_them(old, release):
+    new = Grid(old.name)
+    busy = old.out("xos sub --node n3 -- sh -c 'touch busy; exec sleep 1000' && until [ -e busy ]; do sleep 0.1; done").strip()
+    _upgrade(new, "n3")  # a node with a job keeps its old jobd
+    old.out(f"xos kill -9 {busy}; xos wait {busy}; [ $? = 137 ]")
+    _check_numbers(old, new, release)
+    _check_status(new, "n3", release, {"n1": True, "n2": False})
+    _check_old_manager(new, release)
+    assert b"earlier version" in new.sh("xos vo isolate on", node="n3").stderr
+    if can(release, Feature.CHECKPOINTS):
+        refused = old.sh(f"set n2 n3\n{MOVE}\ntouch moved; xos wait $job", node="n2")
+        assert b"its jobd is of an earlier version" in refused.stderr, "no program is restored as root"
+        _upgrade(new, "n3")
+    _upgrade_core(new)
+    _check_status(new, "n1", release, {"n2": False})
+    _check_attested(old, new)
+    if can(release, Feature.CHECKPOINTS):
+        _check_tickets(new)
+        new.out("echo packed >small; sync small", node="n3")
+        refused = old.sh("xos up --restart", user=None, node="n3")
+        assert b"osd-disk.json was written by a newer version" in refused.stderr, "its disk has packs"
+    _check_isolation(old, new)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.parametrize("release", released.lacking(Feature.IMAGES)[:1])
 def test_a_job_in_an_image_runs_only_on_upgraded_nodes_also_under_an_old_manager(old):
     images.tool("skopeo")
     new = Grid(old.name)
@@ -236,7 +289,7 @@ def test_a_job_in_an_image_runs_only_on_upgraded_nodes_also_under_an_old_manager
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.parametrize("release", released.having(Feature.DEPENDENCIES))
 @pytest.mark.soak
 def test_a_batch_script_with_srun_runs_on_an_old_node_under_an_old_manager(old):
     new = Grid(old.name)
@@ -246,7 +299,7 @@ def test_a_batch_script_with_srun_runs_on_an_old_node_under_an_old_manager(old):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.parametrize("release", released.lacking(Feature.WIDE_PARALLEL)[:1])
 @pytest.mark.soak
 def test_a_narrow_parallel_job_spans_old_and_new_nodes_and_a_wide_one_avoids_the_old(old):
     new = Grid(old.name)
@@ -259,7 +312,7 @@ def test_a_narrow_parallel_job_spans_old_and_new_nodes_and_a_wide_one_avoids_the
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [released.NEWEST])
+@pytest.mark.parametrize("release", released.having(Feature.PARALLEL))
 @pytest.mark.soak
 def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
     """Its agent stays that of the released version. bob logs out, since his old log-in gives its tickets to every node."""
@@ -278,18 +331,23 @@ def test_a_parallel_job_keeps_its_files_when_the_last_node_is_upgraded(old):
 
 @pytest.mark.soak
 @pytest.mark.timeout(1200)
-@pytest.mark.parametrize("node", released.NODES)
-def test_the_kept_grid_works_with_one_of_its_two_nodes_upgraded(node):
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@pytest.mark.parametrize("release", released.having(Feature.CHECKPOINTS))
+def test_the_kept_grid_works_with_one_of_its_nodes_upgraded(release, node):
     """Its core node is n1. The checkpoint comes last, since a machine may be unable to restore it."""
-    with released.kept_grid(released.NEWEST, released.checkout(released.NEWEST)) as old:
+    with released.kept_grid(release, released.checkout(release)) as old:
         new = Grid(old.name)
         _show_checkout(old, node)
         shift_server(new, node)
         _upgrade(new, node)
-        [other] = set(released.NODES) - {node}
+        [other] = {"n1", "n2"} - {node}
         for grid, here in ((new, node), (old, other)):
             released.check_snapshot(grid, here)
             released.check_service(grid, here)
+            if can(release, Feature.SITES):
+                released.check_site(grid, here)
+                released.check_image(grid, here)
+                released.check_usage(grid, here, old.usage())
         released.check_flow(new, node)
         released.check_checkpoint(new, node, old.maker())
 
@@ -307,6 +365,7 @@ def test_a_laptop_works_with_a_grid_of_a_released_version(old):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("release", released.lacking(Feature.SITES))
 def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
     new = Grid(old.name)
     for node in ("n1", "n2"):
@@ -324,8 +383,9 @@ def test_an_old_node_of_a_site_with_heads_goes_on_by_the_cores_fabric(old):
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-def test_the_reply_guard_is_on_while_all_three_core_nodes_are_upgraded():
-    old, cores = Grid(f"t5-{os.getpid()}-cores", released.checkout(released.NEWEST)), ("n1", "n2", "n3")
+@pytest.mark.parametrize("release", released.lacking(Feature.REPLY_GUARD)[:1])
+def test_the_reply_guard_is_on_while_all_three_core_nodes_are_upgraded(release):
+    old, cores = Grid(f"t5-{os.getpid()}-cores", released.checkout(release)), ("n1", "n2", "n3")
     new, job = Grid(old.name), "job=$(xos sub -n --node n4 -- true) && xos wait $job"
     try:
         old.lab("up", "--nodes", "4", "--core", "3")

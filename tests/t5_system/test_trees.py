@@ -50,7 +50,7 @@ def test_a_detached_make_goes_on_after_its_user_has_logged_out(grid):
     grid.out("xos logout", user="bob")
     lines = grid.out(f"touch made/go; xos wait {job} && xos logs {job}", user="bob").splitlines()  # a new log-in
     assert lines[:4] == ["a on n1", "b on n1", "c on n1", "typed"]
-    assert re.fullmatch(rf"bob@demo .* roles member  in job {job}", lines[4])
+    assert re.fullmatch(rf"bob@demo .* roles member  in job {job}  release [0-9.]+", lines[4])
 
 
 def test_a_tree_is_listed_and_killed_whole_and_orphans_go_to_who_adopts(grid):

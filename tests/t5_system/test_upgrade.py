@@ -10,30 +10,34 @@ import pytest
 
 from kits import released
 from kits.grid import ROOT, Grid, until
-from kits.released import NODES, KeptGrid
+from kits.released import KeptGrid
 from kits.years import DAY_S, switch_off
+from xtreemos.foundation.releases import Feature, can
 
 FORMATS = ROOT / "docs/protocols/formats.md"
 BANK = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/objects.md").read_text(), re.DOTALL)[0]
 BEING_WRITTEN = re.compile(r"(?<![^/])\.([^/]+)\.[0-9a-f]{12}$")  # by `write_atomically`; the group is the final name
+LATER_VOLUMES = {
+    "results": Feature.SNAPSHOTS,
+    "checkpoints-alice": Feature.CHECKPOINTS,
+    "images-alice": Feature.IMAGES,
+    "local": Feature.SITES,
+}
 LATER_S = 400 * DAY_S  # nodes are certified for 30 days, servers of the fabric for 365
 
-pytestmark = pytest.mark.timeout(600)  # each switches machines on, and waits for nothing else
+pytestmark = [pytest.mark.story, pytest.mark.integrity, pytest.mark.timeout(600)]  # the time is for switching machines on
 
 
-@pytest.fixture(scope="module", params=released.RELEASES)
+@pytest.fixture(scope="module", params=released.having())
 def upgraded(request):
     """The kept grid of a released version on machines with this one, ten minutes after it was shut down there."""
     with released.kept_grid(request.param) as grid:
         yield grid
 
 
-@pytest.fixture
-def furnished(upgraded):
-    """The same, if it has a snapshot, a checkpoint, a flow and a service."""
-    if upgraded.release == released.FIRST:
-        pytest.skip(f"release {released.FIRST} had no such feature")
-    return upgraded
+def needs(feature: Feature):
+    """Run a test only with the kept grids of the releases that had a feature."""
+    return pytest.mark.parametrize("upgraded", released.having(feature), indirect=True)
 
 
 def _check_files(grid: KeptGrid) -> None:
@@ -56,7 +60,7 @@ def _check_files(grid: KeptGrid) -> None:
     assert grid.out("cat /xos/demo/wide/numbers", node="n2") == numbers
     assert grid.out("cat /xos/demo/fast/*", node="n2") == "fast 1\nfast 2\nfast 3\n"
     volumes = {row["name"] for row in json.loads(grid.out("xos fs volumes --json"))}
-    newer = set() if grid.release == released.FIRST else {"results", "checkpoints-alice"}
+    newer = {name for name, feature in LATER_VOLUMES.items() if can(grid.release, feature)}
     assert volumes == {"data", "team", "wide", "fast", "home-alice", "home-bob"} | newer
     assert re.search(r"\(data\) +0 +1\.0G(.*\n)+bob +0 +10\.0M", grid.out("xos fs quota data"))
 
@@ -75,7 +79,7 @@ def _check_vo(grid: Grid) -> None:
 
 def test_all_is_there_on_the_same_day(upgraded):
     until(lambda: released.is_guarded(upgraded, "n1"), "the reply guard is on")
-    for node in NODES:  # the switch has disconnected them
+    for node in upgraded.nodes:  # the switch has disconnected them
         released.wait_serving(upgraded, node)
     _check_files(upgraded)
     _check_vo(upgraded)
@@ -90,20 +94,39 @@ def test_all_is_there_on_the_same_day(upgraded):
     ]
 
 
-def test_the_snapshot_has_the_files_as_they_were(furnished):
-    released.check_snapshot(furnished, "n2")
+@needs(Feature.SNAPSHOTS)
+def test_the_snapshot_has_the_files_as_they_were(upgraded):
+    released.check_snapshot(upgraded, "n2")
 
 
-def test_the_checkpoint_is_restored_with_its_memory(furnished):
-    released.check_checkpoint(furnished, "n2", furnished.maker())
+@needs(Feature.CHECKPOINTS)
+def test_the_checkpoint_is_restored_with_its_memory(upgraded):
+    released.check_checkpoint(upgraded, "n2", upgraded.maker())
 
 
-def test_the_flow_goes_on_from_the_step_that_it_was_in(furnished):
-    released.check_flow(furnished, "n2")
+@needs(Feature.FLOWS)
+def test_the_flow_goes_on_from_the_step_that_it_was_in(upgraded):
+    released.check_flow(upgraded, "n2")
 
 
-def test_the_service_runs_again_under_its_name(furnished):
-    released.check_service(furnished, "n2")
+@needs(Feature.SERVICES)
+def test_the_service_runs_again_under_its_name(upgraded):
+    released.check_service(upgraded, "n2")
+
+
+@needs(Feature.IMAGES)
+def test_a_job_runs_in_the_stored_image(upgraded):
+    released.check_image(upgraded, "n2")
+
+
+@needs(Feature.SITES)
+def test_the_site_has_its_head_its_volume_and_its_jobs(upgraded):
+    released.check_site(upgraded, "n2")
+
+
+@needs(Feature.USAGE)
+def test_the_usage_is_unchanged(upgraded):
+    released.check_usage(upgraded, "n2", upgraded.usage())
 
 
 def test_shared_objects_are_there_when_they_are_first_used(upgraded):
@@ -123,7 +146,7 @@ def test_a_volume_gets_its_second_copy_by_one_command_while_it_is_used(upgraded)
     xos run --node n2 -- sh -c "seq $(cat /tmp/copied) | cmp - busy && rm busy && cat notes/text"
     """
     assert upgraded.out(script, user="bob", timeout_s=120).splitlines() == [
-        f"files of volume home-bob have {'1 copy' if upgraded.release == released.FIRST else '2 copies'}",
+        f"files of volume home-bob have {'2 copies' if can(upgraded.release, Feature.REPLICATION) else '1 copy'}",
         "files of volume home-bob have 2 copies",
         "written by the released version",
     ]
@@ -138,7 +161,7 @@ def test_every_file_that_a_node_keeps_has_a_format(upgraded):
         done = upgraded.sh("cd /var/lib/xtreemos && find . -type f -printf '%P\\n'", user=None, node=node)
         return set() if done.returncode else set(done.stdout.decode().splitlines())
 
-    for node in NODES:
+    for node in upgraded.nodes:
         files = until(lambda node=node: listed(node), f"a whole listing of {node}")
         assert not [name for name in files if not any(fnmatch(BEING_WRITTEN.sub(r"\1", name), pattern) for pattern in known)]
 
@@ -160,16 +183,12 @@ def test_an_older_version_ends_nothing_and_says_what_to_do(upgraded):
 
 @pytest.mark.soak
 def test_all_is_there_when_its_certificates_have_ended(upgraded):
-    switch_off(upgraded, *NODES)
+    switch_off(upgraded, *upgraded.nodes)
     upgraded.switch_on(LATER_S)
     _check_files(upgraded)
     _check_vo(upgraded)
-    if upgraded.release != released.FIRST:
+    if can(upgraded.release, Feature.SNAPSHOTS):
         released.check_snapshot(upgraded, "n1")
     assert (
         upgraded.out("echo new > new; xos run --node n2 -- cat new; xos wait $(xos sub --node n2 -- true); echo $?") == "new\n0\n"
     )
-
-
-def test_every_kept_grid_is_tried():
-    assert {path.name.partition(".")[0] for path in (ROOT / "tests/released").glob("*.tar.xz")} == {released.NEWEST, *released.OLDER}

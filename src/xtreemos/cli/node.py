@@ -16,6 +16,7 @@ import typer
 from xtreemos.cli import context
 from xtreemos.cli.troubles import full_disks, line, troubles
 from xtreemos.errors import NotFound, UsageError, XosError
+from xtreemos.foundation import releases
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import need_node
 
@@ -285,15 +286,16 @@ def down(user: User = False) -> None:
 def status(as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False, user: User = False) -> None:
     """Show this machine's node: its VOs, jobs, and how it is connected."""
     found: dict[str, Any] = context.run(asyncio.to_thread(lambda: _rootless().status()) if user else context.node_status())
+    found.setdefault("release", releases.UNNUMBERED)
     if as_json:
         print(json.dumps(found, indent=1))
         return
     lending = found.get("lending", {})  # an older xosd does not tell
     is_closed = found.get("paused") or lending.get("withheld") or found.get("job_rules") or any(row.get("clock_off_s") for row in found["vos"])
     free = 0 if is_closed or (user and any(row.get("out") for row in found["vos"])) else found["free"]
-    role = "\n".join(_rootless().slurm_lines()) if user else ""
-    role = role or f"{'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"
-    print(f"node {found['node']}  {found['address']}  {role}")
+    slurm = _rootless().slurm_lines() if user else []
+    role, *details = slurm or [f"{'core' if found['core'] else 'resource'}  {found['jobs']} jobs, takes {free} more"]
+    print(f"node {found['node']}  {found['address']}  {role}  release {found['release']}", *details, sep="\n")
     for trouble in _rootless().own_troubles(found) if user else [*full_disks(context.node_paths()), *troubles(found)]:
         print(line(trouble))
     for row in found["vos"]:

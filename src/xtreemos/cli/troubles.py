@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.fabric import diskroom
+from xtreemos.foundation import releases
 from xtreemos.foundation.checks import Check
 from xtreemos.foundation.clocks import moment
 from xtreemos.foundation.dayclock import off_line
@@ -87,8 +88,9 @@ def _outdated(vo: str, machines: Sequence[Mapping[str, Any]]) -> list[Check]:
         ("machines", [row["node"] for row in machines], OLD_MACHINES),
         ("core nodes", [row["node"] for row in machines if row["core"]], OLD_CORE_NODES),
     )
+    since = releases.Feature.NODE_GUARDS.since
     return [
-        Check(f"VO {vo}", "warn", f"VO {vo}: {kind} with an earlier version: {_listed(names)}. {weakness}", "", "upgrade them")
+        Check(f"VO {vo}", "warn", f"VO {vo}: {kind} with a release before {since}: {_listed(names)}. {weakness}", "", "upgrade them")
         for kind, names, weakness in groups
         if names
     ]

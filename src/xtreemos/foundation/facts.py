@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from xtreemos.errors import UsageError
-from xtreemos.foundation import documents
+from xtreemos.foundation import documents, releases
 
 RUNTIMES = (
     "python3",
@@ -77,6 +77,7 @@ def static_facts(node: str, state_dir: Path, tags_file: Path) -> dict[str, Any]:
         "arch": platform.machine(),
         "kernel": platform.release(),
         "os": os_name(),
+        releases.FACT: str(releases.CURRENT),
         "runtimes": [name for name in RUNTIMES if shutil.which(name)],
         "tags": read_tags(tags_file),
     }

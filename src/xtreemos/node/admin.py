@@ -16,6 +16,7 @@ from xtreemos.errors import NotFound, TryLater, UsageError, XosError
 from xtreemos.fabric import rpc
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
+from xtreemos.foundation import releases
 from xtreemos.foundation.attested import Attested, checked
 from xtreemos.foundation.paths import NATS_PORT, RPC_PORT
 from xtreemos.names import check_user, check_vo
@@ -172,7 +173,7 @@ class Admin(Component):
         stopped = [row["name"] for row in servers.services(node.paths, usable_settings(node.paths), {}) if row["name"] not in running]
         return {
             "node": node.config.name, "address": node.config.address, "core": node.config.core and not node.config.relays,
-            "grid": node.config.grid, "pid": os.getpid(),
+            "grid": node.config.grid, "pid": os.getpid(), "release": str(releases.CURRENT),
             "ailments": sorted(ailments - {""}), "jobs": features.jobs.running_count, "free": features.jobs.free, "jobd": features.jobs.life != "", "vos": rows,
             "unexposed": features.ingress.troubles, "console": features.consoles.trouble,
             "unserved": [{"vo": vo, "reason": error.line()} for vo, error in sorted(node.unserved.items())],

@@ -13,25 +13,24 @@ from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S
 from xtreemos.errors import XosError
+from xtreemos.foundation import releases
 from xtreemos.node.vo.runtime import VoRuntime
 from xtreemos.vo.model import PublicNode
 
 log = logging.getLogger(__name__)
 
-GENERATION: Final = 1
-"""A node reports this in its answers to queries; nodes that report none are outdated. Raise it when old nodes become a risk again."""
 FRESH_S: Final = 2.0
 """Any local process may ask for the status, so all nodes of a VO are queried at most this often."""
 
 
 def outdated_among(answers: Iterable[Mapping[str, Any]], nodes: Mapping[str, PublicNode]) -> list[dict[str, Any]]:
-    """Return rows `{node, core}`, sorted by name, for the registered nodes whose answers show an earlier version. Pure."""
-    names = {str(answer.get("node")) for answer in answers if not _is_current(answer.get("generation"))}
-    return [{"node": name, "core": nodes[name].core} for name in sorted(names & nodes.keys())]
-
-
-def _is_current(generation: object) -> bool:
-    return isinstance(generation, int) and generation >= GENERATION
+    """Return rows `{node, core, release}`, sorted by name, for the registered nodes whose release lacks the guards. Pure."""
+    claimed = {str(one.get("node")): releases.of_node(one["facts"]) for one in answers if isinstance(one.get("facts"), dict)}
+    return [
+        {"node": name, "core": nodes[name].core, "release": release and str(release)}
+        for name, release in sorted(claimed.items())
+        if name in nodes and not releases.can(release, releases.Feature.NODE_GUARDS)
+    ]
 
 
 class Outdated:

@@ -189,7 +189,7 @@ def prolong_issuing(secrets: VoSecrets, root: RootKey, now: int, *, fabric_ca: s
     """Certify the issuing key for another ISSUING_S, and sign the next document with that. No key changes, so whatever was issued stays good.
 
     Who has not heard of the new document accepts what is issued until the certificate ends that he knows. The new certificate has the same
-    subject, for a leaf names its issuer by that, and stands first: verifiers of 8ca72deb judge the life of the first one that fits only.
+    subject, for a leaf names its issuer by that, and stands first: verifiers of release 0.1 judge the life of the first one that fits only.
     `fabric_ca`: PEM of the fabric's CA as it is now, if it may have been prolonged.
     """
     keys, (root_certificate, root_key) = IssuingKeys(secrets), _open_root(root, passphrase)
@@ -219,7 +219,7 @@ def prolong_fabric(grid: GridSecrets, now: int) -> GridSecrets:
 
 
 def _prolong_ca(certificate: bytes, key: ec.EllipticCurvePrivateKey, now: int) -> bytes:
-    """Return a self-signed CA (DER) as it is, or if it ends within 20 years one with the same name and key that does not: for VOs and grids of 8ca72deb."""
+    """Return a self-signed CA (DER) as it is, or if it ends within 20 years one with the same name and key that does not: for VOs and grids of release 0.1."""
     old = x509.load_der_x509_certificate(certificate)
     if old.not_valid_after_utc.timestamp() > now + 2 * certificates.ISSUING_S:
         return certificate

@@ -235,7 +235,7 @@ RELEASED = "[a]\nrun = 'cp given \"x $XOS_INDEX\"'\nreads = 'given'\nmakes = 'x 
 
 
 def test_the_digests_of_the_release_are_known(tmp_path):
-    """The values come from `plan.digest` of e7f427b9."""
+    """The values come from `plan.digest` of release 0.2."""
     (tmp_path / "given").write_text("1")
     os.utime(tmp_path / "given", ns=(5, 5))
     flow = file.read(RELEASED.encode(), "f")

@@ -13,6 +13,7 @@ from kits.vo import NOBODY, ROOT, START, World, founded, issued_to, issued_to_no
 from xtreemos import names
 from xtreemos.errors import TryLater, UsageError
 from xtreemos.fabric import jwt, subjects
+from xtreemos.foundation.releases import Feature
 from xtreemos.node.vo.rescue import rescue
 from xtreemos.vo import children, personal_grants, personal_view, tokens
 from xtreemos.vo.admission import Admission
@@ -309,7 +310,7 @@ for chain in chains:
 
 @pytest.mark.soak
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("release", [released.FIRST, released.NEWEST])
+@pytest.mark.parametrize("release", released.lacking(Feature.PERSONAL_NODES))
 def test_a_released_version_refuses_the_certificate_of_a_personal_node_and_hears_no_report(vo, release):
     checkout, trust = released.checkout(release), vo.world.trust
     chains = [issued_to_node("n1", core=False).credentials.x509, vo.box.x509]

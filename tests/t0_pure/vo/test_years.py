@@ -167,7 +167,7 @@ def test_credentials_are_void_when_they_end_and_when_the_vo_has_other_keys():
 
 def test_a_root_and_a_fabrics_ca_that_end_get_a_later_end_and_keep_key_name_and_fingerprint(monkeypatch):
     with monkeypatch.context() as released:
-        released.setattr(certificates, "ROOT_S", 10 * YEAR_S)  # as 8ca72deb founds them
+        released.setattr(certificates, "ROOT_S", 10 * YEAR_S)  # as release 0.1 founds them
         made, grid = founding.found_vo("demo", START), founding.found_grid("grid", START)
     now = START + YEAR_S
     longer = founding.prolong_fabric(grid, now)

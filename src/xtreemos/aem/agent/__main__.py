@@ -67,6 +67,7 @@ from xtreemos.fabric.link import Credentials
 from xtreemos.fabric.relay import pass_on
 from xtreemos.fabric.roundtrip import CONNECT_TRIPS, UPLINK
 from xtreemos.fabric.rpc import ServerCall
+from xtreemos.foundation import releases
 from xtreemos.foundation.attested import ANY_DISK
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.daemon import run_daemon
@@ -426,6 +427,7 @@ class Agent:
             "revoked": self._is_void(),
             "default": default_vo(self.directory) == credentials.vo,
             "others": [vo for vo in logged_in(self.directory) if vo != credentials.vo],
+            "release": str(releases.CURRENT),
         }
 
     async def ssh_config(self) -> str:

@@ -47,6 +47,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.errors import PermissionRefused, RemoteError, TryLater, UsageError
 from xtreemos.fabric.caller import Caller
 from xtreemos.fabric.connection import Fabric
+from xtreemos.foundation import releases
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.tools import native
 from xtreemos.names import array_of
@@ -302,6 +303,7 @@ class JobAgent:
         return {
             "user": made.name, "vo": made.vo, "job": self._parent.spec.job, "grid": "", "sid": made.sid, "roles": ["member"], "expires_at": made.expires_at,
             "ends_at": self._session.ends_at, "over": False, "revoked": False, "default": True, "others": [],
+            "release": str(releases.CURRENT),
         }  # fmt: skip
 
     async def launch(self, hello: Hello) -> Run | Done:

@@ -11,7 +11,7 @@ import msgspec
 from xtreemos.aem.scheduling import pilots
 from xtreemos.aem.scheduling.model import NOTHING, UNKNOWN_BYTES, Resources
 from xtreemos.aem.scheduling.wire import ReportedLedger
-from xtreemos.foundation import query
+from xtreemos.foundation import query, releases
 from xtreemos.names import member_of
 
 if TYPE_CHECKING:
@@ -62,13 +62,14 @@ def size_note(machines: Sequence[Candidate]) -> str:
 
 
 def summed(name: str, machines: Sequence[Candidate]) -> Candidate:
-    """Return a group's row: the sums, and the other facts that its machines have in common. It is for listings only."""
+    """Return a group's row: the sums, the oldest release, and the other facts that its machines have in common. For listings only."""
     first = machines[0]
     facts: dict[str, Any] = {
         key: value for key, value in first.facts.items() if all(one.facts.get(key) == value for one in machines)
     }
     facts |= {key: round(sum(one.facts.get(key, 0) for one in machines), 2) for key in SUMMED}
     facts |= {"node": name, "tags": sorted({tag for one in machines for tag in one.facts.get("tags", ())})}
+    facts[releases.FACT] = str(min(filter(None, (one.release for one in machines)), default=""))
     facts.setdefault("arch", "mixed")
     facts.pop("cluster", None)
     facts.pop("drained", None)

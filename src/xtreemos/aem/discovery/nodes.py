@@ -45,7 +45,7 @@ from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.fabric.rpcsockets import keep_alive, reached
-from xtreemos.foundation import attested, attributes
+from xtreemos.foundation import attested, attributes, releases
 from xtreemos.foundation.attested import Attested
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.dayclock import off_line
@@ -147,6 +147,11 @@ class Candidate:
     def is_shut(self) -> bool:
         """Whether other machines can reach the node neither directly nor by a relay."""
         return not self.facts.get("reachable", True) and not self.relays
+
+    @property
+    def release(self) -> releases.Release | None:
+        """The release that the node claims to run, if it is known."""
+        return releases.of_node(self.facts)
 
     def row(self) -> dict[str, Any]:
         """Return the answer as `xos nodes --json` shows it."""

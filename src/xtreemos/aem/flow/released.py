@@ -1,4 +1,4 @@
-"""The digests that release e7f427b9 gave the jobs of a step, so that a flow from that release does not start over. Blocks."""
+"""The digests that release 0.2 gave the jobs of a step, so that a flow from that release does not start over. Blocks."""
 
 from __future__ import annotations
 

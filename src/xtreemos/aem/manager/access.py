@@ -16,7 +16,7 @@ from typing import Final
 from xtreemos.aem.manager.model import Row
 from xtreemos.aem.manager.placement import Job, NodeView
 from xtreemos.aem.manager.sites.wire import name_of, place_of
-from xtreemos.foundation import filescope
+from xtreemos.foundation import filescope, releases
 from xtreemos.foundation.placed import GRACE_S, LATE_GRACE_S, Answer, Claim, Grant, Question
 
 TIME_FACTOR: Final = 1.1
@@ -153,7 +153,7 @@ class FileAccess:
 
     def answer(self, question: Question, nodes: Iterable[NodeView], now_s: float) -> Answer:
         """Judge the claims of a metadata server."""
-        old = [node for node in nodes if node.facts and filescope.FACT not in node.facts and now_s - node.last_s < OLD_NODE_S]
+        old = [node for node in nodes if _moves_unannounced(node) and now_s - node.last_s < OLD_NODE_S]
         since_s = now_s - min(question.grace_s, LATE_GRACE_S)
         return Answer([self._grant(claim, old, since_s) for claim in question.claims], now_s - self._began_s < GRACE_S)
 
@@ -185,6 +185,10 @@ class FileAccess:
             return -math.inf
         ends_s = (one.ends_s for (whose, _node), held in self._held.items() if whose == user for one in held.values())
         return max(ends_s, default=-math.inf)
+
+
+def _moves_unannounced(node: NodeView) -> bool:
+    return bool(node.facts) and not releases.can(releases.of_node(node.facts), releases.Feature.ANNOUNCED_MOVES)
 
 
 def _origin(job: Job) -> str:

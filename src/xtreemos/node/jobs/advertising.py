@@ -18,7 +18,6 @@ from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.reservations import Reservations
 from xtreemos.node.jobs.service import guarded
-from xtreemos.node.outdated import GENERATION
 from xtreemos.node.people.sshd import SshDoors
 from xtreemos.node.vo.runtime import VoRuntime
 
@@ -84,5 +83,5 @@ class Advertising(Component):
             "ledger": self._jobs.ledger.summary(vo),
             "ssh": self._ssh.port(vo),
             "relays": self._reachability.relays(vo),
-            "generation": GENERATION,
+            "generation": 1,  # `xos status` of release 0.3 warns of nodes without it
         }

@@ -41,7 +41,7 @@ class Lent(msgspec.Struct, frozen=True):
     inos: tuple[int, ...]
     lenders: tuple[int, ...]
     pids: tuple[int, ...] = ()
-    """See `protocol.Inherit`. Images of e7f427b9 have none."""
+    """See `protocol.Inherit`. Images of release 0.2 have none."""
 
 
 class Held(NamedTuple):

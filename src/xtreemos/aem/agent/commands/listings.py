@@ -39,7 +39,7 @@ def job_json(status: JobStatus) -> dict[str, Any]:
 
 def node_json(one: Candidate) -> dict[str, Any]:
     """Return a node as `xos nodes --json` prints it."""
-    return {**one.row(), "attested": attested_of(one)}
+    return {**one.row(), "attested": attested_of(one), "release": one.release and str(one.release)}
 
 
 def explanation(found: Explanation, *, as_json: bool) -> bytes:
@@ -279,7 +279,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
     width = max([len("TAGS"), *map(len, tags.values())])
     wide = max([12, *map(len, tags)])
     lines = [
-        f"{'NODE':<{wide}} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} TAGS"
+        f"{'NODE':<{wide}} {'CPUS':>5} {'LOAD':>6} {'MEMORY':>8} {'FREE':>8} {'ARCH':<8} {'JOBS':>5} {'TAKES':>5} {'BOOKED':>8} RELEASE TAGS"
     ]
     if any(map(attested_of, nodes)):
         lines[0] += " " * (width - len("TAGS")) + " ATTESTED"
@@ -288,7 +288,7 @@ def nodes_table(nodes: Sequence[Candidate], excluded: Collection[str] = (), note
         booked = "?" if one.ledger is None else size_text(one.ledger.used.memory_bytes)
         lines.append(
             f"{one.node:<{wide}} {facts.get('cpus', '?'):>5} {facts.get('load', 0):>6} {size_text(facts.get('memory', 0)):>8} {size_text(facts.get('memory_free', 0)):>8} "
-            f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {booked:>8} "
+            f"{facts.get('arch', '?'):<8} {one.running:>5} {one.free:>5} {booked:>8} {one.release or '?'!s:<7} "
             + (f"{tags[one.node]:<{width}} {_attested_text(one)}" if attested_of(one) else tags[one.node])
             + (notes or {}).get(one.node, "")
             + ("  outside your standing --on" if one.node in excluded else "")

@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 
 def parser() -> options.Parser:
     """Declare the options."""
-    return options.command_parser("whoami", "Show your user name, VO and roles, and when your session expires.")
+    return options.command_parser(
+        "whoami", "Show your user name, VO and roles, when your session expires, and the release of its agent."
+    )
 
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
@@ -29,7 +31,9 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     if me["revoked"]:
         valid = f"{'over' if me['over'] else 'revoked'}: log in again"
     valid = f"in job {me['job']}" if "job" in me else valid
-    await call.write(f"{me['user']}@{me['vo']}  session {me['sid'][:8]}  roles {','.join(me['roles'])}  {valid}\n")
+    await call.write(
+        f"{me['user']}@{me['vo']}  session {me['sid'][:8]}  roles {','.join(me['roles'])}  {valid}  release {me['release']}\n"
+    )
     if me["others"]:
         await call.write(f"also logged in to {', '.join(me['others'])}: xos --vo VO ..., or xos vo default VO\n")
     return 0

@@ -44,7 +44,7 @@ class Heirs:
     def __init__(self, operations: Operations, folder: Path) -> None:
         self._client, self._handles = operations.client, operations.handles
         self._roll: Roll[Lenders | frozenset[int]] = Roll(folder, ".heir", cast("Any", Lenders | frozenset[int]))
-        """The lenders of each job that is being restored. A mount process of e7f427b9 leaves only their owner numbers."""
+        """The lenders of each job that is being restored. A mount process of release 0.2 leaves only their owner numbers."""
         self.sweep = self._roll.sweep
         self._getlk, self._flush = operations.getlk, operations.flush
         for name in ("getlk", "flush"):

@@ -1,0 +1,80 @@
+"""The numbers of the releases, and the table of what each can do. Pure.
+
+A node reports its own release, so the number is only a hint: a node can claim any release, and must gain no right by doing so.
+"""
+
+from __future__ import annotations
+
+import enum
+import re
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from xtreemos import __version__
+
+
+class Release(NamedTuple):
+    """The first two numbers of a version. A later release compares as greater."""
+
+    major: int
+    minor: int
+
+    def __str__(self) -> str:
+        return f"{self.major}.{self.minor}"
+
+
+class Feature(enum.Enum):
+    """An ability that the first release lacks. Each member has the release that introduced it, and a description."""
+
+    CHECKPOINTS = Release(0, 2), "checkpoints and migrates jobs"
+    DEPENDENCIES = Release(0, 2), "starts a job after other jobs"
+    FLOWS = Release(0, 2), "runs workflows"
+    PARALLEL = Release(0, 2), "runs a job on several nodes"
+    REPLICATION = Release(0, 2), "keeps several replicas of a file"
+    SERVICES = Release(0, 2), "runs named services"
+    SNAPSHOTS = Release(0, 2), "takes snapshots of volumes"
+
+    ANNOUNCED_MOVES = Release(0, 3), "reports the target of a migration to the job manager beforehand"
+    ARRAY_LIMITS = Release(0, 3), "limits how many tasks of an array run at once"
+    ATTESTATION = Release(0, 3), "has a site, an owner and labels that the VO attests"
+    FILE_SCOPES = Release(0, 3), "limits a job to some volumes"
+    IMAGES = Release(0, 3), "runs jobs in software images"
+    ISOLATION = Release(0, 3), "enforces temporary and isolated VOs"
+    JOB_LABELS = Release(0, 3), "stores the label of a job"
+    NODE_GUARDS = Release(0, 3), "protects tickets, placement and restored programs from hostile nodes"
+    PACKS = Release(0, 3), "stores small files in packs"
+    PERSONAL_NODES = Release(0, 3), "accepts the personal nodes of members"
+    REPLY_GUARD = Release(0, 3), "restricts the reply subjects on the core's fabric"
+    SITES = Release(0, 3), "uses the heads of a site"
+    USAGE = Release(0, 3), "counts the resources that jobs use"
+    WIDE_PARALLEL = Release(0, 3), "runs parallel jobs of more than 254 parts"
+
+    def __init__(self, since: Release, description: str) -> None:
+        self.since = since
+        self.description = description
+
+
+CURRENT: Final = Release(*map(int, __version__.split(".")[:2]))
+FACT: Final = "release"
+UNNUMBERED: Final = "0.3 or older"
+"""The release of a daemon that reports no number."""
+_MARKS: Final = (("file_scopes", Release(0, 3)), ("trees", Release(0, 2)), ("users", Release(0, 1)))
+"""For each release without FACT, an attribute that all its nodes report, whatever their settings, and no earlier node does."""
+
+
+def can(release: Release | None, feature: Feature) -> bool:
+    """Tell whether a release has a feature. An unknown release has none."""
+    return release is not None and release >= feature.since
+
+
+def parse(text: object) -> Release | None:
+    """Read a number such as `0.4` from untrusted input; return None for anything else."""
+    found = re.fullmatch(r"([0-9]{1,3})\.([0-9]{1,3})", text) if isinstance(text, str) else None
+    return Release(int(found[1]), int(found[2])) if found else None
+
+
+def of_node(facts: Mapping[str, object]) -> Release | None:
+    """Return the release that a node's attributes show; None if they are missing or the number is malformed."""
+    if FACT in facts:
+        return parse(facts[FACT])
+    return next((release for mark, release in _MARKS if mark in facts), None)
