@@ -546,6 +546,8 @@ class NodePool:
             rest = [one for one in found if one.node != query_node]
             if rest:
                 self._known[query] = (when, rest)
+                if len(rest) < len(found):  # the node may be back when all the others refuse a job
+                    self._cut_short.add(query)
             else:
                 del self._known[query]
 

@@ -47,6 +47,22 @@ def test_a_job_that_all_named_nodes_refuse_finds_the_one_that_takes_it():
     assert asyncio.run(agent.place(spec, 1, frozenset(), print)).node == "n39"
 
 
+def test_a_node_that_was_forgotten_is_asked_again_before_a_job_is_refused():
+    class Agent(AgentCore):
+        async def _start_on(self, _spec, _attempt, node, *_more):
+            if node != "n0":
+                raise NotMatching("its owner does not want it")
+            return SimpleNamespace(node=node)
+
+    async def main():
+        agent = Agent(vo="demo", user="alice", grid=Path(), pool=pool_of(2))
+        await agent.pool.candidates(None, None)
+        agent.pool.forget("n0")  # as after a restart of its daemon
+        return await agent.place(JobSpec(job=job_name(1), vo="demo", user="alice", argv=["true"]), 1, frozenset(), print)
+
+    assert asyncio.run(main()).node == "n0"
+
+
 @pytest.mark.parametrize(
     ("size", "node", "calls", "stays"), [(16, "n1", 1, True), (17, "n1", 1, False), (17, "n1", 2, True), (17, "n0", 1, True)]
 )
