@@ -31,7 +31,6 @@ INSTALLS_PACKAGES = f"PYTHONPATH=bench {PYTHON} -c 'import packages; packages.in
 SLURM_PACKAGES = INSTALLS_PACKAGES.replace("installs", "slurm")
 SOAK_PACKAGES = INSTALLS_PACKAGES.replace("installs", "soak")
 MPICH_PACKAGES = INSTALLS_PACKAGES.replace("installs", "mpich")
-TMUX_PACKAGES = INSTALLS_PACKAGES.replace("installs", "tmux")
 SPREAD_PACKAGES = INSTALLS_PACKAGES.replace("installs", "spread")
 WITH_RCLONE = (
     "micromamba create -q -y -p $PWD/build/rclone -c conda-forge rclone && PATH=$PATH:$PWD/build/rclone/bin"  # Debian's is too old
@@ -57,7 +56,6 @@ CASES = (
     Case("slurm-fuzz", f"XOS_EXPLORE=1 {PYTEST} tests/t0_pure/node/slurm -k fuzz", 10),
     Case("weeks-work", f"{T5}/test_weeks_work.py", 30),
     Case("shell-story", f"{T5}/test_shell_story.py", 20),
-    Case("ssh-tmux", f"{TMUX_PACKAGES} && {OWN_T5}/test_ssh.py", 15),
     Case("mpich", f"{MPICH_PACKAGES} && {OWN_T5}/test_parallel.py", 15),
     Case("routers", f"{MPICH_PACKAGES} && tools/parallel-clients.sh && {T5}/test_routers.py", 90),
     Case("console-jupyter", f"tools/jupyterlab.sh && {OWN_T5}/test_console_shared.py", 20),

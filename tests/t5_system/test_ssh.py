@@ -99,7 +99,6 @@ def test_a_running_command_is_listed_as_a_job_and_a_kill_ends_the_session(grid, 
         assert session.wait(WAIT_S) == 255  # what ssh says of a program that died by a signal
 
 
-@pytest.mark.soak(case="ssh-tmux")
 def test_a_tmux_whose_server_is_a_detached_job_stays_between_sessions(grid, config):
     tmux = "tmux -S ~/t5-tmux"
     job = grid.out(f"xos sub --node n2 -- {tmux} -D").strip()
