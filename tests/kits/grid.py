@@ -22,10 +22,8 @@ ROOT = Path(__file__).parents[2]
 PROMPT = "xos-t5> "
 WAIT_S = 40.0  # a bound for what hangs: a machine that stands still for some seconds is no finding
 USER = "alice"
-NOTE = re.compile(
-    rb"xos: (?:[^\n]*; waiting |node \S+ is back|connected again|no answer from [^\n]*; the (?:list|job) may be )[^\n]*\n"
-)
-"""What the grid tells a user who waits for longer than a second or two, or whose list lacks a slow node: how often that is depends on the machine."""
+NOTE = re.compile(rb"xos: (?:[^\n]*; waiting |node \S+ is back|connected again)[^\n]*\n")
+"""What the grid tells a user who waits for longer than a second or two: how often that is depends on the machine."""
 
 WALL_UP = """nft -f - <<'E'
 table inet wall {
@@ -283,16 +281,6 @@ class Grid:
     def row(self, job: str) -> dict:
         """The row of one job; {} if it is not listed."""
         return next((row for row in self.ps() if row["job"] == job), {})
-
-    def wait_nodes(self, count: int, node: str = "n1") -> list[dict]:
-        """Wait until `xos nodes` has so many rows, and return them. A listing leaves out a node that takes over a second to answer."""
-
-        def whole() -> list[dict]:
-            done = self.sh("xos nodes --json", node=node)
-            rows = [] if done.returncode else json.loads(done.stdout)
-            return rows if len(rows) == count else []
-
-        return until(whole, f"{count} nodes answer")
 
     def kill_all(self, user: str = USER) -> None:
         """End whatever a test left running or waiting."""

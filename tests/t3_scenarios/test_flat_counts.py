@@ -142,7 +142,13 @@ def test_a_far_node_joins_while_a_record_is_rewritten_after_each_of_its_pages(ru
 @pytest.fixture
 def find(run, monkeypatch):
     """Return a function that runs `claim(grid, fabric)` with the connection of a member who has just logged in."""
-    limits = {asking: "FIRST_S MANAGER_S", finding: "ASK_S", discovery: "GATHER_S", placement: "AWAY_S", manager_model: "AWAY_S"}
+    limits = {
+        asking: "FIRST_S MANAGER_S",
+        finding: "GATHER_S",
+        discovery: "GATHER_S ASK_UP_AFTER_S",
+        placement: "AWAY_S",
+        manager_model: "AWAY_S",
+    }
     for module, names in (limits | {nodejobs: "ANNOUNCE_S_MAX REPORT_S_MAX"}).items():
         for name in names.split():
             monkeypatch.setattr(module, name, WAIT_S)

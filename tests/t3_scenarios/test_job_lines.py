@@ -378,7 +378,7 @@ def test_outputs_of_many_jobs_come_in_the_order_asked_for_and_a_node_that_is_awa
 
 
 def test_a_node_that_does_not_answer_is_called_by_its_name(monkeypatch):
-    async def nobody(*_, need):
+    async def nobody(*_, **_how):
         return []
 
     monkeypatch.setattr(nodes, "client_context", lambda *_: ssl.create_default_context())

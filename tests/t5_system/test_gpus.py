@@ -37,9 +37,7 @@ def grid(lab):
 
 
 def nodes(grid):
-    """Wait for a listing with both nodes: it leaves out one that takes over a second to answer."""
-    rows = until(lambda: len(found := json.loads(grid.out("xos nodes --json"))) == 2 and found, "both nodes answer")
-    return {row["node"]: row for row in rows}
+    return {row["node"]: row for row in json.loads(grid.out("xos nodes --json"))}
 
 
 def uuids(grid, node="n2"):

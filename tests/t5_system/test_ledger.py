@@ -12,9 +12,8 @@ from xtreemos.node.jobs.protection import jobs_memory_bytes
 
 
 def n2(grid):
-    """Wait for the row of n2 in `xos nodes`, which leaves out a node that takes over a second to answer."""
-    ask = "xos nodes --where node==n2 --json"
-    return until(lambda: not (done := grid.sh(ask)).returncode and json.loads(done.stdout), "n2 answers")[0]
+    [row] = json.loads(grid.out("xos nodes --where node==n2 --json"))
+    return row
 
 
 def booked_mib(grid):
@@ -38,7 +37,8 @@ def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_othe
             assert first.stdout.readline() == "ready\n"
             before = grid.pid("n2", "xosd")
             grid.out(f"kill -9 {before}", user=None, node="n2")
-            until(lambda: grid.pid("n2", "xosd") not in (0, before) and booked_mib(grid) == mib, "the next daemon has the booking")
+            until(lambda: grid.pid("n2", "xosd") not in (0, before) and not grid.sh("xos nodes").stderr, "the next daemon answers")
+            until(lambda: booked_mib(grid) == mib, "the next daemon has the booking")
 
             detached = grid.out(f"xos sub {large} -- echo detached").strip()
             until(lambda: why in (grid.row(detached).get("reason") or ""), "the manager says why the job waits")

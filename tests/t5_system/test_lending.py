@@ -42,7 +42,7 @@ def test_jobs_are_frozen_outside_the_hours_can_be_killed_and_continue_after_xosd
             until(lambda: _is_frozen(grid, job) and _is_frozen(grid, doomed))
             assert grid.out(f"cd {folder}; cat open; touch go") == "before\n"  # the frozen writer does not block a reader
             until(lambda: "its credentials expire" in grid.out(f"xos stat {doomed}"))
-            until(lambda: WHY in grid.out("xos nodes"))  # a listing waits only a second for n2
+            assert WHY in grid.out("xos nodes")
             assert WHY.encode() in grid.sh("xos run --node n2 -- true").stderr
             waiting = grid.out("xos sub --node n2 -- true").strip()
             until(lambda: WHY in grid.row(waiting)["reason"])
@@ -79,4 +79,5 @@ def test_guests_that_have_to_leave_migrate_or_restart_or_stay_frozen(grid, owner
     until(lambda: {free, bound, retried, unique} <= {row["job"] for row in grid.ps() if row.get("frozen")})
     owner("xos up --guests leave")
     until(lambda: {free, retried} <= {row["job"] for row in grid.ps() if (row["node"], row["state"]) == ("n1", "running")})
-    until(lambda: _is_frozen(grid, bound) and _is_frozen(grid, unique))  # only n2 knows that, and it may answer late
+    assert _is_frozen(grid, bound)
+    assert _is_frozen(grid, unique)

@@ -73,7 +73,6 @@ def test_connections_between_parts_outlive_the_daemon_that_carries_them(grid):
     run(grid, f"ln -sfn $PWD ../talk; ({BOTH} -- sh -c '{talk}' >out; echo $? >code) </dev/null &>/dev/null & until [ -s out ]; do sleep 0.05; done")
     grid.out(f"kill -9 {grid.pid('n2', 'xosd')}", user=None, node="n2")
     assert grid.out("cd moves/talk; touch go; until [ -s code ]; do sleep 0.05; done; cat out code").split() == ["1", "2", "0"]
-    grid.wait_nodes(2)
 
 
 @pytest.mark.parametrize("start", ["xos sub --nodes 1 --", f"({BOTH} --"])

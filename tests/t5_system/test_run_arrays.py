@@ -141,7 +141,7 @@ def test_a_job_of_a_node_without_power_is_away_and_its_user_reads_what_became_of
         assert grid.out(f"xos logs {ended}") == "my result\n"
         assert grid.sh("xos reserve").stderr.startswith(b"xos: no answer from n2; reservations")
         warnings = grid.out("for words in ps 'nodes --json' 'top -n 1' services; do xos $words 2>&1 >/dev/null || exit; done")
-        assert re.fullmatch(r"(xos: no answer from (n1, )?n2; the list may be incomplete\n){4}", warnings)
+        assert re.fullmatch(r"(xos: no answer from n2; the list may be incomplete\n){4}", warnings)
         assert grid.sh(f"xos kill {jobs[1]}").returncode == 0
         assert "the job is killed as soon as it is back, or counts as killed after " in grid.row(jobs[1])["reason"]
     finally:

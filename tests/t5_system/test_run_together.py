@@ -48,7 +48,7 @@ class Together:
             return all(pid not in (0, self.before[name]) for name, pid in pids.items())
 
         until(back, "every xosd runs again")
-        until(lambda: self.grid.sh("xos nodes").stdout.count(b"\n") > len(self.before), "every node answers")
+        until(lambda: not self.grid.sh("xos nodes").stderr, "every node answers")
 
 
 @pytest.mark.parametrize("when", [pytest.param("all run", marks=pytest.mark.soak), "they start"])

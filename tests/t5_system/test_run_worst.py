@@ -27,7 +27,7 @@ def kill_xosd(grid, node):
     before = grid.pid(node, "xosd")
     grid.sh(f"kill -9 {before}", user=None, node=node)
     return lambda: until(
-        lambda: grid.pid(node, "xosd") not in (0, before) and grid.sh("xos nodes").stdout.count(b"\n") >= 3,
+        lambda: grid.pid(node, "xosd") not in (0, before) and not grid.sh("xos nodes").stderr,
         f"xosd of {node} is back",
         30,
     )

@@ -46,13 +46,15 @@ class Found(msgspec.Struct, frozen=True):
     absent: Names = []
     members: Names = []
     """The nodes of the answering head's own site, if they are wanted."""
+    late: Names = []
+    """The nodes that could match, have not answered, and are not known to be down."""
 
     def fitted(self) -> Found:
         """Return as much as one message holds. Nodes that are left out count as absent."""
         sizes = itertools.accumulate(len(msgspec.msgpack.encode(one)) for one in self.candidates[:NODES_MAX])
         count = bisect.bisect(list(sizes), FOUND_BYTES_MAX)
         absent = [*self.absent, *(one["node"] for one in self.candidates[count:])]
-        return Found(self.candidates[:count], absent[:NODES_MAX], self.members[:NODES_MAX])
+        return Found(self.candidates[:count], absent[:NODES_MAX], self.members[:NODES_MAX], self.late[:NODES_MAX])
 
 
 class Step(msgspec.Struct, frozen=True):

@@ -85,13 +85,12 @@ def test_a_program_that_names_a_fifo_stays(tmp_path):
         assert bool(ties.named_pipe(rules.Command("/sim", ["sim", word], str(tmp_path)), files.OWN)) == stays
 
 
-def test_a_burst_waits_for_busy_nodes_and_uses_them_all():
-    async def gather(_where, wanted, wait_s, **_more):
+def test_a_burst_uses_all_nodes():
+    async def gather(_where, wanted, _wait_s, **_more):
         answers = [{"node": f"n{n}", "address": "", "port": 0, "free": 32, "facts": {"cpus": 2}} for n in range(20)]
-        return answers[:wanted] if wait_s > nodes.GATHER_S else []
+        return answers[:wanted]
 
     pool, chosen = nodes.NodePool(None, None, gather), set()
-    assert not asyncio.run(pool.ask("cpus>1", 1, nodes.GATHER_S))
     found = asyncio.run(pool.candidates(spread.FACT, None))
     with contextlib.ExitStack() as starts:
         for _ in range(20):

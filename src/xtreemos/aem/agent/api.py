@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
@@ -30,6 +31,7 @@ from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.details import JobDetails, details_of
 from xtreemos.aem.agent.runs.finding import JobFinder, until_manager_answers
 from xtreemos.aem.agent.runs.input import input_for
+from xtreemos.aem.agent.runs.locating import JobUnconfirmed
 from xtreemos.aem.agent.runs.named import Named, ids_of
 from xtreemos.aem.agent.runs.reserving import Reservation, ReservationRequest
 from xtreemos.aem.agent.runs.saved import SavedCopies
@@ -37,7 +39,7 @@ from xtreemos.aem.agent.runs.services import Services
 from xtreemos.aem.agent.runs.signalling import Signalled, Signaller
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import LISTING
-from xtreemos.aem.discovery.nodes import Candidate, with_attested
+from xtreemos.aem.discovery.nodes import GATHER_S, Candidate, with_attested
 from xtreemos.aem.jobspec import Input, JobSpec
 from xtreemos.aem.manager.model import JobUnknown
 from xtreemos.aem.options import RunOptions
@@ -267,7 +269,7 @@ class JobsApi:
         """As `get`, but an administrator may also name the detached jobs of other users."""
         try:
             return await self.get(names, attendance=attendance)
-        except NotFound:
+        except (NotFound, JobUnconfirmed):
             theirs = {name: await self._finder.of_others(name) for name in names} if self._is_admin() else {}
             if not any(theirs.values()):
                 raise
@@ -323,7 +325,7 @@ class JobsApi:
         sources = logs.Sources(pool, SavedCopies(pool, tickets) if tickets and self.own_job is None else None)
         try:
             found = await self._finder.find_all(named)
-        except JobUnknown:
+        except (JobUnknown, JobUnconfirmed):
             if (
                 earlier
                 and len(jobs := ids_of(named)) == 1
@@ -463,9 +465,16 @@ class JobsApi:
         found = await (
             self._finder.answering_nodes(where or "", attendance, LISTING)
             if tolerant
-            else pool.ask_all(where, finding.ASK_S, attendance, LISTING)
+            else pool.ask_all(where, GATHER_S, attendance, LISTING)
         )
         return with_attested(found, await registry.attested_to_show([one.node for one in found]) if registry else {})
+
+    async def late_nodes(self, names: Sequence[str], where: str | None = None) -> Sequence[Candidate]:
+        """Return the last answers of the late nodes that `nodes` has left out, if these match. They offer no room."""
+        found, registry = self._core.pool.last_answers(names), self._core.registry
+        values = await registry.attested_to_show([one.node for one in found]) if registry and found else {}
+        asked = query.parse(where)
+        return [dataclasses.replace(one, free=0) for one in with_attested(found, values) if attested.may_match(asked, one.facts)]
 
     async def absent(self, attendance: Attendance) -> Absent:
         """Return the nodes whose answers the listings that were made with `attendance` lack."""
@@ -483,7 +492,7 @@ class JobsApi:
         rows: list[RelayTraffic] = []
         for relay in sorted(one.node for one in nodes if f"{one.address}:{one.port}" in used):
             with contextlib.suppress(XosError):
-                answer = await self._core.pool.call(relay, "relay.list", timeout_s=finding.ASK_S)
+                answer = await self._core.pool.call(relay, "relay.list", timeout_s=finding.LIST_S)
                 rows += [row | {"relay": relay} for row in answer["nodes"]]
         return rows
 

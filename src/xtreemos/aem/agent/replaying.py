@@ -9,19 +9,18 @@ import msgspec
 
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING
-from xtreemos.aem.discovery.nodes import NodePool
+from xtreemos.aem.discovery.nodes import GATHER_S, NodePool
 from xtreemos.errors import XosError
 from xtreemos.vo.client import CdaClient
 from xtreemos.vo.rule_questions import TEXT_CHARS_MAX, Replayed
 
 AT_ONCE: Final = 32
-FACTS_S: Final = 2.0
 REPLAY_S: Final = 45.0
 
 
 async def node_facts(pool: NodePool) -> dict[str, Any]:
     """Return `{cpus, tags}` by name, of the nodes that are up."""
-    found = await pool.ask_all(None, FACTS_S, Attendance(), LISTING)
+    found = await pool.ask_all(None, GATHER_S, Attendance(), LISTING)
     return {one.node: {name: one.facts[name] for name in ("cpus", "tags") if name in one.facts} for one in found}
 
 

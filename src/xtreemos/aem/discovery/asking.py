@@ -8,6 +8,7 @@
 | larger, without a manager | a random sample; all nodes if that finds none, or if the list must be complete |
 
 If the answers say that the VO has personal nodes, a member also asks their own (`personal.py`).
+`lateness.py` decides how long the answers are awaited.
 
 An asker learns the fabric's size with its first query, and from then on with every answer.
 """
@@ -15,26 +16,30 @@ An asker learns the fabric's size with its first query, and from then on with ev
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 import weakref
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
 
-from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.attendance import Absent, Attendance
+from xtreemos.aem.discovery.lateness import Overdue, is_relevant
 from xtreemos.aem.discovery.need import ANY_NEED, PROGRAM_SET, SMALL_MAX, SOME, Need, Page, Question
 from xtreemos.aem.discovery.nodes import ALL_NODES, Gather, NodesSilent, gather, plausible
-from xtreemos.aem.discovery.personal import ask_own
+from xtreemos.aem.discovery.personal import OwnNodes
 from xtreemos.errors import PermissionRefused, RemoteError, Unreachable
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.errors import BadSubject, NoResponders
+from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.foundation import attributes, query
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import member_of
 
 log = logging.getLogger(__name__)
@@ -62,6 +67,8 @@ class _Known:
     """It is large, and its nodes take queries one by one."""
     has_sites: bool = False
     manager_after_s: float = -math.inf
+    overdue: Overdue = field(default_factory=Overdue)
+    own: OwnNodes = field(default_factory=OwnNodes)
 
 
 _KNOWN: Final = weakref.WeakKeyDictionary[Fabric, _Known]()
@@ -73,7 +80,7 @@ def gather_on(fabric: Fabric) -> Gather:
     async def ask(
         where: str, wanted: int, wait_s: float, /, *, attendance: Attendance | None = None, need: Need = ANY_NEED
     ) -> Answers:
-        return await _Asking(fabric, where, wait_s, need.more, attendance or Attendance()).run(wanted, need)
+        return await _Asking(fabric, where, wait_s, need, attendance or Attendance()).run(wanted, need)
 
     return ask
 
@@ -97,27 +104,40 @@ def _named_node(asked: query.Query) -> str | None:
 class _Asking:
     """One query."""
 
-    def __init__(self, fabric: Fabric, where: str, wait_s: float, more: tuple[str, ...], attendance: Attendance) -> None:
+    def __init__(self, fabric: Fabric, where: str, wait_s: float, need: Need, attendance: Attendance) -> None:
         self._fabric, self._known = fabric, _KNOWN.setdefault(fabric, _Known())
         self._where, self._asked = where, query.parse(where)
-        self._wait_s, self._attendance = wait_s, attendance
-        self._message = msgspec.msgpack.encode({"where": where, "all": True, "more": more})
+        self._wait_s, self._late_s, self._attendance = wait_s, need.late_s, attendance
+        self._message = msgspec.msgpack.encode({"where": where, "all": True, "more": need.more})
         self._turns = asyncio.Semaphore(AT_ONCE)
         self._found: dict[str, dict[str, Any]] = {}
         self._heard: set[str] = set()
         self._silent: set[str] = set()
+        self._requests: dict[str, asyncio.Task[None]] = {}
+        self._late: set[str] = set()
 
     async def run(self, wanted: int, need: Need) -> Answers:
         """Return the candidates. Raises Unreachable."""
         named = _named_node(self._asked)
+        enough = need.enough_of(wanted)
         if named is not None:
-            return await (self._ask_own(wanted, named) if member_of(named) else self._ask_full_nodes(wanted, need))
+            need = replace(need, enough=min(1, enough), only=(named,))
+            return await (self._ask_own(wanted, need, named) if member_of(named) else self._ask_full_nodes(wanted, need))
         found = await self._ask_full_nodes(wanted, need)
-        return found + await self._ask_own(wanted) if self._attendance.has_personal and need.limit != 0 else found
+        if self._attendance.has_personal and need.limit != 0:
+            found += await self._ask_own(wanted, replace(need, enough=max(0, enough - len(found))))
+        return found
 
-    async def _ask_own(self, wanted: int, named: str = "") -> Answers:
-        return await ask_own(
-            self._fabric, self._message, self._asked, wanted=wanted, wait_s=self._wait_s, attendance=self._attendance, named=named
+    async def _ask_own(self, wanted: int, need: Need, named: str = "") -> Answers:
+        return await self._known.own.ask(
+            self._fabric,
+            self._message,
+            self._asked,
+            wanted=wanted,
+            wait_s=self._wait_s,
+            need=need,
+            attendance=self._attendance,
+            named=named,
         )
 
     async def _ask_full_nodes(self, wanted: int, need: Need) -> Answers:
@@ -130,7 +150,18 @@ class _Asking:
         except PermissionRefused as error:
             log.info("all nodes are asked, because the VO's account is that of an earlier release: %s", error)
             self._known.is_direct = False
-        found = await gather(self._fabric, self._where, wanted, self._wait_s, attendance=self._attendance, need=need)
+        finally:
+            await cancel_all(list(self._requests.values()))
+        found = await gather(
+            self._fabric,
+            self._where,
+            wanted,
+            self._wait_s,
+            attendance=self._attendance,
+            need=need,
+            overdue=self._known.overdue,
+            ask_up=self._ask_up,
+        )
         self._known.members, self._known.has_sites = self._attendance.node_count, self._attendance.has_sites
         return found
 
@@ -147,6 +178,11 @@ class _Asking:
                 await self._sample(PROBES)
             if self._known.is_direct:
                 await self._ask_each([node])
+        if self._known.is_direct and self._late - self._heard:
+            with contextlib.suppress(Unreachable):  # without a manager the node counts as late
+                if await self._ask_up((node,)) == []:
+                    self._late.clear()
+            await self._wait_for_late(need)
         return self._known.is_direct
 
     async def _ask_chosen(self, need: Need) -> bool:
@@ -164,9 +200,32 @@ class _Asking:
             await self._take(page)
         if need.limit is not None and len(self._found) < need.limit <= len(page.names) and not need.distinct:
             await self._fill_up(await self._with_programs() if names_programs else self._where, need, need.limit)
+        await self._wait_for_late(need)
         if need.limit and self._silent and not self._heard:
-            raise NodesSilent("none of the nodes that match answers", "see `xos nodes`")
+            raise NodesSilent(Absent(tuple(sorted(self._silent))).line("no other node matches"), "see `xos nodes`")
         return True
+
+    async def _wait_for_late(self, need: Need) -> None:
+        """Wait for the nodes that were asked one by one, until enough match or their requests time out."""
+        overdue, clock_s = self._known.overdue, asyncio.get_running_loop().time
+        late = {node for node in self._late if is_relevant(node, self._asked, need)}
+        awaited = {node for node in late if not overdue.has(node, clock_s())}
+        pending = {self._requests[node] for node in awaited}
+        while pending and len(self._found) < need.enough_of(ALL_NODES):
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.gather(*done)
+        if not pending and (in_vain := awaited - self._heard):
+            overdue.note_timeout(in_vain, len(in_vain), clock_s())
+        self._attendance.note_late(Absent(tuple(late - self._heard)))
+
+    async def _ask_up(self, only: tuple[str, ...] | None = None) -> list[str] | None:
+        """See `nodes.AskUp`."""
+        question = msgspec.msgpack.encode(Question(need=Need(limit=0, only=only), wants_up=True))
+        try:
+            return msgspec.msgpack.decode(await self._fabric.request(subjects.DIRECTORY, question, MANAGER_S), type=Page).up
+        except (PermissionRefused, msgspec.DecodeError) as error:
+            log.debug("the manager cannot be asked which nodes are up: %s", error)
+            return None
 
     async def _fill_up(self, where: str | None, need: Need, limit: int) -> None:
         """Ask further nodes in place of those that have just failed, or do not match after all."""
@@ -222,9 +281,11 @@ class _Asking:
         await self._ask_each(page.names)
 
     async def _ask_each(self, nodes: Iterable[str]) -> None:
-        async def ask(node: str) -> None:
+        """Give each node the usual time. The requests to late nodes stay open for `_wait_for_late`."""
+
+        async def request(node: str) -> None:
             try:
-                answer = await self._request(subjects.node(node, subjects.QUERY))
+                answer = await self._request(subjects.node(node, subjects.QUERY), self._wait_s + self._late_s)
             except BadSubject:
                 return  # no node has such a name
             if answer is not None and answer.get("candidate", answer).get("node") == node:
@@ -232,28 +293,40 @@ class _Asking:
             else:
                 self._silent.add(node)
 
+        async def ask(node: str) -> None:
+            async with self._turns:
+                task = self._requests[node] = asyncio.create_task(request(node), name=f"ask {node}")
+                await asyncio.wait([task], timeout=UPLINK.allow(self._wait_s))
+            if task.done():
+                task.result()
+            else:
+                self._silent.add(node)
+                self._late.add(node)
+
         await asyncio.gather(*(ask(node) for node in nodes if node not in self._heard and node not in self._silent))
 
     async def _sample(self, count: int) -> None:
         """Ask nodes that the servers choose at random."""
-        answers = [one for one in await asyncio.gather(*(self._request(subjects.SAMPLE) for _ in range(count))) if one]
+        answers = [
+            one for one in await asyncio.gather(*(self._request(subjects.SAMPLE, self._wait_s) for _ in range(count))) if one
+        ]
         for answer in answers:
             self._note(answer)
         if answers and self._known.members is None:
             self._known.members = members = min(one["members"] for one in answers)
             self._known.is_direct = members > SMALL_MAX
 
-    async def _request(self, subject: str) -> dict[str, Any] | None:
-        async with self._turns:
-            try:
-                return plausible(await self._fabric.request(subject, self._message, self._wait_s), self._asked)
-            except (Unreachable, RemoteError) as error:
-                log.debug("%s", error)
-                return None
+    async def _request(self, subject: str, wait_s: float) -> dict[str, Any] | None:
+        try:
+            return plausible(await self._fabric.request(subject, self._message, wait_s), self._asked)
+        except (Unreachable, RemoteError) as error:
+            log.debug("%s", error)
+            return None
 
     def _note(self, answer: dict[str, Any] | None) -> None:
         if answer is not None and (node := answer.get("candidate", answer).get("node")):
             self._heard.add(node)
+            self._known.overdue.note_answer(node)
             self._known.has_sites |= bool(answer.get("sites"))
             if answer.get("personal"):
                 self._attendance.note_personal(True)

@@ -28,6 +28,10 @@ class Absent:
         who = names_text(self.names) + " and other nodes" * self.has_unnamed if self.names else "some nodes"
         return f"no answer from {who}; {consequence}"
 
+    def qualify(self, verdict: str) -> str:
+        """Return a negative verdict, preceded by the missing nodes if there are any."""
+        return self.line(verdict) if self else verdict
+
 
 @dataclass(slots=True)
 class Attendance:
@@ -41,6 +45,8 @@ class Attendance:
     """Whether these answers say that the VO has further sites."""
     has_personal: bool = False
     """Whether they say that it has personal nodes."""
+    late: Absent = field(default_factory=Absent)
+    """The missing nodes that could match and are not known to be down. While there are some, no negative verdict is certain."""
     _has_gap: bool = False
     _short: list[Sequence[str | None]] = field(default_factory=list)
     """The answers to each query that not all nodes have answered."""
@@ -58,6 +64,11 @@ class Attendance:
         """Note the outcome of a query that went only to the nodes that may match."""
         self.heard.update(heard)
         self._failed.update(silent)
+
+    def note_late(self, late: Absent) -> None:
+        """Add to `late`."""
+        self.late = Absent(tuple(sorted({*self.late.names, *late.names})), self.late.has_unnamed or late.has_unnamed)
+        self._failed.update(late.names)
 
     def note_sites(self, has_sites: bool) -> None:
         """Note what the answers to a query say about sites."""

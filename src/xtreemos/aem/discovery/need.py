@@ -16,6 +16,9 @@ SOME: Final = 16
 """So many nodes are enough to choose from."""
 PREFERRED_MAX: Final = 16
 ANYBODY: Final = "*"
+ALL_NODES: Final = 10_000
+LATE_S: Final = 5.0
+"""How much longer than usual a query waits for a late node; see `lateness.py`."""
 
 # A node's *card* is what it tells only the manager. The entries travel among its facts, under these names.
 ANSWER: Final = "$answer"
@@ -29,7 +32,7 @@ _Name = Annotated[str, msgspec.Meta(max_length=255)]
 
 
 class Need(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Which of the matching nodes an asker needs. Where all nodes are asked, only `more` counts, so the asker may get further ones."""
+    """Which of the matching nodes an asker needs. Where all nodes are asked, the asker may get further ones."""
 
     limit: Count | None = None
     """So many are enough; those with room for the job that the next three fields describe come first."""
@@ -49,10 +52,23 @@ class Need(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The question is not worth asking all nodes while there is no manager."""
     more: tuple[str, ...] = ()
     """Facts that nodes tell only on demand."""
+    enough: Count | None = None
+    """Once so many nodes match, late nodes are not awaited. See `enough_of` for the default."""
+    only: Annotated[tuple[_Name, ...], msgspec.Meta(max_length=ALL_NODES)] | None = None
+    """No other nodes than these are awaited."""
+    late_s: Annotated[float, msgspec.Meta(ge=0)] = LATE_S
 
     def __post_init__(self) -> None:
         if not is_one_job(self.resources):
             raise ValueError("the resources are not those of one job")
+
+    def enough_of(self, wanted: int) -> int:
+        """Return `enough`. By default a list has to be complete, and a search for some nodes goes on with one."""
+        if self.enough is not None:
+            return self.enough
+        if self.is_optional or self.limit == 0:
+            return 0
+        return ALL_NODES if wanted >= ALL_NODES and self.limit is None else 1
 
     @classmethod
     def of(cls, request: Request, limit: int = SOME) -> Need:
@@ -69,7 +85,7 @@ class Need(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 ANY_NEED: Final = Need()
 LISTING: Final = Need(from_table=True)
-EXAMPLES: Final = Need(from_table=True, limit=SOME)
+EXAMPLES: Final = Need(from_table=True, limit=SOME, enough=SOME)
 
 
 class Question(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -78,6 +94,8 @@ class Question(msgspec.Struct, frozen=True, omit_defaults=True):
     where: str = ""
     need: Need = ANY_NEED
     after: _Name = ""
+    wants_up: bool = False
+    """Only `Page.up` is wanted."""
 
 
 class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -101,3 +119,5 @@ class Page(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Of a list without a limit: nodes that do not report, and that might belong to it."""
     after: str = ""
     """Where the next page begins, if there is one."""
+    up: list[str] | None = None
+    """For `wants_up`: the nodes, or those of `need.only`, that are not known to be down. None from a manager of an earlier release."""

@@ -23,7 +23,9 @@ from typing import Annotated, Any, Protocol
 
 import msgspec
 
-from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery import need as needs
+from xtreemos.aem.discovery.attendance import Absent, Attendance
+from xtreemos.aem.discovery.lateness import Overdue, Tally
 from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, LISTING, SMALL_MAX, SOME, Need
 from xtreemos.aem.scheduling.fit import fits, names_text
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
@@ -41,13 +43,13 @@ from xtreemos.aem.scheduling.rank import (
 from xtreemos.aem.scheduling.wire import Amount, Count, ReportedLedger
 from xtreemos.errors import RemoteError, TryLater, Unreachable, XosError
 from xtreemos.fabric import rpc, subjects
-from xtreemos.fabric.connection import Fabric
+from xtreemos.fabric.connection import Fabric, Subscription
 from xtreemos.fabric.roundtrip import UPLINK
 from xtreemos.fabric.rpc import ClientCall, Peer
 from xtreemos.fabric.rpcsockets import keep_alive, reached
 from xtreemos.foundation import attested, attributes, releases
 from xtreemos.foundation.attested import Attested
-from xtreemos.foundation.cancelling import Tasks
+from xtreemos.foundation.cancelling import Tasks, cancel_all
 from xtreemos.foundation.dayclock import off_line
 from xtreemos.foundation.query import Query, parse
 from xtreemos.names import check_node, member_of
@@ -61,13 +63,16 @@ log = logging.getLogger(__name__)
 CANDIDATES_S = 2.0
 REFRESH_AFTER_S = 0.1  # the nodes are asked anew when the program that wanted to know is on its way, not while they start it
 WANTED = 8
-ALL_NODES = 10_000
+ALL_NODES = needs.ALL_NODES
 EVERY_ANSWER = 1 << 62
 """As the number of nodes wanted: listen for the whole time, so that no node ends the wait by understating the size of the VO."""
 GATHER_S = 0.6
+"""The usual wait for answers. A node that needs longer is late; see `lateness.py`."""
+ASK_UP_AFTER_S = 0.2
+"""If answers are missing after this time, the manager is asked which nodes are up."""
+TICK_S = 0.05
+LATE_QUERIES_MAX = 256
 BURST_WANTED = 64
-BURST_GATHER_S = 5.0
-"""The second wait of a query that `is_for_bursts` and has found no node: all of its nodes may be busy at once."""
 PING_EVERY_S = 1.0
 PINGED_MAX = 500  # with more connections the interval grows, up to PING_STRETCH_MAX times
 PING_STRETCH_MAX = 2  # a node counts its FENCE_S from the last ping but one
@@ -191,6 +196,8 @@ Connected = Callable[[str, Peer], Awaitable[object]]
 """Does something with a connection (node, its peer); must not raise."""
 Registry = Callable[[Collection[str]], Awaitable[Mapping[str, Attested]]]
 """Returns the current attested values of at least these nodes; raises Unreachable."""
+AskUp = Callable[[], Awaitable[Collection[str] | None]]
+"""Returns the nodes that are not known to be down, or None if the manager cannot tell; raises Unreachable."""
 
 
 class Gather(Protocol):
@@ -206,46 +213,107 @@ async def _none_attested(_nodes: Collection[str]) -> Mapping[str, Attested]:
 
 
 async def gather(
-    fabric: Fabric, where: str, wanted: int, wait_s: float, *, attendance: Attendance | None = None, need: Need = ANY_NEED
+    fabric: Fabric,
+    where: str,
+    wanted: int,
+    wait_s: float,
+    *,
+    attendance: Attendance | None = None,
+    need: Need = ANY_NEED,
+    overdue: Overdue | None = None,
+    ask_up: AskUp | None = None,
 ) -> list[dict[str, Any]]:
-    """Ask all nodes, also for `need.more` facts than usual; returns as soon as `wanted` that match or all members of the VO have answered, or after `wait_s`.
+    """Ask all nodes, and return as soon as `wanted` match or all that are up have answered.
 
-    An answer that is malformed, or does not match by its own words, is dropped and does not end the wait for others.
+    After `wait_s`, `need.enough` matching nodes will do; after `need.late_s` more, any number.
+    An answer that is malformed is dropped and does not end the wait for others.
     `attendance` is told who has answered, unless the call raises.
     """
-    asked = parse(where)
-    end = time.monotonic() + UPLINK.allow(wait_s, 2 if wanted == EVERY_ANSWER else 6)
-    inbox = f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
+    asked, inbox = parse(where), f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
+    tally, question = (
+        Tally(asked, need, overdue or Overdue()),
+        msgspec.msgpack.encode({"where": where, "all": True, "more": need.more}),
+    )
+
+    async def follow_up() -> None:
+        await asyncio.sleep(UPLINK.allow(ASK_UP_AFTER_S, 1))
+        while ask_up is not None and tally.missing_count:
+            try:
+                if (up := await ask_up()) is None:
+                    return
+                tally.note_up(up)
+                await asyncio.sleep(UPLINK.allow(wait_s, 1))
+                for node in tally.late().names[:SOME]:  # a node that was reconnecting has missed the query
+                    await fabric.publish(subjects.node(node, subjects.QUERY), question, reply=inbox)
+            except XosError as error:
+                log.debug("no manager says which nodes are up: %s", error)
+                await asyncio.sleep(wait_s)
+
     heard = await fabric.listen(inbox)
-    found: list[dict[str, Any]] = []
+    following = asyncio.create_task(follow_up(), name="follow up a query")
     try:
-        await fabric.publish(
-            subjects.nodes(subjects.QUERY), msgspec.msgpack.encode({"where": where, "all": True, "more": need.more}), reply=inbox
-        )
-        missing = wanted
-        while missing > 0:
-            message = await heard.next(max(0.0, end - time.monotonic()))
-            if message is not None and message.data and (answer := plausible(message.data, asked)) is not None:
-                found.append(answer)
-                if wanted != EVERY_ANSWER:
-                    missing = min(
-                        wanted - sum("candidate" in one for one in found), max(one["members"] for one in found) - len(found)
-                    )
-    except TimeoutError:
-        log.debug("not all nodes answered in time")
+        await fabric.publish(subjects.nodes(subjects.QUERY), question, reply=inbox)
+        found = await _collect(heard, asked, tally, wanted=wanted, wait_s=wait_s, need=need)
     finally:
+        await cancel_all([following])
         await heard.close()
+    if attendance is not None and sum("candidate" in one for one in found) < wanted:
+        attendance.note_late(tally.late())
     if not found:
         raise NodesSilent("no node of the VO answers", "is this machine cut off? see `xos status`")
     if attendance is not None:
         attendance.note_personal(any(one.get("personal") for one in found))
         attendance.note_sites(any(one.get("sites") for one in found))
-        attendance.note_query([one.get("candidate", one).get("node") for one in found], max(one["members"] for one in found))
+        names = [one.get("candidate", one).get("node") for one in found]
+        attendance.note_query([*names, *tally.irrelevant()], max(one["members"] for one in found))
     return [one["candidate"] for one in found if "candidate" in one]
 
 
+async def _collect(
+    heard: Subscription, asked: Query, tally: Tally, *, wanted: int, wait_s: float, need: Need
+) -> list[dict[str, Any]]:
+    """Read the answers for `gather`. A node that was asked twice counts once, but two machines with one name are both kept."""
+    clock_s, enough = asyncio.get_running_loop().time, need.enough_of(wanted)
+    now_s = clock_s()
+    usual_s = now_s + UPLINK.allow(wait_s, 2 if wanted == EVERY_ANSWER else 6)
+    found: dict[object, dict[str, Any]] = {}
+    match_count = 0
+
+    def is_over() -> bool:
+        if now_s >= usual_s:
+            return match_count >= enough or not tally.missing_count or not tally.is_waiting(now_s, for_overdue=False)
+        if wanted == EVERY_ANSWER or not found:
+            return False
+        if match_count >= wanted or not tally.missing_count:
+            return True
+        would_fail = match_count < enough < ALL_NODES  # then a node that is just back, and has not reported yet, gets its time
+        return tally.knows_who_is_up and not would_fail and not tally.is_waiting(now_s, for_overdue=True)
+
+    while now_s < usual_s + need.late_s:
+        if (is_ending := is_over()) and (now_s < usual_s or match_count >= wanted):
+            break
+        tick_s = min(TICK_S, usual_s - now_s) if now_s < usual_s else TICK_S
+        try:
+            message = await heard.next(0.0 if is_ending else tick_s)  # a busy asker may have answers that it has not read yet
+        except TimeoutError:
+            if is_ending:
+                break
+            now_s = max(now_s + tick_s, clock_s())
+            continue
+        now_s = max(now_s, clock_s())
+        if message is not None and message.data and (answer := plausible(message.data, asked)) is not None:
+            one = answer.get("candidate")
+            key = (one["node"], one["address"], one["port"]) if one else answer.get("node", len(found))
+            match_count += bool(one) and key not in found
+            found[key] = answer
+            tally.note_answer((one or answer).get("node"), answer["members"])
+    else:
+        tally.note_timeout(now_s)
+    return list(found.values())
+
+
 def plausible(data: bytes, asked: Query) -> dict[str, Any] | None:
-    """Return a node's answer to a query; None if it is malformed, or offers a candidate that contradicts the query."""
+    """Return a node's answer to a query; None if it is malformed. A candidate that contradicts the query is left out."""
     try:
         answer: dict[str, Any] = msgspec.msgpack.decode(data, type=dict)
         msgspec.convert(answer.get("members"), int)
@@ -262,6 +330,7 @@ def plausible(data: bytes, asked: Query) -> dict[str, Any] | None:
         if attested.may_match(asked, {**one.facts, "node": one.node}):
             return answer
         log.info("node %s has answered a query that it does not match", one.node)
+        return {"members": answer["members"], "node": one.node}  # an earlier release may judge differently, and is not late
     except (ValueError, TypeError, RecursionError, XosError) as error:
         log.info("a node's answer cannot be read: %s", error)
     return None
@@ -286,6 +355,12 @@ def in_order(candidates: Sequence[Candidate], verdicts: Sequence[Verdict]) -> li
     """Return the candidates in the order of their verdicts."""
     named = {one.node: one for one in candidates}
     return [named[verdict.node] for verdict in verdicts]
+
+
+def _query(where: str | None, node: str | None) -> str:
+    if node is None:
+        return where or ""
+    return f"({where}) and node=='{node}'" if where else f"node=='{node}'"
 
 
 class NodePool:
@@ -321,6 +396,9 @@ class NodePool:
         self._known: dict[str, tuple[float, list[Candidate]]] = {}
         self._cut_short: set[str] = set()
         """Queries whose known answers are only the first WANTED, or only those of some sites."""
+        self._late: dict[str, Absent] = {}
+        self._partial: set[str] = set()
+        """Queries whose known answers lack those of late nodes."""
         self._all_known: dict[tuple[str, Need], tuple[float, asyncio.Task[list[Candidate]]]] = {}
         self._peers: dict[str, Peer] = {}
         self._dials = asyncio.Semaphore(DIALS_MAX)
@@ -348,7 +426,9 @@ class NodePool:
         if not attributes.unknown(asked, self._attributes):
             return
         try:
-            await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES)
+            await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES, lambda _found: not attributes.unknown(asked, self._attributes))
+            if self.late(None):
+                return  # a late node may have the attribute
             for name in attributes.unknown(asked, self._attributes)[:SOME] if len(self._addresses) >= SOME else ():
                 await self.ask(name, 1, GATHER_S)  # the examples may lack a rare attribute
         except NodesSilent:
@@ -360,6 +440,8 @@ class NodePool:
         """Return the error for a program that no node matches, with what there is instead; None if nothing was asked for. Raises as `check_fits`."""
         if not where and node is None:
             return None
+        if late := self.late(_query(where, node)):
+            return NoNode(late.line(f"no other node matches {_query(where, node)!r}"), "try again, or see `xos nodes`")
         if node is None and (silent := await self.silent_at_sites(where)):
             return NoNode(f"no answer from {names_text(silent)}, and no other node matches {where!r}", "see `xos nodes`")
         there = await self.ask(None, ALL_NODES, GATHER_S, EXAMPLES)
@@ -409,9 +491,7 @@ class NodePool:
         Raises:
             NoNode: none answered. Unreachable: the fabric is away and nothing is remembered.
         """
-        query = where or ""
-        if node is not None:
-            query = f"({query}) and node=='{node}'" if query else f"node=='{node}'"
+        query = _query(where, node)
         known = self._known.get(query)
         if known is not None and time.monotonic() - known[0] <= CANDIDATES_S:
             return known[1]
@@ -425,11 +505,12 @@ class NodePool:
     ) -> list[Candidate]:
         """Return the matching nodes that `candidates` has left out, the best first: all that fit, and up to WANTED of the others.
 
-        A large fabric names only some, unless `every` one is wanted.
+        A large fabric names only some, and late nodes are left out, unless `every` one is wanted.
         The nodes are asked at most once in CANDIDATES_S, however many equal jobs wait. Raises Unreachable.
         """
         query, now_s = where or "", time.monotonic()
-        if request.node is not None or query not in self._cut_short or (every and len(self._addresses) < SOME):
+        has_more = query in self._cut_short and (not every or len(self._addresses) >= SOME or bool(self.late(query)))
+        if request.node is not None or not (has_more or (every and query in self._partial)):
             return []
         self._all_known = {other: known for other, known in self._all_known.items() if now_s - known[0] <= CANDIDATES_S}
         need = ANY_NEED if every else Need.of(request)
@@ -451,22 +532,46 @@ class NodePool:
         self._own = node
         self._addresses.setdefault(node, Candidate(node, address, port))
 
-    async def ask(self, where: str | None, wanted: int, wait_s: float, need: Need = ANY_NEED) -> list[Candidate]:
-        """Ask afresh for up to `wanted` nodes that match. If the query names attested values, they are the registry's."""
-        return await self._believed(where, await self._answers(where or "", wanted, wait_s, need))
+    async def ask(
+        self,
+        where: str | None,
+        wanted: int,
+        wait_s: float,
+        need: Need = ANY_NEED,
+        suffices: Callable[[list[Candidate]], bool] | None = None,
+    ) -> list[Candidate]:
+        """Ask afresh for up to `wanted` nodes that match. If the query names attested values, they are the registry's.
 
-    async def _answers(self, where: str, wanted: int, wait_s: float, need: Need, **more: Attendance) -> list[dict[str, Any]]:
-        if is_for_bursts(where):
-            with contextlib.suppress(NodesSilent):
-                if found := await self._gather(where, wanted, wait_s, need=need, **more):
-                    return found
-            wait_s = max(wait_s, BURST_GATHER_S)
-        return await self._gather(where, wanted, wait_s, need=need, **more)
+        `suffices` takes the place of `need.enough` for a caller who cannot use every matching node.
+        """
+        if suffices is not None:
+            first = Attendance()
+            answers = await self._answers(where or "", wanted, wait_s, msgspec.structs.replace(need, enough=1), first)
+            found = await self._believed(where, answers)
+            if not first.late or suffices(found):
+                return found
+            need = msgspec.structs.replace(need, enough=ALL_NODES)
+        return await self._believed(where, await self._answers(where or "", wanted, wait_s, need, Attendance()))
+
+    async def _answers(self, where: str, wanted: int, wait_s: float, need: Need, attendance: Attendance) -> list[dict[str, Any]]:
+        answers = await self._gather(where, wanted, wait_s, need=need, attendance=attendance)
+        self._late.pop(where, None)
+        if attendance.late:
+            self._late = dict([*self._late.items(), (where, attendance.late)][-LATE_QUERIES_MAX:])
+        return answers
+
+    def late(self, where: str | None) -> Absent:
+        """Return the late nodes whose answers the last such query lacks. A negative verdict has to name them: `Absent.qualify`."""
+        return self._late.get(where or "", Absent())
+
+    def last_answers(self, nodes: Collection[str]) -> list[Candidate]:
+        """Return the last answers of those of these nodes that have ever matched a query."""
+        return [one for node in nodes if (one := self._addresses.get(node)) is not None and one.facts]
 
     async def ask_all(self, where: str | None, wait_s: float, attendance: Attendance, need: Need = ANY_NEED) -> list[Candidate]:
         """Ask afresh for all nodes that match, and note in `attendance` who has answered. Raises Unreachable."""
         try:
-            return await self._believed(where, await self._answers(where or "", ALL_NODES, wait_s, need, attendance=attendance))
+            return await self._believed(where, await self._answers(where or "", ALL_NODES, wait_s, need, attendance))
         except Unreachable:
             attendance.note_query([], 0)
             raise
@@ -519,7 +624,9 @@ class NodePool:
     async def _refresh_now(self, query: str) -> list[Candidate]:
         warm = sorted(self._peers, key=lambda node: (node != self._own, -self._used_s.get(node, 0.0)))[:WANTED]
         wanted = BURST_WANTED if is_for_bursts(query) else WANTED
-        answers = await self._answers(query, wanted, GATHER_S, Need(prefer=tuple(warm)))
+        answers = await self._answers(query, wanted, GATHER_S, Need(prefer=tuple(warm)), Attendance())
+        late = self.late(query)
+        (self._partial.add if late and answers else self._partial.discard)(query)
         if len(answers) >= wanted or self._has_sites():
             self._cut_short.add(query)
         else:
@@ -527,6 +634,8 @@ class NodePool:
         found = await self._believed(query, answers)
         if not found:
             self._known.pop(query, None)
+            if late:
+                raise NoNode(late.line(f"no other node matches {query!r}"), "try again, or see `xos nodes`")
             raise NoNode(f"no node matches {query!r}" if query else "no node of the VO answers", "see `xos nodes`")
         self._ours.clear()
         self._known[query] = (time.monotonic(), found)

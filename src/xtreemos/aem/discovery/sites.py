@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from xtreemos.aem.discovery.asking import Answers, gather_on, has_sites
-from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, Gather, NodesSilent, candidate, plausible
 from xtreemos.aem.scheduling.fit import fits
@@ -42,7 +42,7 @@ def has_room(answer: dict[str, Any], need: Need) -> bool:
 
 def is_plausible(answer: dict[str, Any], asked: Query) -> bool:
     """Judge a candidate that a head has passed on, like a node's own answer."""
-    return plausible(msgspec.msgpack.encode({"members": 1, "candidate": answer}), asked) is not None
+    return "candidate" in (plausible(msgspec.msgpack.encode({"members": 1, "candidate": answer}), asked) or {})
 
 
 def wanted_elsewhere(own: Answers, wanted: int, need: Need) -> int:
@@ -76,6 +76,8 @@ def gather_across(fabric: Fabric, ask_head: AskHead) -> Gather:
 async def _add_others(own: Answers, ask_head: AskHead, where: str, wanted: int, need: Need, attendance: Attendance) -> Answers:
     if not (count := wanted_elsewhere(own, wanted, need)):
         return own
+    if (enough := need.enough_of(wanted)) < ALL_NODES:
+        need = msgspec.structs.replace(need, enough=max(0, enough - len(own)))
     question = wire.Question(where, count, msgspec.to_builtins(need), wants_members=count == EVERY and attendance.needs_registry)
     try:
         found = wire.read(await ask_head("rss.nodes", wire.written(question)), wire.Found)
@@ -90,4 +92,5 @@ async def _add_others(own: Answers, ask_head: AskHead, where: str, wanted: int, 
     if question.wants_members:
         attendance.settle(found.members)
     attendance.note_elsewhere([one["node"] for one in others], found.absent)
+    attendance.note_late(Absent(tuple(found.late)))
     return own + others

@@ -13,8 +13,8 @@ from typing import Any, Final
 
 import msgspec
 
-from xtreemos.aem.discovery.need import ANSWER, ANYBODY, PROGRAM_SET, SMALL_MAX, VISITS, Need, Page, Question
-from xtreemos.aem.manager.model import AWAY_S, BEAT_S
+from xtreemos.aem.discovery.need import ANSWER, ANYBODY, LATE_S, PROGRAM_SET, SMALL_MAX, VISITS, Need, Page, Question
+from xtreemos.aem.manager.model import AWAY_S, BEAT_S, IDLE_BEAT_S
 from xtreemos.aem.manager.placement import NodeView
 from xtreemos.aem.manager.table import VISITORS, NodeTable, level_of
 from xtreemos.aem.scheduling.model import Request
@@ -27,6 +27,8 @@ ROWS_BYTES_MAX: Final = 400_000
 """The nodes whose rows do not fit are named instead."""
 COMPARISONS_MAX: Final = 32
 """The nodes judge a longer query themselves, side by side."""
+DOWN_S: Final = IDLE_BEAT_S + LATE_S
+"""No query waits for a node that has not reported for so long. A stall may begin just before a report is due."""
 
 
 def _once_each(names: Iterable[str]) -> Iterable[str]:
@@ -72,7 +74,10 @@ class Directory:
     def answer(self, question: Question, now_s: float) -> Page:
         """Answer a question. Raises BadQuery."""
         table, need = self._table, question.need
-        if not self.is_large(now_s):
+        is_large = self.is_large(now_s)
+        if question.wants_up:
+            return Page(members=len(self._members), up=self._up(need.only, now_s))
+        if not is_large:
             return Page(members=len(self._members), ask_all=True)
         table.update()
         if any(name in table.live for name in table.earlier):
@@ -87,6 +92,11 @@ class Directory:
         if need.distinct:
             return self._distinct(asked, need)
         return self._page(self._with_room(question, asked, min(need.limit, NAMES_MAX)) if need.limit else [], need)
+
+    def _up(self, only: Collection[str] | None, now_s: float) -> list[str]:
+        nodes = self._table.nodes
+        names = self._members if only is None else (name for name in only if name in self._members)
+        return [name for name in names if now_s - (nodes[name].last_s if name in nodes else self._began_s) < DOWN_S]
 
     def _possible(self, asked: query.Query, need: Need) -> Iterable[str]:
         if need.visitor:

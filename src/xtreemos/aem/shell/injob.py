@@ -18,7 +18,7 @@ from xtreemos.aem import spread
 from xtreemos.aem.agent.ghost.ports import Done, Hello, Launcher, NotMine, Run
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.remote import RemoteRun
-from xtreemos.aem.discovery.need import LISTING, SOME, Need
+from xtreemos.aem.discovery.need import SOME, Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, Candidate, NodePool
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling.family import Parent
@@ -74,7 +74,7 @@ class ClusterView(View):
     async def _nodes(self) -> list[Candidate]:
         if self._parent.spec.spreads:  # such a job may not list the processes of others, and sees its ghosts as they are
             return []
-        return await self._pool.ask(self._parent.spec.where, ALL_NODES, GATHER_S, LISTING)
+        return await self._pool.ask(self._parent.spec.where, ALL_NODES, GATHER_S, Need(from_table=True, enough=0))
 
     async def _processes(self, node: str) -> Any:
         answer = await self._pool.call(self._parent.node, "cluster.processes", {"node": node})
@@ -122,7 +122,11 @@ class JobDesk(Desk):
 
     def __init__(self, core: AgentCore, launch: Launcher, parent: Parent, ghosts: Ghosts, pid: int) -> None:
         async def survey(fact: str) -> list[Candidate]:
-            need = Need(more=(fact,), limit=SOME, distinct=True) if fact == "programs" else Need(more=(fact,), from_table=True)
+            need = (
+                Need(more=(fact,), limit=SOME, distinct=True)
+                if fact == "programs"
+                else Need(more=(fact,), from_table=True, enough=1)
+            )
             return await core.pool.ask(parent.spec.where, ALL_NODES, GATHER_S, need)
 
         async def settings() -> dict[str, Any]:

@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import ALL_NODES, Candidate, NodePool
 from xtreemos.aem.shell import procfiles
 from xtreemos.aem.shell.folder import keep_only
@@ -75,7 +76,7 @@ class View:
     # A view of other processes than a log-in's overrides the next six methods.
 
     async def _nodes(self) -> list[Candidate]:
-        return await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S)
+        return await self._pool.ask(f"users=='{self._user}'", ALL_NODES, ASK_S, Need(enough=0))
 
     async def _processes(self, node: str) -> Any:
         return await self._pool.call(node, "job.processes")

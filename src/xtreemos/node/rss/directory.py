@@ -36,6 +36,8 @@ log = logging.getLogger(__name__)
 TICK_S: Final = 1.0
 JOIN_S: Final = 1.5
 FOLLOW_S: Final = 3.0
+SITE_LATE_S: Final = 3.0
+"""The wait for late nodes on behalf of another head, which takes the whole site for silent after CALL_S."""
 
 
 def route(asked: Query, need: Need) -> Query:
@@ -102,14 +104,14 @@ class SiteDirectory:
             (one for offer in searching.offers for one in offer.candidates), key=lambda one: not has_room(one, searching.need)
         )
         if question.count < wire.NODES_MAX:
-            return wire.Found(found[: question.count]).fitted()
+            return wire.Found(found[: question.count], late=searching.late).fitted()
         expected = search.asked | (self.gossip.suspects.keys() if search.space else set())
         if not searching.is_complete or not (question.where or searching.need.visitor):
             expected = {CORE_SITE, *runtime.sites}
         silent = expected - searching.judged - {runtime.site}
         absent = [node for node in runtime.nodes if runtime.site_of(node) in silent] if silent else []
         return wire.Found(
-            found, [*searching.absent, *absent], sorted(runtime.site_nodes) if question.wants_members else []
+            found, [*searching.absent, *absent], sorted(runtime.site_nodes) if question.wants_members else [], searching.late
         ).fitted()
 
     async def step(self, step: wire.Step) -> wire.Stepped:
@@ -124,12 +126,13 @@ class SiteDirectory:
     async def _own_nodes(self, question: wire.Question) -> wire.Found | None:
         runtime, attendance = self._runtime, Attendance()
         need = replace(wire.read(question.need, Need), limit=question.count if question.count < wire.NODES_MAX else None)
+        need = replace(need, late_s=SITE_LATE_S)
         try:
             found = await gather_on(runtime.fabric)(question.where, ALL_NODES, GATHER_S, attendance=attendance, need=need)
         except Unreachable as error:
             log.info("the nodes of site %s cannot be asked: %s", runtime.site, error)
             return None
-        return wire.Found(found, list(attendance.absent(runtime.site_nodes).names)).fitted()
+        return wire.Found(found, list(attendance.absent(runtime.site_nodes).names), late=list(attendance.late.names)).fitted()
 
     def _search_for(self, question: wire.Question) -> Search:
         asked = parse(question.where)

@@ -43,7 +43,7 @@ def believed(runtime: VoRuntime, site: str, question: wire.Question, found: wire
     asked = parse(question.where)
     named = {one["node"]: one for one in found.candidates if is_theirs(one.get("node"))}
     kept = [one for node, one in named.items() if attested.allows(asked, node, runtime.attested(node)) and is_plausible(one, asked)]
-    return wire.Found(kept, list(filter(is_theirs, found.absent)))
+    return wire.Found(kept, list(filter(is_theirs, found.absent)), late=list(filter(is_theirs, found.late)))
 
 
 class Searching:
@@ -59,6 +59,7 @@ class Searching:
         self.need = wire.read(question.need if question else {}, Need)
         self.offers: list[SiteOffer] = []
         self.absent: list[str] = []
+        self.late: list[str] = []
         self.judged: set[str] = set()
         """The sites that have answered the question."""
         self.is_complete = False
@@ -101,6 +102,7 @@ class Searching:
             found = believed(self._runtime, site, step.question, answer.found)
             self.judged.add(site)
             self.absent += found.absent
+            self.late += found.late
             if best := sorted(found.candidates, key=lambda one: not has_room(one, self.need))[: step.question.count]:
                 self.offers.append(SiteOffer(site, len(best), sum(one.get("free", 0) for one in best), best))
                 self._demand.note_offer(len(best), sum(has_room(one, self.need) for one in best))

@@ -9,6 +9,7 @@ import pytest
 
 from xtreemos.aem.agent.ghost.ports import Ended
 from xtreemos.aem.agent.runs.parallel import Driver, ParallelRun, parts_of
+from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import family
@@ -82,7 +83,7 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
     async def main():
         spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
         parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
-        pool = SimpleNamespace(ask=ask, call=nothing, ordered=lambda found, *_how: found)
+        pool = SimpleNamespace(ask=ask, call=nothing, late=lambda _where: Absent(), ordered=lambda found, *_how: found)
         driver = Driver("jbbbbbbbbbbbb", 1, send)
         run = ParallelRun(parts, 2, pool=pool, place=place, follow=follow, own=lambda wish: wish, no_stdin=True, driver=driver)
         while not isinstance(event := await run.read(), Ended):
@@ -91,32 +92,6 @@ def test_the_manager_hears_once_whether_the_parts_found_no_room_were_refused_wer
 
     assert asyncio.run(asyncio.wait_for(main(), 30)) == 75
     assert sorted(heard) == [report, *([("started", "", 0.0)] if end else [])]
-
-
-@pytest.mark.parametrize(("answers_after_s", "code"), [(3.0, 0), (3600.0, 75)])
-def test_a_job_waits_for_a_node_that_answers_late_but_not_for_a_dead_one(answers_after_s, code):
-    async def ask(_where, _wanted, wait_s, _need):
-        return [Candidate(node, "192.0.2.1", 0, free=1) for node in ("n1", "n2") if node == "n1" or wait_s > answers_after_s]
-
-    async def nothing(*_words, **_named):
-        return None
-
-    async def read():
-        return Ended({"code": 0})
-
-    def follow(spec, _placement):
-        return SimpleNamespace(node=spec.node, token=spec.job, read=read, signal=nothing)
-
-    async def main():
-        spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"])
-        parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
-        pool = SimpleNamespace(ask=ask, call=nothing, ordered=lambda found, *_how: found)
-        run = ParallelRun(parts, 2, pool=pool, place=nothing, follow=follow, own=lambda wish: wish, no_stdin=True)
-        while not isinstance(event := await run.read(), Ended):
-            pass
-        return event.exit["code"]
-
-    assert asyncio.run(asyncio.wait_for(main(), 30)) == code
 
 
 def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():
@@ -149,7 +124,7 @@ def test_a_part_is_placed_in_the_slot_and_on_the_cores_that_its_parent_lends():
     async def main():
         spec = JobSpec(job="jaaaaaaaaaaaa", vo="demo", user="alice", argv=["true"], cpus=2)
         parts = parts_of(spec, SimpleNamespace(nodes=2, each=True, lose_part=False))
-        pool = SimpleNamespace(ask=ask, call=nothing, ordered=lambda found, *_how: found)
+        pool = SimpleNamespace(ask=ask, call=nothing, late=lambda _where: Absent(), ordered=lambda found, *_how: found)
         run = ParallelRun(
             parts, 2, pool=pool, place=nothing, follow=follow, own=own, no_stdin=True, driver=Driver(parent.job, 1, send)
         )

@@ -43,7 +43,7 @@ class Agent(AgentCore):
     def book(self, node, job):
         self.live[node][job.job] = Running(job.job, 1, job.user, job.vo, "", "", False, False, False, 0.0, use=Use.of(job, 0.0))
 
-    async def _gather(self, where, wanted, _wait_s, need):
+    async def _gather(self, where, wanted, _wait_s, **_how):
         self.asked.append(wanted)
         nodes = [node for node in self.answering if "node==" not in where or f"'{node}'" in where][:wanted]
         rows = [{"node": node, "facts": self.facts[node], "ledger": self.ledgers[node].summary("demo")} for node in nodes]
@@ -156,13 +156,3 @@ def test_a_bug_in_the_start_of_a_parallel_job_ends_the_job_and_its_parts():
         assert (agent.tried, agent.live["n1"]) == (["n1", "n2"], {})
 
     run(scene())
-
-
-def test_a_new_agent_uses_a_named_node_whose_first_answer_came_too_late():
-    class Late(Agent):
-        async def _gather(self, *words, **named):
-            self.answering = ["n1", "n2"] if self.asked else ["n1"]
-            return await super()._gather(*words, **named)
-
-    job = msgspec.structs.replace(spec(1), node="n2")
-    assert run(Late(n1=8, n2=8).place(job, 1, frozenset(), print)).node == "n2"

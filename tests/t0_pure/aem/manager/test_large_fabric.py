@@ -147,6 +147,19 @@ def test_all_are_asked_in_a_small_fabric_and_while_a_node_of_an_earlier_release_
     assert grid.find().silent == ["n1"]
 
 
+@pytest.mark.parametrize("size", [3, 20])
+def test_a_node_counts_as_up_until_a_stall_cannot_explain_its_silence(size):
+    def up(of, only=None):
+        return set(of.answer(Question(need=Need(only=only), wants_up=True), grid.now_s).up)
+
+    grid = Grid(size)
+    new = directory.Directory(grid.machine.table, lambda: ["n0", "off"], grid.now_s)
+    for _ in range(int(directory.DOWN_S)):
+        assert (up(grid.machine.directory), up(new)) == (set(grid.facts), {"n0", "off"})
+        grid.second(without=["n1"])
+    assert up(grid.machine.directory, ("n0", "n1", "unknown")) == up(new) == {"n0"}
+
+
 def test_a_new_manager_gives_no_list_until_every_node_could_have_reported():
     grid = Grid(20)
     new = directory.Directory(grid.machine.table, lambda: [*grid.facts, "off"], grid.now_s)

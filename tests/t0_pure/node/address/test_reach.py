@@ -75,7 +75,7 @@ def test_an_agent_tries_a_node_last_to_which_it_could_not_connect_and_never_one_
         unheard.bind(("127.0.0.1", 0))
         port = unheard.getsockname()[1]
 
-        async def gather(_where, _wanted, _wait_s, need):
+        async def gather(_where, _wanted, _wait_s, **_how):
             return [answer("a", port), answer("b", port), answer("c", port, reachable=False)]
 
         async def work():

@@ -315,8 +315,22 @@ def folded_table(nodes: Sequence[Candidate], excluded: Collection[str] = ()) -> 
     return nodes_table(groups.fold(nodes), (set(excluded) - machines.keys()) | outside, notes)
 
 
+def late_rows(nodes: Sequence[str]) -> str:
+    """Return the rows that follow `nodes_table` for late nodes."""
+    return "".join(f"{node:<12} no answer\n" for node in nodes)
+
+
+def nodes_json(nodes: Sequence[Candidate], late: Sequence[Candidate]) -> list[dict[str, Any]]:
+    """Return the rows of the nodes that have answered, and then the last answers of the late ones."""
+    return [*map(node_json, nodes), *(node_json(one) | {"silent": True} for one in late)]
+
+
 def top_screen(
-    jobs: Sequence[JobStatus], nodes: Sequence[Candidate], width: int | None, relayed: Sequence[RelayTraffic] = ()
+    jobs: Sequence[JobStatus],
+    nodes: Sequence[Candidate],
+    width: int | None,
+    relayed: Sequence[RelayTraffic] = (),
+    late: Sequence[str] = (),
 ) -> str:
     """Return one screen of `xos top`."""
     cpus = sum(int(one.facts.get("cpus", 0)) for one in nodes)
@@ -327,4 +341,4 @@ def top_screen(
         f"{row['relay']} relays for {row['node']}: {row['connections']} connections, {size_text(row['bytes'])} so far, at most {size_text(row['bytes_per_s_max'])}/s\n"
         for row in relayed
     )
-    return head + folded_table(nodes) + carried + "\n" + ps_table(busiest, width)
+    return head + folded_table(nodes) + late_rows(late) + carried + "\n" + ps_table(busiest, width)

@@ -36,14 +36,17 @@ def parser() -> options.Parser:
 
 async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
     """Print the nodes."""
-    attendance = Attendance()
-    nodes = sorted(await api.nodes(query.all_of(args.where or ()) or None, attendance=attendance), key=lambda one: one.node)
+    attendance, where = Attendance(), query.all_of(args.where or ()) or None
+    nodes = sorted(await api.nodes(where, attendance=attendance), key=lambda one: one.node)
     if absent := await api.absent(attendance):
         await call.warn(absent.line(listings.INCOMPLETE))
-    excluded = await api.excluded(nodes)
+    late = await api.late_nodes(attendance.late.names, where)
+    excluded = await api.excluded([*nodes, *late])
     if args.json:
-        rows = [listings.node_json(one) | {"excluded": one.node in excluded} for one in nodes]
-        await call.write_json([*rows, *({"node": name, "silent": True} for name in absent.names if args.all)])
+        rows = [row | {"excluded": row["node"] in excluded} for row in listings.nodes_json(nodes, late)]
+        unlisted = sorted(set(absent.names) - {one.node for one in late}) if args.all else []
+        await call.write_json([*rows, *({"node": name, "silent": True} for name in unlisted)])
     else:
-        await call.write((listings.nodes_table if args.machines else listings.folded_table)(nodes, excluded))
+        table = (listings.nodes_table if args.machines else listings.folded_table)(nodes, excluded)
+        await call.write(table + listings.late_rows(attendance.late.names))
     return 0

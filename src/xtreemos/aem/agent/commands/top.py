@@ -38,12 +38,14 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         live = [status for status in found if not status.has_ended]
         nodes = await api.nodes(tolerant=True, attendance=attendance)
         relayed = await api.relay_traffic(nodes)
+        late = sorted(set(attendance.late.names) - {one.node for one in nodes})
         if args.json:
+            last = await api.late_nodes(late)
             jobs = [listings.job_json(status) for status in live]
-            await call.write_json({"jobs": jobs, "nodes": [listings.node_json(one) for one in nodes], "relayed": relayed})
+            await call.write_json({"jobs": jobs, "nodes": listings.nodes_json(nodes, last), "relayed": relayed})
         else:
             shown = listings.name_tasks(live) if args.jobs else listings.fold_arrays(found, ended=False)
-            await call.write((CLEAR_SCREEN if call.terminal else "") + listings.top_screen(shown, nodes, call.width, relayed))
+            await call.write((CLEAR_SCREEN if call.terminal else "") + listings.top_screen(shown, nodes, call.width, relayed, late))
         warning = absent.line(listings.INCOMPLETE) if (absent := await api.absent(attendance)) else ""
         if warning and (call.terminal or warning != warned):  # each update clears a terminal
             await call.warn(warning)

@@ -68,7 +68,10 @@ class Attacher:
     async def _sole_claimant(self, listed: JobStatus) -> str:
         """Return a job's node once all nodes have had time to claim the job; the listed node if it runs nowhere. Raises Disputed."""
         job = locating.undisputed(listed).job
-        return (await self._core.locator.sole_claim(job, lambda claim: claim.job == job) or listed).node
+        try:
+            return (await self._core.locator.sole_claim(job, lambda claim: claim.job == job) or listed).node
+        except locating.JobUnconfirmed:
+            return listed.node
 
     async def _join_ended(self, status: JobStatus) -> Run:
         """Fetch the last output of a job, and its exit record."""

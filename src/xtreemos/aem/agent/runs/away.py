@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from xtreemos.aem.discovery.need import Need
 from xtreemos.aem.discovery.nodes import GATHER_S, NodePool, NodesSilent
 from xtreemos.errors import Unreachable, XosError
 from xtreemos.foundation.cancelling import Tasks
@@ -63,7 +64,7 @@ class Away:
         try:
             await self._confirm()
             try:
-                if await self._pool.ask(f"node=='{node}'", 1, GATHER_S):
+                if await self._pool.ask(f"node=='{node}'", 1, GATHER_S, Need(enough=0)):
                     return False
             except NodesSilent:
                 log.debug("no node answers; it may be the only one")

@@ -461,7 +461,10 @@ class AgentCore:
             if line := patience.look([one.node for one in found]):
                 say(line)
             if not patience.lasts(refusals, time.monotonic()):
-                raise _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
+                verdict = _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
+                if found and spec.node is None and (late := self.pool.late(spec.where)):
+                    raise NoNode(late.line(verdict.message), verdict.hint)
+                raise verdict
             placing.note_refusals(patience.refusals, place.why)
             if line := patience.line(time.monotonic(), place.why, piloting.news(found, refusals)):
                 say(line)
@@ -516,10 +519,7 @@ class AgentCore:
                 await self.pool.check_fits(str(spec.node), spec.where)
             return [(str(spec.node), Unreachable(f"node {spec.node} does not answer", "see `xos nodes`"))]
         if not patience.some_were_there:
-            verdict = await self.pool.none_matches(spec.where, spec.node) or error
-            if spec.where or not self.pool.was_seen(spec.node):
-                raise verdict
-            return await self._silence(spec, error, patience)  # the named node has answered meanwhile
+            raise await self.pool.none_matches(spec.where, spec.node) or error
         return []
 
     async def _try_each(

@@ -15,12 +15,11 @@ from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.description import describe
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.details import details_of, why_there
-from xtreemos.aem.agent.runs.finding import ASK_S
 from xtreemos.aem.agent.runs.needs import needs_of
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.discovery.attendance import Attendance
 from xtreemos.aem.discovery.need import LISTING, SOME
-from xtreemos.aem.discovery.nodes import SCORERS, Candidate, NoNode
+from xtreemos.aem.discovery.nodes import GATHER_S, SCORERS, Candidate, NoNode
 from xtreemos.aem.discovery.registry import within_cluster
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager.model import REASON_CHARS_MAX
@@ -50,7 +49,7 @@ class _Survey(NamedTuple):
 
 async def _survey(core: AgentCore, request: Request) -> _Survey:
     attendance = Attendance()
-    matching = await core.pool.ask_all(request.where, ASK_S, attendance, LISTING)
+    matching = await core.pool.ask_all(request.where, GATHER_S, attendance, LISTING)
     core.pool.remember(request, matching)
     registered = await core.registry.attested_to_show() if core.registry else {}
     absent = attendance.absent(registered)

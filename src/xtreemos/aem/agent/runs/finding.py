@@ -6,22 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
+
 from xtreemos import urls
 from xtreemos.aem.agent.ghost.ports import Run
 from xtreemos.aem.agent.runs import locating
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.named import Named, ids_of, mark_arrays, resolve
-from xtreemos.aem.discovery.attendance import Attendance
+from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.need import ANY_NEED, ANYBODY, SMALL_MAX, Need
-from xtreemos.aem.discovery.nodes import Candidate
+from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.aem.manager.model import JobUnknown, NoManager
 from xtreemos.aem.status import JobStatus
 from xtreemos.errors import NotFound, PermissionRefused, Unreachable, UsageError, XosError
 from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.names import array_of, check_job, is_job, split_name
 
-ASK_S: Final = 1.0
 LIST_S: Final = 5.0
 RETRY_S: Final = 0.2
 T = TypeVar("T")
@@ -107,6 +108,8 @@ class JobFinder:
         where = "" if all_users or ended_since is not None else f"users=={self._core.user}"
         need = ANY_NEED if where else Need(from_table=True, visitor=ANYBODY if all_users else self._core.user, since_at=ended_since)
         located: asyncio.Future[set[str] | None] = asyncio.get_running_loop().create_future()
+        if not jobs:
+            located.set_result(None)
         of_nodes = asyncio.ensure_future(self._claims(where, need, asked, attendance or Attendance(), located))
         try:
             managed = await (
@@ -114,7 +117,8 @@ class JobFinder:
                 if jobs is None
                 else self._detached.statuses_of(jobs)
             )
-            located.set_result(_nodes_of(jobs, managed, self._core.locator.own()) if jobs else None)
+            if jobs:
+                located.set_result(_nodes_of(jobs, managed, self._core.locator.own()))
             claims = await of_nodes
         finally:
             await cancel_all([of_nodes])
@@ -130,14 +134,18 @@ class JobFinder:
         self, where: str, need: Need, asked: dict[str, Any], attendance: Attendance, located: Awaitable[set[str] | None]
     ) -> list[JobStatus]:
         """Ask the nodes that may have jobs of the user. If these are many, ask only those on which the wanted jobs are `located`."""
+        if (wanted := await located) is not None:
+            need = replace(need, only=tuple(filter(None, wanted)))
         nodes = await self.answering_nodes(where, attendance, need)
-        if len(nodes) > SMALL_MAX and (wanted := await located) is not None:
+        if len(nodes) > SMALL_MAX and wanted is not None:
             nodes = [one for one in nodes if one.node in wanted]
         calls = (self._core.pool.call(one.node, "job.list", asked, timeout_s=LIST_S) for one in nodes)
         claims = []
         for one, answer in zip(nodes, await asyncio.gather(*calls, return_exceptions=True), strict=True):
             if isinstance(answer, XosError):
                 attendance.note_failure(one.node)
+                if isinstance(answer, Unreachable) and not one.is_shut:
+                    attendance.note_late(Absent((one.node,)))
                 continue
             if isinstance(answer, BaseException):
                 raise answer
@@ -147,7 +155,7 @@ class JobFinder:
     async def answering_nodes(self, where: str, attendance: Attendance, need: Need) -> list[Candidate]:
         """Return the nodes that match, and none if none answers: a listing still shows what the manager knows."""
         try:
-            return await self._core.pool.ask_all(where, ASK_S, attendance, need)
+            return await self._core.pool.ask_all(where, GATHER_S, attendance, need)
         except Unreachable:
             return []
 
@@ -158,12 +166,12 @@ class JobFinder:
     async def named(self, names: Iterable[str], attendance: Attendance | None = None) -> list[JobStatus]:
         """Return the jobs with these names, including those that have ended. Raises JobUnknown."""
         named = await self.resolve(names)
-        jobs = ids_of(named)
+        jobs, attendance = ids_of(named), attendance or Attendance()
         listed = await self.statuses(jobs=jobs, ended_since=0.0, movability=True, attendance=attendance)
         found = {status.job: status for status in listed}
         for one in named:
             if not found.keys() & set(one.jobs):
-                raise self._detached.unless_absent(_unknown(one.word))
+                raise self._detached.unless_absent(_unknown(one.word, attendance.late))
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
         return mark_arrays([found[job] for job in jobs if job in found], arrays)
 
@@ -191,11 +199,12 @@ class JobFinder:
             return waiting.placing.status(waiting.spec)
         if (run := self._core.runs.get(job)) is not None:
             return JobStatus(job=job).having(node=run.node, state="running", detached=False)
+        attendance = Attendance()
         for ended_since in (None, 0.0) if past else (None,):  # the history of all nodes is large
-            for status in await self.statuses(jobs=[job], ended_since=ended_since):
+            for status in await self.statuses(jobs=[job], ended_since=ended_since, attendance=attendance):
                 if status.job == job:
                     return status
-        raise self._detached.unless_absent(_unknown(name or job))
+        raise self._detached.unless_absent(_unknown(name or job, attendance.late))
 
     def own_run(self, job: str) -> Run | None:
         """Return the run of a foreground job of this agent, whether it waits or has a node."""
@@ -225,7 +234,9 @@ class JobFinder:
         raise NotFound(f"there is no detached job {job} of yours", "see `xos ps -a`")
 
 
-def _unknown(name: str) -> JobUnknown:
+def _unknown(name: str, late: Absent) -> XosError:
+    if late:
+        return locating.JobUnconfirmed.of(name, late)
     return JobUnknown(f"there is no job {name} of yours", "see `xos ps -a`")
 
 

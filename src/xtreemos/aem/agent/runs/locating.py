@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 
+from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import EVERY_ANSWER, GATHER_S, NodePool
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.manager.model import NoManager, checked_exit
@@ -35,6 +36,17 @@ class Disputed(TryLater):
         """Return the error for the nodes that claim a job."""
         hint = "if it has just moved, try again; otherwise tell the VO's administrator"
         return cls(f"nodes {' and '.join(sorted(nodes))} each say that they run job {job}", hint)
+
+
+class JobUnconfirmed(TryLater):
+    """No node that has answered has the job, but a node that is not known to be down has not answered. Try again."""
+
+    code = "job-unconfirmed"
+
+    @classmethod
+    def of(cls, job: str, late: Absent) -> JobUnconfirmed:
+        """Return the error for a job that may be on the late nodes."""
+        return cls(late.line(f"job {job} may be there"), "try again")
 
 
 def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
@@ -123,8 +135,9 @@ class Locator:
         return claims_of(node, (await self._pool.call(node, "job.list"))["jobs"])
 
     async def sole_claim(self, job: str, is_meant: Callable[[JobStatus], bool]) -> JobStatus | None:
-        """Return the status of the only node that lists a job as live; None if no node does. Raises Disputed, Unreachable."""
-        found = await self._pool.ask(f"users=={self._user}", EVERY_ANSWER, GATHER_S)
+        """Return the status of the only node that lists a job as live; None if no node does. Raises Disputed, JobUnconfirmed, Unreachable."""
+        where = f"users=={self._user}"
+        found, late = await self._pool.ask(where, EVERY_ANSWER, GATHER_S), self._pool.late(where)
         places = {one.node: (one.address, one.port) for one in found}
         for one in found:
             if places[one.node] != (one.address, one.port):  # the true node would not be asked
@@ -138,6 +151,8 @@ class Locator:
             claims |= {status.node: status for status in answer if is_meant(status) and not status.has_ended}
         if len(claims) > 1:
             raise Disputed.between(job, claims)
+        if late and not claims:
+            raise JobUnconfirmed.of(job, late)
         return next(iter(claims.values()), None)
 
     async def check_standing(self, node: str) -> None:

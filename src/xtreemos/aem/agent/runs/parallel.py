@@ -46,7 +46,6 @@ LAST_S = 5.0  # between TERM and KILL for the parts of a job that has ended
 JOIN_S = 15.0
 JOIN_TRIES = 10
 CHOOSE_AGAIN_S = 1.0  # on average: two jobs that took each other's nodes must not try again at the same moment
-LATE_S = 5.0  # before a job fails for lack of nodes, silent ones get this much longer to answer
 TELL_S = 2.0
 REPORT_S = 3.0  # a report that does not decide the job's fate waits no longer for the manager
 TELL_AGAIN_S = 1.0
@@ -365,19 +364,17 @@ class ParallelRun:
         say_at_s: float | None = time.monotonic() + SAY_AFTER_S
         is_refused = False  # by a node that is there, and for another reason than room
         bear_until_s = 0.0  # a job that waits outlasts the restart of a node's daemon
-        late_s = 0.0
         while True:
             why = ""
             try:
-                found = await self._find(request, len(refused) + len(full), 0.0 if bear_until_s else late_s)
+                found = await self._find(request, refused, len(full))
                 choice = choose(self._pool, request, found, len(self._specs), refused, full)
             except (NoNode, Unreachable) as missing:
                 if not is_refused and await self._waits_in_queue(missing.message):
                     return False
-                if not (late_s or bear_until_s or refused):
-                    late_s = LATE_S
-                    continue
                 if time.monotonic() >= bear_until_s:
+                    if late := self._pool.late(request.where):
+                        raise NoNode(late.line(missing.message), missing.hint) from None
                     raise executing.of_parts(errors, missing) from None
             else:
                 if isinstance(choice, TooFewFree):
@@ -403,13 +400,18 @@ class ParallelRun:
                 say_at_s = None
             await turn.wait_for_parts(refused, CHOOSE_AGAIN_S * random.uniform(0.5, 1.5), is_for_room=bool(why))  # jitter
 
-    async def _find(self, request: Request, tried_count: int, late_s: float) -> list[Candidate]:
+    async def _find(self, request: Request, refused: Mapping[str, str], full_count: int) -> list[Candidate]:
         """Return enough nodes for the parts, and some to spare; all nodes if these differ in their addresses. Raises Unreachable."""
-        limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + tried_count
-        wait_s = GATHER_S + late_s + (limit / ANSWERS_PER_S if self._is_wide else 0)
-        found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit)))
+
+        def suffices(found: list[Candidate]) -> bool:
+            free = [one for one in full_nodes(found) if one.node not in refused and fits(request, one.state()) is None]
+            return len(of_one_range(free)) >= len(self._specs)
+
+        limit = len(self._specs) + len(self._specs) // PARTS_PER_SPARE + SOME + len(refused) + full_count
+        wait_s = GATHER_S + (limit / ANSWERS_PER_S if self._is_wide else 0)
+        found = full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need.of(request, limit), suffices))
         if len(of_one_range(found)) < limit <= len(found):
-            return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s))
+            return full_nodes(await self._pool.ask(request.where, ALL_NODES, wait_s, Need(), suffices))
         return found
 
     async def _start_parts(
@@ -635,7 +637,7 @@ def is_driver(command: str) -> bool:
 async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, JobStatus]:
     """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
 
-    `known`: nodes to ask in any case: a busy one is late for the question to all. Raises Unreachable, Disputed.
+    `known`: nodes to ask in any case. Raises Unreachable, Disputed.
     """
 
     async def rows_of(node: str) -> list[JobStatus]:

@@ -15,8 +15,8 @@ import msgspec
 
 from xtreemos.aem.discovery import groups
 from xtreemos.aem.discovery.attendance import Attendance
-from xtreemos.aem.discovery.need import LISTING
-from xtreemos.aem.discovery.nodes import ALL_NODES, NodePool, NoNode
+from xtreemos.aem.discovery.need import Need
+from xtreemos.aem.discovery.nodes import ALL_NODES, GATHER_S, NodePool, NoNode
 from xtreemos.aem.discovery.personal import full_nodes
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
@@ -28,7 +28,6 @@ from xtreemos.names import check_node, reservation_id
 
 log = logging.getLogger(__name__)
 
-ASK_S = 3.0
 """Nodes have so long to answer; when all have, nobody waits."""
 REFUSALS_TOLD = 3
 
@@ -88,13 +87,18 @@ class Reserving:
         where = await narrowed(self._registry, request.where)
         found = [
             one
-            for one in full_nodes(await self._pool.ask(where, ALL_NODES, ASK_S, LISTING))
+            for one in full_nodes(
+                await self._pool.ask(where, ALL_NODES, GATHER_S, Need(from_table=True, only=tuple(named) or None))
+            )
             if holds.FACT in one.facts and (not named or one.node in named)
         ]
         ranked = self._pool.ordered(found, frozenset(), wanted.request())  # a node that answers twice counts once
         if len(ranked) < count:
             raise NoNode(
-                f"the reservation wants {count} nodes, and {len(ranked)} answer that match and know reservations", "see `xos nodes`"
+                self._pool.late(where).qualify(
+                    f"the reservation wants {count} nodes, and {len(ranked)} answer that match and know reservations"
+                ),
+                "see `xos nodes`",
             )
         return Reservation(await self.make(wanted, [one.node for one in ranked], count, where))
 
@@ -150,7 +154,7 @@ class Reserving:
         mine = holds.label(self._user, "")
         nodes = [
             one.node
-            for one in await self._pool.ask_all(where, ASK_S, attendance or Attendance())
+            for one in await self._pool.ask_all(where, GATHER_S, attendance or Attendance())
             if any(word.startswith(mine) for word in one.facts[holds.FACT])
         ]
         found: dict[Hold, list[str]] = {}

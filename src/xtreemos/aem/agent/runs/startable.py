@@ -168,7 +168,9 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         with contextlib.suppress(NoNode):  # the answer is usually cached, but may leave nodes out
             if len(known := await pool.candidates(spec.where, spec.node)) - len(misfits(known)) >= count:
                 return ""
-        found = await _matching(spec, pool, msgspec.structs.replace(Need.of(request, max(SOME, count)), from_table=True))
+        found = await _matching(
+            spec, pool, msgspec.structs.replace(Need.of(request, max(SOME, count)), from_table=True, enough=ALL_NODES)
+        )
         mismatch = "" if found or parts else await _why_none_matches(spec, pool)
     except XosError as error:
         log.info("nobody says which nodes there are: %s", error)
@@ -181,6 +183,7 @@ async def why_no_node(spec: JobSpec, pool: NodePool, registry: RegistryView | No
         else "no node that is up can take the job"
     )
     why = explain(unfit.items()) or mismatch
+    what = what if mismatch or spec.node else pool.late(spec.where).qualify(what)
     return f"{what}{f' ({why})' if why else ''}; it waits in the queue until that changes"
 
 

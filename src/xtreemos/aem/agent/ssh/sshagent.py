@@ -22,7 +22,7 @@ from xtreemos.aem.agent.login.session import Session
 from xtreemos.aem.agent.ssh import sshclients, sshwire
 from xtreemos.aem.cluster_login import CLUSTER
 from xtreemos.aem.discovery.need import LISTING, Need
-from xtreemos.aem.discovery.nodes import Candidate
+from xtreemos.aem.discovery.nodes import GATHER_S, Candidate
 from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.files import write_atomically
@@ -34,7 +34,6 @@ from xtreemos.vo.ssh import key_blob, parse
 
 log = logging.getLogger(__name__)
 
-ASK_S: Final = 1.0
 ALL_NODES: Final = 10_000
 CLIENTS_MAX: Final = 64
 
@@ -154,7 +153,7 @@ class SshAgent:
 
     async def configuration(self, pool: _Pool, cda: _Cda, clusters: Collection[str] = ()) -> str:
         """Return the snippet, with every node of the VO: those that answer now, and those that the VO knows beside."""
-        found = await pool.ask("", ALL_NODES, ASK_S, LISTING)
+        found = await pool.ask("", ALL_NODES, GATHER_S, LISTING)
         try:
             rows = (await cda.call("node_list", {}))["nodes"]
             addresses = {row["node"]: row["addresses"] for row in rows}
