@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 PYTHON := .venv/bin/python
 .DEFAULT_GOAL := help
-.PHONY: help setup dev browser demo check test fresh package client trial vm vm-shell bench soak docs screenshots fmt clean distclean
+.PHONY: help setup dev browser demo check test test-extended fresh package client trial vm vm-shell bench soak docs screenshots fmt clean distclean
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):[^#]*## /  make \1	/p' Makefile | expand -t 20
@@ -22,8 +22,11 @@ demo: setup  ## start a small grid on this machine, use it, take it down
 check: dev  ## lint, types, house checks, pure tests: for while one works
 	@tools/test.sh tests/test_house.py tests/t0_pure tests/t1_wire
 
-test: browser  ## lint, types, pages, house checks, all test tiers
-	@tools/test.sh
+test: browser  ## lint, types, pages, pure tests, simulations, every guard, and one real story for each feature
+	@tools/test.sh --level=basic
+
+test-extended: browser  ## the remaining tests of real servers and machines
+	@tools/test.sh --level=extended
 
 SUITES := $(shell . /etc/os-release; [ "$$ID" = debian ] && echo bookworm trixie || echo "$$VERSION_CODENAME")
 fresh:  ## demo and tests in fresh minimal systems of their own: SUITES="bookworm trixie" (needs debootstrap)
@@ -45,7 +48,7 @@ ifneq ($(and $(filter vm vm-shell,$(MAKECMDGOALS)),$(filter-out bookworm trixie,
 $(error SUITE must be bookworm or trixie, not '$(SUITE)')
 endif
 vm: package  ## the package on a stock kernel with systemd, in qemu: SUITE=trixie or bookworm
-	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider tests/t6_vm/test_package.py </dev/null
+	@XOS_SUITE=$(SUITE) $(PYTHON) -m pytest -v -p no:cacheprovider --repeat-failed tests/t6_vm/test_package.py </dev/null
 
 KIND ?= package
 vm-shell: package  ## a root shell in that virtual machine: KIND=package or checkout

@@ -18,6 +18,8 @@ from xtreemos.vo.admission import Admission
 from xtreemos.vo.audit import Audit
 from xtreemos.vo.revocation import RevocationSet
 
+pytestmark = pytest.mark.guard
+
 
 def opened(path, flags=os.O_RDONLY):
     return lambda: os.open(path, flags)

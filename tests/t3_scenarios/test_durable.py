@@ -18,6 +18,8 @@ from xtreemos.infra.kept import service
 from xtreemos.vo import topiclinks
 from xtreemos.vo.model import TopicLinks, TopicShare
 
+pytestmark = pytest.mark.integrity
+
 WAIT_S = 30.0
 
 
@@ -153,6 +155,7 @@ async def test_refusals_say_what_to_do(grid, folder):
     await asyncio.to_thread(run)
 
 
+@pytest.mark.guard
 @pytest.mark.log_warnings("the fabric refused")
 def test_topics_pass_to_another_vo_while_both_agree(tmp_path):
     async def scene(grid):

@@ -12,6 +12,8 @@ from xtreemos.errors import RemoteError
 from xtreemos.node.jobs.detached.nodestore import Offer
 from xtreemos.node.jobs.refusals import NoSuchJob
 
+pytestmark = pytest.mark.guard
+
 RUNS, ENDED, SUB = "jaaaaaaaaaaaa", "jbbbbbbbbbbbb", "jcccccccccccc"
 STRANGERS = [(USER, "other"), ("bob", VO), ("bob", "other")]
 

@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.mrc.fsck import rules
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX
 from xtreemos.xtreemfs.mrc.store.database import Snapshot
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 
 @pytest.fixture(scope="module")
@@ -114,6 +114,7 @@ def test_who_waits_for_a_lock_of_a_new_file_gets_it(two, lock):
             lock(file, fcntl.LOCK_EX)
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("sgid", [False, True], ids=["plain", "set-group-id"])
 def test_others_see_at_once_what_was_made_and_see_the_same(two, sgid):
     here, there = two

@@ -68,6 +68,7 @@ class Programs:
         raise AssertionError("all of them were asked for")
 
 
+@pytest.mark.guard
 def test_somebody_elses_folder_is_as_fast_for_who_may_write_in_it_until_he_may_not(tmp_path):
     async def work(grid):
         async def use(ops, root):
@@ -157,6 +158,7 @@ def test_a_new_quota_counts_for_who_made_files_without_one(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_file_that_came_in_one_users_batch_is_opened_by_another_only_at_the_server(tmp_path):
     async def work(grid):
         async def use(ops, root):

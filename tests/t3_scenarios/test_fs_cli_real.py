@@ -97,6 +97,7 @@ def test_a_place_can_be_said_by_its_path_also_if_it_is_to_be_made(grid, tmp_path
         fs_transfer.place_of(None, str(tmp_path / "new"))
 
 
+@pytest.mark.integrity
 def test_a_tree_goes_in_and_comes_out_the_same(grid, tmp_path):
     source, target = tmp_path / "source", grid.mounts[0].path / "tree"
     (source / "sub").mkdir(parents=True)

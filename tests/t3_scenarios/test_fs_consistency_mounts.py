@@ -26,7 +26,7 @@ from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.client.cache.pages import SHOW_S
 from xtreemos.xtreemfs.model import VolumePolicy
 
-pytestmark = on_mounts(timeout_s=180)
+pytestmark = [*on_mounts(timeout_s=180), pytest.mark.integrity]
 
 
 @pytest.fixture(scope="module")
@@ -42,6 +42,7 @@ def judged(grid, request, plan, turn=0):
     return report
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("plan", [
     Plan("register", 1.5, sync=False, pause_s=0.004),
     Plan("register+mapped", 1.5, sync=False, pause_s=0.004),

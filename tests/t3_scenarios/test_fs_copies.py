@@ -17,7 +17,7 @@ from instruments.fsgrid import FsGrid, wait_for
 from kits.fsgrid import lose_power, on_mounts, patiently, power_grid
 from xtreemos.xtreemfs.model import VolumePolicy
 
-pytestmark = [*on_mounts(timeout_s=180), pytest.mark.log_warnings(".")]
+pytestmark = [*on_mounts(timeout_s=180), pytest.mark.log_warnings("."), pytest.mark.integrity]
 TWO = VolumePolicy(copies=2)
 FILES = 24
 SYNC_S = 2.0  # after so long a silent server is given up
@@ -39,6 +39,7 @@ def copies_of(path):
     return os.getxattr(path, "xtreemfs.copies").decode().split()
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("how", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.soak)])
 def test_a_server_that_dies_under_writes_costs_two_seconds_once_and_no_byte(how):
     with FsGrid(osds=2, mounts=2, policy=TWO) as grid:

@@ -15,7 +15,7 @@ import pytest
 from instruments.fsgrid import FsGrid
 from kits.fsgrid import on_mounts
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 NOREPLACE, EXCHANGE = 1, 2
 MAKE = {"file": lambda path: path.write_text(path.name), "folder": lambda path: (path / path.name).mkdir(parents=True)}
 ROUNDS, SWAPS = 8, 5

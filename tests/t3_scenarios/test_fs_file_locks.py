@@ -15,6 +15,8 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import make_ino
 
+pytestmark = pytest.mark.integrity
+
 ALICE = PEOPLE["alice"]
 END = (1 << 63) - 1
 OWNER, THEIRS = 7, 8

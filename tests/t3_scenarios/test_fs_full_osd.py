@@ -15,6 +15,7 @@ from instruments.fsgrid import FsGrid, wait_for
 pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("mke2fs"), reason="needs root and mke2fs"),
+    pytest.mark.integrity,
 ]
 PIECE = 70_000
 

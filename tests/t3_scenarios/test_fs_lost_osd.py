@@ -17,7 +17,7 @@ from kits.fsgrid import on_mounts, sync_mount
 from xtreemos.vo.model import SKEW_S
 from xtreemos.xtreemfs.model import SUM_BYTES, VolumePolicy
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 DATA = os.urandom(9 * SUM_BYTES)  # more than a mount keeps of a file that it has written
 
 

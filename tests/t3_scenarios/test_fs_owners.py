@@ -20,6 +20,8 @@ from xtreemos.xtreemfs.model import NUMBER_BITS, Level, make_ino
 from xtreemos.xtreemfs.protocol import OsdWrites
 from xtreemos.xtreemfs.striping import Answer
 
+pytestmark = pytest.mark.integrity
+
 
 def test_who_makes_the_first_file_on_a_node_is_shown_as_its_owner(tmp_path):
     """Else the kernel refuses them the next chmod: `sed -i` and `cp -p` make a file and set its mode at once."""

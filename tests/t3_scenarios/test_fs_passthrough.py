@@ -19,7 +19,7 @@ from instruments.fsx.model import Draw, Model, Setting
 from kits.fsgrid import on_mounts
 from xtreemos.xtreemfs.model import VolumePolicy
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 OPS = 300
 SMALL = 4096
@@ -75,6 +75,7 @@ def numbers(mounted):
 # ------------------------------------------------------------------------------------------------------------ who gets it
 
 
+@pytest.mark.story
 def test_the_kernel_reads_a_file_of_its_own_node_without_a_word(grid, two):
     here, _there = two
     fill(here / "f", 1 << 20)

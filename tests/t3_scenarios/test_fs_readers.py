@@ -14,7 +14,7 @@ import pytest
 from instruments.fsgrid import FsGrid
 from kits.fsgrid import on_mounts
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 READER = """
 import mmap, os, sys, time

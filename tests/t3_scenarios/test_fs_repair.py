@@ -22,7 +22,7 @@ from xtreemos.xtreemfs.protocol import Act, OsdScrub, OsdStatus, Who
 from xtreemos.xtreemfs.protocol_repair import Lacking, OsdDrain, Repairs
 from xtreemos.xtreemfs.protocol_snapshots import MakeSnapshot
 
-pytestmark = [*on_mounts(timeout_s=240), pytest.mark.log_warnings(".")]
+pytestmark = [*on_mounts(timeout_s=240), pytest.mark.log_warnings("."), pytest.mark.integrity]
 TWO = VolumePolicy(copies=2)
 FILES = 40
 COPIED_S = 90.0
@@ -126,6 +126,7 @@ def check_each_copy(grid, contents, *servers):
                 other.resume()
 
 
+@pytest.mark.story
 def test_a_server_is_lost_for_good_and_every_file_has_two_copies_again():
     with hasty() as grid:
         contents = write(grid.paths[0])

@@ -22,6 +22,8 @@ from xtreemos.xtreemfs.lease.table_state import LOOKED_S
 from xtreemos.xtreemfs.model import Level, volume_of
 from xtreemos.xtreemfs.mrc.methods import sessions
 
+pytestmark = pytest.mark.integrity
+
 ALICE = PEOPLE["alice"]
 USES = {
     "open": lambda ops, ino: ops.open(m.Open(3, ino, ALICE, ALICE, 0, os.O_RDONLY, 0)),

@@ -9,6 +9,8 @@ import pytest
 from instruments.fsgrid import FsGrid, wait_for
 from kits.fsgrid import sync_mount
 
+pytestmark = pytest.mark.integrity
+
 
 @pytest.mark.log_warnings(".")
 def test_after_a_server_was_put_back_from_a_copy_nothing_that_it_forgot_is_shown():

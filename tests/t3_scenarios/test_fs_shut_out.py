@@ -16,6 +16,8 @@ from xtreemos.xtreemfs.client.access import NodeGuard, OwnerGuard
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
 
+pytestmark = pytest.mark.integrity
+
 ALICE, BOB = PEOPLE["alice"], PEOPLE["bob"]
 END = (1 << 63) - 1
 OWNER, THEIRS = 7, 8
@@ -109,6 +111,7 @@ def lock(ops, node, fh, *, flock, wait=False):
     return ops.setlk(m.Lock(2, node, ALICE, ALICE, 0, fh, OWNER, 0, END, fcntl.F_WRLCK, 1, flock, wait))
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("flock", [False, True], ids=["lockf", "flock"])
 @pytest.mark.parametrize(("people", "guard"), [(Members, NodeGuard), (Owner, OwnerGuard)], ids=["a member", "the owner of a mount as root"])
 def test_others_get_the_locks_of_who_is_shut_out_and_he_hears_of_it_when_he_is_back(tmp_path, people, guard, flock):
@@ -179,6 +182,7 @@ def test_who_logs_in_again_is_let_in_while_an_mrc_has_not_heard_all_of_the_log_o
     run(tmp_path, lambda grid: with_mount(grid, work, people=Members()))
 
 
+@pytest.mark.guard
 def test_a_lock_for_which_he_waited_is_not_given_to_who_was_shut_out_meanwhile(tmp_path):
     async def work(grid):
         async def wait(ops, root):
@@ -203,6 +207,7 @@ def test_a_lock_for_which_he_waited_is_not_given_to_who_was_shut_out_meanwhile(t
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_mount_as_root_is_closed_to_everybody_while_its_owner_has_no_ticket(tmp_path):
     async def work(ops, root):
         known = ops.client.identities

@@ -63,6 +63,7 @@ def refused(number, call, *args, **more):
     assert caught.value.errno == number
 
 
+@pytest.mark.story
 def test_a_snapshot_shows_what_was_there_and_is_in_no_listing(grid):
     a, b = grid.paths
     refused(errno.ENOENT, os.stat, a / ".snapshots")
@@ -93,6 +94,7 @@ def test_a_snapshot_shows_what_was_there_and_is_in_no_listing(grid):
     refused(errno.ENOENT, os.stat, a / ".snapshots")
 
 
+@pytest.mark.integrity
 def test_bytes_stay_as_they_were_whatever_becomes_of_the_file(grid):
     a, b = grid.paths
     content = {"small": os.urandom(3_000), "big": os.urandom(9 << 20), "log": b"line\n" * 1000, "cut": os.urandom(6 << 20), "short": os.urandom(400_000)}
@@ -130,6 +132,7 @@ def test_bytes_stay_as_they_were_whatever_becomes_of_the_file(grid):
     remove(grid, "bytes")
 
 
+@pytest.mark.integrity
 def test_a_database_and_a_build_go_on_and_each_opens_its_copy(grid):
     a, _b = grid.paths
     stop, counts = threading.Event(), []
@@ -185,6 +188,7 @@ def test_a_database_and_a_build_go_on_and_each_opens_its_copy(grid):
         remove(grid, f"s{turn}")
 
 
+@pytest.mark.guard
 def test_what_is_refused(grid):
     (grid.paths[0] / "x").write_text("x")
     for method, message in (
@@ -207,6 +211,7 @@ def test_what_is_refused(grid):
     remove(grid, "one")
 
 
+@pytest.mark.integrity
 def test_a_file_a_folder_and_a_volume_are_restored_and_nothing_is_lost(grid):
     a, b = grid.paths
     for entry in os.listdir(a):

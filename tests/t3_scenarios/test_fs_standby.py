@@ -21,7 +21,7 @@ from xtreemos.xtreemfs.model import MrcRecord, VolumePolicy
 from xtreemos.xtreemfs.protocol import CLAIMS_PIECE
 from xtreemos.xtreemfs.protocol_health import AskHealth
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.integrity]
 
 
 def record(grid: FsGrid) -> MrcRecord:
@@ -80,6 +80,7 @@ def is_locked(path: Path) -> bool:
     return False
 
 
+@pytest.mark.story
 def test_programs_go_on_when_the_server_of_their_names_is_killed():
     """Creates, syncs, locks and reads from two machines: nothing that was acknowledged is lost, and what was locked stays so."""
     with FsGrid(mounts=2) as grid:

@@ -19,7 +19,7 @@ from kits.fsgrid import on_mounts
 from xtreemos.fabric import rpc
 from xtreemos.xtreemfs import calls, protocol
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 PASSED_BYTES = 1 << 20  # files of the first mount's node that are so large are read by the kernel itself
 PREFACE = """
 import errno, fcntl, mmap, os, sys
@@ -140,6 +140,7 @@ def job(grid, request):
         assert "may be old" not in mounted.text(), "the kernel has not dropped its pages in time"
 
 
+@pytest.mark.story
 def test_working_folder_open_files_and_removed_files_stay(grid, job):
     program = job("""
 kept = os.open("kept", os.O_RDWR | os.O_CREAT)

@@ -32,7 +32,7 @@ from xtreemos.xtreemfs.model import Layout, Replica, VolumePolicy
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX
 from xtreemos.xtreemfs.osd.files import RealDisk
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 
 def program(code: str, *args: object, timeout_s: float = 60) -> subprocess.CompletedProcess[str]:
@@ -80,6 +80,7 @@ def two(grid, request):
 # ------------------------------------------------------------------------------------------------------------------ coherence
 
 
+@pytest.mark.story
 def test_what_is_written_here_is_read_there_at_once(two):
     here, there = two
     for turn in range(20):
@@ -447,6 +448,7 @@ def test_a_file_that_is_open_lives_on_when_its_name_goes_elsewhere(two):
 # ---------------------------------------------------------------------------------------------------------------------- locks
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("how", ["lockf", "flock"])
 def test_a_lock_excludes_the_other_node(two, how, background):
     here, there = two
@@ -729,6 +731,7 @@ def test_holes_sizes_and_special_calls(two):
     os.close(fd)
 
 
+@pytest.mark.story
 def test_large_files_are_striped_and_come_back_right(two):
     here, there = two
     data = os.urandom(9_000_000)
@@ -764,6 +767,7 @@ for _ in range(25):
 # ------------------------------------------------------------------------------------------------------------------- failures
 
 
+@pytest.mark.story
 def test_what_fsync_acknowledged_survives_kill_9_of_everything():
     with FsGrid(osds=1, mounts=1) as grid:
         path = grid.paths[0]

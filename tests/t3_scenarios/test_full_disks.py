@@ -36,6 +36,7 @@ def fill(disk):
     assert os.statvfs(disk).f_bavail == 0
 
 
+@pytest.mark.integrity
 def test_an_osd_notes_fences_and_deletions_on_a_full_disk(disk):
     table = LmdbTable(disk / "marks")
     fill(disk)
@@ -49,6 +50,7 @@ def test_an_osd_notes_fences_and_deletions_on_a_full_disk(disk):
     table.close()
 
 
+@pytest.mark.integrity
 def test_an_mrc_commits_what_it_has_taken_on_a_full_disk(disk):
     kv = LmdbKv(disk / "db")
     fill(disk)

@@ -280,6 +280,7 @@ def test_the_umask_is_applied_by_the_file_system(fs):
     assert stat.S_IMODE((fs / "d").stat().st_mode) == 0o700
 
 
+@pytest.mark.guard
 def test_permissions_hold_for_other_users(fs):
     (fs / "secret").write_text("x")
     (fs / "secret").chmod(0o600)
@@ -289,6 +290,7 @@ def test_permissions_hold_for_other_users(fs):
     assert as_user(NOBODY, lambda: os.chown(fs / "new", 0, 0)) == "EPERM"
 
 
+@pytest.mark.guard
 def test_a_write_by_another_user_takes_set_id_bits_away(fs):
     (fs / "a").write_text("x")
     (fs / "a").chmod(0o6777)
@@ -299,6 +301,7 @@ def test_a_write_by_another_user_takes_set_id_bits_away(fs):
     assert stat.S_IMODE((fs / "a").stat().st_mode) == 0o777
 
 
+@pytest.mark.guard
 def test_truncating_by_another_user_takes_set_id_bits_away(fs):
     for number, cut in enumerate((lambda path: os.truncate(path, 0), lambda path: path.open("wb").close())):
         path = fs / f"f{number}"
@@ -429,6 +432,7 @@ def test_xattrs_are_set_listed_replaced_and_removed(fs):
         os.getxattr(fs / "a", "user.one")
 
 
+@pytest.mark.guard
 def test_access_lists_are_enforced_and_show_in_the_mode(fs):
     (fs / "a").write_text("shared")
     (fs / "a").chmod(0o600)

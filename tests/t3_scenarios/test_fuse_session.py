@@ -471,11 +471,13 @@ def test_nothing_stays_mounted_when_mounting_fails(folder):
 # options
 
 
+@pytest.mark.guard
 def test_a_read_only_mount_refuses_writes(folder):
     with ServedMount(folder, MemFs(), MountOptions(readonly=True)), pytest.raises(OSError, match="Read-only"):
         (folder / "f").touch()
 
 
+@pytest.mark.guard
 def test_without_allow_other_another_user_sees_nothing(folder):
     def look_as_nobody() -> int:
         return subprocess.run(

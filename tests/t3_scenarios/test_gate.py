@@ -22,6 +22,8 @@ from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate, Identity, chain_pem, client_context, identify_node
 from xtreemos.vo.x509 import vo_dns
 
+pytestmark = pytest.mark.guard
+
 NO_CONNECTION = {"RSA key", "P-384 key"}  # not of the session's key: the client itself cannot use them
 NODE = SessionKeys.fresh()
 RECORD = Node(name="n1", sid="f" * 32, addresses=("127.0.0.1",), core=False, owner="", consent=b"", joined_at=0, expires_at=0)

@@ -22,6 +22,8 @@ from xtreemos.groups.log import PULL, GroupLog
 from xtreemos.infra.log import machine, names, wire
 from xtreemos.replicated import ObjectState, replicated
 
+pytestmark = pytest.mark.integrity
+
 WAIT_S = 60.0
 
 

@@ -23,6 +23,8 @@ from xtreemos.vo.x509 import der, make_ca, make_leaf
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities
 from xtreemos.xtreemfs.ticket import Ticket, sign_ticket
 
+pytestmark = pytest.mark.guard
+
 KEY = ec.generate_private_key(ec.SECP256R1())
 NOW = int(time.time())
 LIFE_S = 6 * 3600  # from when tests are collected; they run much later

@@ -237,6 +237,7 @@ def real_features(kit, module=features):
         yield built
 
 
+@pytest.mark.guard
 def test_a_node_refuses_for_its_pause_then_its_firewall_then_its_rules_then_a_service_then_a_reservation(kit, monkeypatch):
     def refuses(why):
         return MagicMock(side_effect=OwnerRefuses(why))

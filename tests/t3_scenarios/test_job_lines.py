@@ -253,6 +253,7 @@ ROW = {"job": JOB, "node": "n1", "attempt": 1, "state": "running"}
 LOST = ROW | {"state": "ended", "exit": {"code": None, "reason": "node n1 went down while it ran"}}
 
 
+@pytest.mark.integrity
 def test_who_follows_a_jobs_output_reads_on_where_the_line_broke(kit, tmp_path):
     ended = []
     kit.jobs.spool_of = lambda _job, _vo, _user: (tmp_path, lambda: bool(ended))

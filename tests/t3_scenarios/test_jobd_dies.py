@@ -61,6 +61,7 @@ def run(kit, work):
     return asyncio.run(inside())
 
 
+@pytest.mark.integrity
 def test_a_start_that_jobd_had_not_begun_did_not_happen_and_may_be_tried_again(kit):
     async def work():
         dying(kit)
@@ -74,6 +75,7 @@ def test_a_start_that_jobd_had_not_begun_did_not_happen_and_may_be_tried_again(k
     assert run(kit, work) == ("running", [("starting", None)])
 
 
+@pytest.mark.integrity
 def test_a_program_that_may_have_run_counts_as_started_and_lost(kit):
     async def work():
         dying(kit, noted={"state": "exited", "exit": DIED})
@@ -87,6 +89,7 @@ def test_a_program_that_may_have_run_counts_as_started_and_lost(kit):
     assert run(kit, work) == {"exit": DIED}
 
 
+@pytest.mark.integrity
 def test_a_program_that_runs_although_only_the_line_to_jobd_broke_is_followed(kit):
     async def work():
         dying(kit, noted={"state": "running"})
@@ -100,6 +103,7 @@ def test_a_program_that_runs_although_only_the_line_to_jobd_broke_is_followed(ki
     assert run(kit, work) == {"code": 5}
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize(
     ("later", "becomes"), [({"state": "running"}, ("running", [("starting", None)])), (None, (None, [("ended", "lost")]))]
 )
@@ -118,6 +122,7 @@ def test_nobody_says_what_became_of_a_start_while_jobd_is_away(kit, monkeypatch,
     run(kit, work)
 
 
+@pytest.mark.integrity
 def test_a_jobd_that_is_away_takes_no_programs_and_the_node_says_so_for_certain(kit):
     async def work():
         await kit.jobd.die()
@@ -129,6 +134,7 @@ def test_a_jobd_that_is_away_takes_no_programs_and_the_node_says_so_for_certain(
     assert run(kit, work) == (True, [], 0)
 
 
+@pytest.mark.integrity
 def test_jobs_of_a_jobd_that_died_are_lost_once_and_free_their_place(kit):
     async def work():
         running = await kit.jobs.run(SPEC, attempt=1, sid="s")
@@ -141,6 +147,7 @@ def test_jobs_of_a_jobd_that_died_are_lost_once_and_free_their_place(kit):
     assert run(kit, work) == ([("ended", "lost")], 0, ["/net/1"])
 
 
+@pytest.mark.integrity
 def test_a_job_that_a_new_jobd_does_not_know_occupies_nothing(kit):
     async def work():
         await kit.jobs.run(SPEC, attempt=1, sid="s")
@@ -153,6 +160,7 @@ def test_a_job_that_a_new_jobd_does_not_know_occupies_nothing(kit):
     assert run(kit, work) == ({}, ["/net/1"])
 
 
+@pytest.mark.integrity
 def test_an_end_whose_telling_broke_is_told_to_who_asks_again_and_only_then_the_rest_goes(kit):
     async def work():
         peer = await kit.as_user()
@@ -171,6 +179,7 @@ def test_an_end_whose_telling_broke_is_told_to_who_asks_again_and_only_then_the_
     assert run(kit, work) == ({"exit": {"code": 6}},) * 2
 
 
+@pytest.mark.integrity
 def test_a_start_that_was_given_up_never_happens_and_the_next_trial_does(kit):
     spec = {"job": JOB, "vo": VO, "user": USER, "argv": ["true"]}
 
@@ -193,6 +202,7 @@ def test_a_start_that_was_given_up_never_happens_and_the_next_trial_does(kit):
     assert run(kit, work) == ({"here": True}, [KEY])
 
 
+@pytest.mark.integrity
 def test_the_same_start_twice_runs_once(kit):
     spec = {"job": JOB, "vo": VO, "user": USER, "argv": ["true"]}
 
@@ -208,6 +218,7 @@ def test_the_same_start_twice_runs_once(kit):
     assert run(kit, work) == ([KEY], 1, [], [("starting", None)])
 
 
+@pytest.mark.integrity
 def test_a_program_that_must_end_is_killed_by_a_jobd_that_was_away_when_it_was_told(kit):
     async def work():
         running = await kit.jobs.run(SPEC, attempt=1, sid="s")

@@ -38,6 +38,8 @@ from xtreemos.vo.model import Node, Session
 from xtreemos.vo.revocation import RevocationSet
 from xtreemos.vo.tls import Gate
 
+pytestmark = pytest.mark.guard
+
 SID = "0123456789abcdef" * 2
 S1, S2 = Attested(site="s1"), Attested(site="s2")
 

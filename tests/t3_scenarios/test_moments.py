@@ -23,7 +23,7 @@ from xtreemos.xtreemfs.client.jobs.following import FilesNotKept
 from xtreemos.xtreemfs.client.jobs.segment import SMALL_BYTES
 from xtreemos.xtreemfs.notes import COPIED_BYTES, notes_in
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 LISTING = r"find . -mindepth 1 -printf '%p %y %m %l' \( -type f -printf ' %s %T@ ' -exec sh -c 'md5sum < \"$0\"' {} \; -o -printf '\n' \) | sort"
 SEEDS = int(os.environ.get("XOS_MOMENT_SEEDS", "1"))
@@ -108,6 +108,7 @@ def job(nodes):
     assert [node.mount.ask("fs.status")["bugs"] for node in nodes] == [0, 0]
 
 
+@pytest.mark.guard
 def test_the_volume_of_checkpoints_is_made_once_and_is_nobody_elses(nodes):
     paths = nodes[0].paths
     assert asyncio.run(folder_of(paths, BOB, make=False)) is None
@@ -122,6 +123,7 @@ def test_the_volume_of_checkpoints_is_made_once_and_is_nobody_elses(nodes):
         (folder / "mine").read_text()
 
 
+@pytest.mark.story
 def test_what_the_job_has_changed_goes_back_and_is_kept_aside_and_what_others_have_changed_stays(job):
     job.does(
         "echo 1 > log; echo a > gone; echo b > moved; echo c > saved; mkdir -p d/e; echo f > d/e/f; ln -s log link; echo one > thesis"
@@ -367,6 +369,7 @@ def test_a_change_that_cannot_be_noted_is_refused(job):
     assert job.files() == then
 
 
+@pytest.mark.guard
 def test_no_link_in_the_volume_of_checkpoints_is_followed(job):
     asyncio.run(folder_of(job.node.paths, ALICE, make=True))
     job.kept(f"rm -rf moments; ln -s ../{job.below} moments")

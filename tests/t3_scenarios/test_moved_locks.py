@@ -20,7 +20,7 @@ from xtreemos.node.moves.volume import control_of
 from xtreemos.xtreemfs.client.jobs.heirs import LocksStay
 from xtreemos.xtreemfs.client.jobs.roll import folder_beside
 
-pytestmark = on_mounts(timeout_s=120)
+pytestmark = [*on_mounts(timeout_s=120), pytest.mark.integrity]
 
 PROGRAM = """
 import ctypes, fcntl, json, os, struct, sys

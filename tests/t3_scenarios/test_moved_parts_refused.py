@@ -12,6 +12,8 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.node.parts.service import Parts
 
+pytestmark = pytest.mark.guard
+
 PART, SINGLE = "jaaaaaaaaaaaa", "jbbbbbbbbbbbb"
 ASKED = {"job": PART, "moves": [[1, 2, "n3"]], "id": "caaaaaaaaaaaa"}
 

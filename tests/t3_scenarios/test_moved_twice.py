@@ -23,6 +23,7 @@ def jobs(tmp_path):
     kit.close()
 
 
+@pytest.mark.integrity
 def test_an_attempt_that_was_told_to_leave_gets_no_further_turn(jobs):
     async def two_moves():
         saver, running = Saver(jobs, contextlib.nullcontext), jobs.enter(SPEC, attempt=1, sid="s")
@@ -35,6 +36,7 @@ def test_an_attempt_that_was_told_to_leave_gets_no_further_turn(jobs):
     asyncio.run(two_moves())
 
 
+@pytest.mark.integrity
 def test_a_second_copy_does_not_replace_the_attempt_that_has_arrived(jobs):
     """A node of a released version may still send one."""
     arrived = jobs.enter(SPEC, attempt=2, sid="s", arrives="first")

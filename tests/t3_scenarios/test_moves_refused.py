@@ -19,6 +19,8 @@ from xtreemos.node.jobs.hooks import JobHook
 from xtreemos.node.moves import trust
 from xtreemos.node.moves.model import Image, read_image
 
+pytestmark = pytest.mark.guard
+
 JOB = "jaaaaaaaaaaaa"
 SPEC = JobSpec(job=JOB, vo=VO, user=USER, argv=["true"])
 IMAGE = Image(spec=SPEC, sid="s", uid=5000, machine=this_machine(), places=frozenset())

@@ -49,6 +49,7 @@ async def tell(client, *steps):
     return await client.call("mrc.tell", pa.Tell(steps))
 
 
+@pytest.mark.integrity
 def test_names_may_be_told_again_and_are_made_once_in_their_order(tmp_path):
     async def work(grid):
         a, root, go = await world(grid)
@@ -88,6 +89,7 @@ async def tell_size(client, root, go, size, *, provisional=True):
     return await tell(client, step(client, 1, root, go.grant.epoch, create))
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize(
     ("provisional", "arrived", "digest", "size"),
     [(True, 0, protocol.NO_COLUMN, 0), (True, 100, b"same", 100), (True, 0, b"", 100), (False, 0, protocol.NO_COLUMN, 100)],
@@ -112,6 +114,7 @@ def test_a_fence_takes_back_only_a_provisional_size_also_after_a_crash_in_the_mi
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 def test_a_snapshot_has_no_provisional_size_of_a_writer_that_is_away(tmp_path):
     async def work(grid):
         a, root, go = await current_world(grid)
@@ -126,6 +129,7 @@ def test_a_snapshot_has_no_provisional_size_of_a_writer_that_is_away(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_sizes_in_a_message_of_changes_need_the_lease_and_only_small_ones_are_provisional(tmp_path):
     async def work(grid):
         a, root, go = await current_world(grid)
@@ -151,6 +155,7 @@ def test_no_size_is_provisional_while_an_object_server_of_the_first_release_is_t
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_nobody_makes_names_without_the_lease_or_with_numbers_of_others(tmp_path):
     async def work(grid):
         a, root, go = await world(grid)
@@ -234,6 +239,7 @@ def test_under_a_quota_a_client_is_promised_a_part_of_what_is_left_and_an_older_
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_who_leaves_a_group_has_what_he_did_until_then_and_no_more(tmp_path):
     async def work(grid):
         groups = grid.folder / "dir" / "groups.json"
@@ -274,6 +280,7 @@ def actor_of(grid, client):
     return next(peer for peer, name in grid.server.leasing._by_peer.items() if name == client.id), client.who
 
 
+@pytest.mark.guard
 def test_who_is_shut_out_of_a_volume_has_what_he_did_until_then(tmp_path):
     async def work(grid):
         alice = await grid.client()
@@ -296,6 +303,7 @@ def test_who_is_shut_out_of_a_volume_has_what_he_did_until_then(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 def test_changes_may_be_told_again_and_are_done_once_in_their_order(tmp_path):
     async def work(grid):
         a, root, go = await world(grid)
@@ -324,6 +332,7 @@ def test_changes_may_be_told_again_and_are_done_once_in_their_order(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 def test_behind_what_is_refused_nothing_is_done(tmp_path):
     async def work(grid):
         a, root, go = await world(grid)
@@ -374,6 +383,7 @@ def test_files_that_others_only_remember_are_to_be_had_together(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_files_are_only_for_their_owner_of_one_volume_and_not_without_bound(tmp_path):
     async def work(grid):
         a, root, go = await world(grid)
@@ -477,6 +487,7 @@ async def small_files(client, folder, name):
     return [grant.attr.ino for grant in found.files]
 
 
+@pytest.mark.guard
 def test_a_batch_has_only_small_files_that_the_asker_may_read_and_nobody_writes(tmp_path):
     async def work(grid):
         files = [(0o644, 1), (0o600, 1), (0o644, pa.SMALL_FILE_BYTES), (0o644, pa.SMALL_FILE_BYTES + 1), (0o711, 1), (0o644, 0)]
@@ -504,6 +515,7 @@ def test_a_batch_is_bounded_and_the_next_one_goes_on(tmp_path, size, count):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_the_contents_of_a_folder_come_with_the_leases_of_the_askers_own_files_only(tmp_path):
     async def work(grid):
         a, root, inos = await folder_of_files(grid, [(0o666, 1)] * 3)

@@ -37,6 +37,7 @@ async def strike(client, osds, *files):
     return await client.call("mrc.strike", Strike(osds, files), tuple[Grant | int, ...])
 
 
+@pytest.mark.guard
 def test_only_who_writes_a_file_has_its_copies_struck_out(tmp_path):
     async def work(grid):
         a, b, made = await written(grid)
@@ -61,6 +62,7 @@ def test_only_who_writes_a_file_has_its_copies_struck_out(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("cannot be fenced")
 @pytest.mark.parametrize(("second", "left"), [("same", 2), ("other", 1), ("away", 1)])
 def test_when_a_writer_is_gone_copies_that_may_differ_are_struck_out_before_others_get_the_file(tmp_path, monkeypatch, second, left):
@@ -93,6 +95,7 @@ def test_a_client_that_knows_of_no_copies_writes_the_only_one(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_only_the_owner_says_how_many_copies_a_volume_has(tmp_path):
     async def work(grid):
         a, b, _made = await written(grid)
@@ -142,6 +145,7 @@ def test_who_has_taken_over_says_that_losses_are_known_and_who_was_replaced_does
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_only_an_mrc_says_that_losses_are_known(tmp_path):
     async def use():
         osds = RealOsds(tmp_path)

@@ -133,6 +133,7 @@ def test_places_for_files_made_ahead_obey_the_disks_and_are_replaced_when_they_c
     with_osds(tmp_path, use, *list(sites)[:3])
 
 
+@pytest.mark.guard
 def test_only_the_owner_sets_the_disks_and_only_by_attested_values(tmp_path, sites):
     async def use(osds):
         async with World(osds).running() as world:

@@ -194,6 +194,7 @@ class Served(People):
         pass
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("mode", ["", "r"], ids=["ended", "for reading only"])
 def test_a_file_that_a_guest_has_open_is_read_by_members_and_written_no_more_when_the_sharing_is(tmp_path, mode):
     async def work(grid):

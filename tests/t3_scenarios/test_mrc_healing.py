@@ -29,7 +29,7 @@ from xtreemos.xtreemfs.protocol_copies import SetCopies, Strike
 from xtreemos.xtreemfs.protocol_health import FileCounts
 from xtreemos.xtreemfs.protocol_repair import PIECE_BYTES, Hashes, Healed, Only, OnlyAt, OsdDrain
 
-pytestmark = pytest.mark.log_warnings("is damaged|this object server is|that is mended|disks? of this OSD")
+pytestmark = [pytest.mark.log_warnings("is damaged|this object server is|that is mended|disks? of this OSD"), pytest.mark.integrity]
 NODES = ("n1", "n2", "n3")
 
 
@@ -530,6 +530,7 @@ def test_a_removed_file_of_a_snapshot_is_named_counted_and_drained_there_and_bac
     with_osds(tmp_path, use, "n1", "n2")
 
 
+@pytest.mark.guard
 def test_a_member_is_shown_the_paths_of_the_own_volumes_only(tmp_path):
     async def use(osds):
         async with World(osds).running() as world:

@@ -17,6 +17,8 @@ from xtreemos.xtreemfs.mrc import executed, leases
 from xtreemos.xtreemfs.mrc.methods import sessions
 from xtreemos.xtreemfs.protocol import Executing
 
+pytestmark = pytest.mark.guard
+
 
 async def refused(call, *numbers):
     with pytest.raises(FsError) as found:

@@ -106,6 +106,7 @@ def with_process(folder, use, *more):
     asyncio.run(work())
 
 
+@pytest.mark.integrity
 def test_killed_under_load_it_has_every_acknowledged_name_and_no_half_one(tmp_path):
     async def use(mrc):
         first = await mrc.client()
@@ -232,6 +233,7 @@ def with_tls(folder, use):
     with_process(folder, work, "--listen", f"127.0.0.1:{tls.port}", "--credential", str(folder / "credentials" / "n1"))
 
 
+@pytest.mark.guard
 def test_over_tls_a_node_acts_for_those_who_gave_it_a_ticket_and_for_nobody_else(tmp_path):
     async def use(mrc, tls):
         good = await tls.client("n2", tls.ticket("alice", "n2"))
@@ -271,6 +273,7 @@ def test_over_tls_a_node_acts_for_those_who_gave_it_a_ticket_and_for_nobody_else
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_a_detached_job_works_on_its_files_until_its_ticket_is_over(tmp_path):
     async def begun(tls, life_s):
         """Have a job make a file; None if its ticket ended before, for the machine stood still."""
@@ -295,6 +298,7 @@ def test_a_detached_job_works_on_its_files_until_its_ticket_is_over(tmp_path):
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_root_of_the_servers_own_machine_needs_tickets_too_where_there_is_a_grid(tmp_path):
     async def use(mrc, tls):
         with pytest.raises(FsError):
@@ -309,6 +313,7 @@ def test_root_of_the_servers_own_machine_needs_tickets_too_where_there_is_a_grid
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_strangers_get_nowhere(tmp_path):
     async def use(mrc, tls):
         identity = load_identity(tmp_path / "credentials" / "n2")

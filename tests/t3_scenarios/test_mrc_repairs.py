@@ -27,6 +27,7 @@ def _quick(monkeypatch):
     hasten(monkeypatch)
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("this object server is")
 def test_files_move_from_a_server_that_goes_and_copies_follow_a_wish(tmp_path):
     async def use(osds):
@@ -47,6 +48,7 @@ def test_files_move_from_a_server_that_goes_and_copies_follow_a_wish(tmp_path):
     with_osds(tmp_path, use, "n1", "n2", "n3")
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("held_bytes", [0, copier.HELD_BYTES], ids=["beside its writers", "in one round"])
 def test_a_file_that_is_written_all_the_time_gets_a_copy_with_every_byte(tmp_path, monkeypatch, held_bytes):
     monkeypatch.setattr(copier, "HELD_BYTES", held_bytes)
@@ -132,6 +134,7 @@ def test_files_with_a_copy_on_a_silent_server_are_counted_until_it_is_heard_agai
     with_osds(tmp_path, use, "n1", "n2")
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("is damaged|this object server is")
 def test_a_server_that_was_made_anew_gets_its_copies_back(tmp_path, monkeypatch):
     monkeypatch.setattr("xtreemos.xtreemfs.mrc.repair.missing.is_before", lambda there_s, made_s: there_s <= made_s)
@@ -152,6 +155,7 @@ def test_a_server_that_was_made_anew_gets_its_copies_back(tmp_path, monkeypatch)
     with_osds(tmp_path, use, "n1", "n2")
 
 
+@pytest.mark.guard
 def test_only_administrators_are_told_what_would_be_lost(tmp_path):
     async def use(osds):
         async with World(osds).running() as world:
@@ -168,6 +172,7 @@ def test_only_administrators_are_told_what_would_be_lost(tmp_path):
     with_osds(tmp_path, use, "n1", "n2")
 
 
+@pytest.mark.guard
 def test_a_member_is_told_how_many_files_of_their_own_volumes_would_be_lost(tmp_path):
     async def use(osds):
         async with World(osds).running() as world:

@@ -15,6 +15,8 @@ from xtreemos.xtreemfs.errors import FsError, TicketRefused
 from xtreemos.xtreemfs.model import make_ino
 from xtreemos.xtreemfs.ticket import Holder
 
+pytestmark = pytest.mark.guard
+
 HOUR_S = 3600
 
 

@@ -21,6 +21,8 @@ from xtreemos.xtreemfs.mrc.methods.core import CAPABILITY_S
 from xtreemos.xtreemfs.mrc.placements import Placements
 from xtreemos.xtreemfs.ticket import Holder
 
+pytestmark = pytest.mark.guard
+
 JOBS = Claim("alice", "n1")
 ABOUT_NO_VOLUME = {"mrc.status", "mrc.onlyat", "mrc.unlock"}
 """Two are for administrators, and the third gives up the caller's own locks."""

@@ -72,6 +72,7 @@ def test_what_one_client_makes_another_finds(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_capability_opens_the_file_and_nothing_else(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -95,6 +96,7 @@ def test_a_capability_opens_the_file_and_nothing_else(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_opening_needs_the_rights_asked_for(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -110,6 +112,7 @@ def test_opening_needs_the_rights_asked_for(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_who_may_only_execute_a_program_has_it_loaded_as_long_as_it_runs(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -369,6 +372,7 @@ def short_leases(monkeypatch):
     monkeypatch.setattr(table, "LEASE_S", 2.5)
 
 
+@pytest.mark.integrity
 def test_a_dead_writers_file_is_fenced_and_its_size_asked_before_others_go_on(tmp_path, short_leases):
     async def work(grid):
         a, root = await world(grid)
@@ -675,6 +679,7 @@ def test_an_object_server_of_an_older_version_fences_one_file_after_the_other(tm
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("cannot be (fenced|deleted)")
 def test_a_file_is_not_taken_for_empty_while_the_node_that_wrote_it_has_left(tmp_path, short_leases, monkeypatch):
     monkeypatch.setattr(fencing, "UNFENCED_S", 0.2)
@@ -856,6 +861,7 @@ HOSTILE = [
 ]  # fmt: skip
 
 
+@pytest.mark.guard
 def test_hostile_names_and_ranges_are_refused_and_audited(tmp_path, monkeypatch):
     monkeypatch.setattr(audit, "REFUSAL_AGAIN_S", 0.0)  # also the same refusal again
 
@@ -897,6 +903,7 @@ def test_a_home_is_made_once_on_demand(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_the_rules_of_the_vo_say_who_makes_volumes_and_everybody_has_a_home(tmp_path):
     rules = '@id("staff") @why("ask bob") forbid (principal, action == Action::"mkvol", resource) unless { principal in Group::"staff" };'
 
@@ -999,6 +1006,7 @@ def test_a_volume_that_was_removed_after_the_store_was_copied_goes_again(tmp_pat
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_quota_bounds_what_a_capability_lets_write(tmp_path):
     async def work(grid):
         a, root = await world(grid, quota_bytes=1000, quota_files=4)
@@ -1133,6 +1141,7 @@ def audits(grid):
     return [json.loads(line)["what"] for line in grid.audited().splitlines()]
 
 
+@pytest.mark.guard
 def test_a_forged_ticket_is_refused_and_audited(tmp_path):
     def verify(ticket, node):
         if ticket != b"alice's":
@@ -1162,6 +1171,7 @@ def test_a_forged_ticket_is_refused_and_audited(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_root_of_a_volume_is_nobody_in_another(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -1182,6 +1192,7 @@ def test_root_of_a_volume_is_nobody_in_another(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_session_belongs_to_its_connection_and_actors_to_theirs(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -1259,6 +1270,7 @@ def in_groups(grid, **groups):
     grid.directory.look()
 
 
+@pytest.mark.guard
 def test_groups_are_what_the_registry_says_at_each_request(tmp_path):
     async def work(grid):
         in_groups(grid, alice=["students"], bob=["students"])
@@ -1319,6 +1331,7 @@ def told(answer):
     return [attr for attr in parts if attr is not None]
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("restarts", [False, True], ids=["the connection breaks", "the server is killed"])
 def test_a_change_that_is_sent_again_is_answered_again_and_done_once(tmp_path, restarts):
     async def work(grid):
@@ -1354,6 +1367,7 @@ def test_a_change_that_is_sent_again_is_answered_again_and_done_once(tmp_path, r
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_only_members_and_administrators_make_a_groups_volume(tmp_path):
     async def work(grid):
         (grid.folder / "dir" / "members.json").write_text('{"root": ["admin"], "alice": ["member"]}')
@@ -1429,6 +1443,7 @@ def test_a_file_without_a_name_lives_until_its_lost_answer_is_asked_for_again(tm
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("held", [False, True], ids=["closed", "held"])
 def test_a_file_whose_record_was_damaged_is_as_long_as_its_columns_again(tmp_path, held):
     async def work(grid):

@@ -90,6 +90,7 @@ def test_a_backup_gets_its_snapshot_when_the_owner_has_made_all_that_are_allowed
     run(tmp_path, work)
 
 
+@pytest.mark.integrity
 def test_a_snapshot_has_what_writers_say_when_they_are_asked_and_they_write_on_under_its_number(tmp_path):
     async def work(grid):
         a, root = await world(grid)
@@ -219,6 +220,7 @@ def test_what_the_directory_knows_to_be_removed_does_not_come_back_with_a_copy_o
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_others_than_the_owner_and_administrators_are_refused(tmp_path):
     async def work(grid):
         a, _root = await world(grid)
@@ -234,6 +236,7 @@ def test_others_than_the_owner_and_administrators_are_refused(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_mount_finds_the_folder_of_snapshots_by_its_name_only_and_changes_nothing_there(tmp_path):
     async def work(grid):
         for node in grid.osds:

@@ -31,6 +31,7 @@ pytestmark = [
     pytest.mark.log_warnings("was never told of"),
     pytest.mark.log_warnings("cannot be fenced"),
     pytest.mark.log_warnings("keeps a copy"),
+    pytest.mark.integrity,
 ]
 
 
@@ -361,6 +362,7 @@ def test_a_new_disk_never_takes_the_last_copy_of_the_names(tmp_path):
     run(tmp_path, work)
 
 
+@pytest.mark.guard
 def test_a_copy_serves_nobody(tmp_path):
     async def work(group):
         group.begin("n2")

@@ -14,6 +14,8 @@ from xtreemos.xtreemfs.osd.column import HEADER_BYTES, SLOT_BYTES
 from xtreemos.xtreemfs.osd.marks import LmdbTable, encode_taken
 from xtreemos.xtreemfs.protocol import OsdFence
 
+pytestmark = pytest.mark.integrity
+
 DATA = bytes(range(1, 251)) * 500  # 7 blocks and a part
 BLOCKS = -(-len(DATA) // SUM_BYTES)
 

@@ -25,6 +25,8 @@ from xtreemos.xtreemfs.osd.packs import Packs
 from xtreemos.xtreemfs.osd.records import PACKED_BYTES
 from xtreemos.xtreemfs.osd.space import Space
 
+pytestmark = pytest.mark.integrity
+
 INOS = range(INO, INO + 20)
 
 

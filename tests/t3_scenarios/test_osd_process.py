@@ -75,6 +75,7 @@ def with_process(folder, use, *more):
     asyncio.run(work())
 
 
+@pytest.mark.integrity
 def test_killed_under_load_it_keeps_what_was_written_and_reports_nothing_but_torn_blocks(tmp_path):
     async def use(osd):
         chance = random.Random(5)
@@ -206,6 +207,7 @@ def test_over_tls_a_node_uses_its_own_capabilities_and_nobody_elses(tmp_path):
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_with_a_listener_the_unix_socket_takes_capabilities_of_its_own_node_only(tmp_path):
     async def use(osd, _grid, _away):
         local = OsdConnections(osd.directory)
@@ -218,6 +220,7 @@ def test_with_a_listener_the_unix_socket_takes_capabilities_of_its_own_node_only
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_a_node_without_an_mrc_may_not_delete_nor_fence_nor_scrub_nor_withdraw(tmp_path):
     async def use(_osd, _grid, away):
         n2 = away("n2")
@@ -238,6 +241,7 @@ def test_a_node_without_an_mrc_may_not_delete_nor_fence_nor_scrub_nor_withdraw(t
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_a_stranger_and_another_vos_node_get_nowhere(tmp_path):
     async def use(osd, _grid, away):
         OsdGrid("other").certify("n2", tmp_path / "credentials" / "n2")
@@ -272,6 +276,7 @@ def test_a_renewed_certificate_is_taken_without_a_restart(tmp_path):
     with_tls(tmp_path, use)
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("kind", ["osd --disk", "mrc --folder"])
 def test_nobody_is_let_in_before_the_directory_was_seen(tmp_path, kind):
     """What is withdrawn, who is a member and who signs is not known until then."""

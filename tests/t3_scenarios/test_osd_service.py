@@ -63,6 +63,7 @@ def write_of(shown, at=0, data=b"x"):
     return p.OsdWrite(shown, 0, at, data, sums_of(data, at))
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize(
     ("shown", "why"),
     [
@@ -205,6 +206,7 @@ def test_bytes_are_found_where_a_mount_process_shows_them_and_nowhere_else(tmp_p
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_memory_that_could_be_cut_short_below_the_osd_is_refused(tmp_path):
     async def use(osds):
         peer = await rpc.connect_unix(osds.folder / "n1.sock")
@@ -253,6 +255,7 @@ def test_a_write_beyond_the_quota_leaves_no_column(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_other_words_in_what_is_refused_fill_no_audit(tmp_path):
     async def use(osds):
         for word in ("abc", "def", "ghi", "jkl", "mno"):
@@ -264,6 +267,7 @@ def test_other_words_in_what_is_refused_fill_no_audit(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("field", ["ino", "epoch", "quota_bytes", "expires_at", "node", "mode"])
 def test_a_widened_capability_is_refused_and_audited(tmp_path, field):
     async def use(osds):
@@ -280,6 +284,7 @@ def test_a_widened_capability_is_refused_and_audited(tmp_path, field):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_the_same_refusal_again_and_again_does_not_fill_the_audit(tmp_path):
     async def use(osds):
         for _time in range(50):
@@ -290,6 +295,7 @@ def test_the_same_refusal_again_and_again_does_not_fill_the_audit(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_an_older_epoch_may_not_write_but_read_and_an_older_layout_neither(tmp_path):
     async def use(osds):
         await raw(osds, "osd.write", write_of(rights(epoch=5, layout=3), 0, b"new"))
@@ -305,6 +311,7 @@ def test_an_older_epoch_may_not_write_but_read_and_an_older_layout_neither(tmp_p
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 def test_a_fence_stops_the_old_writer_tells_what_is_there_and_outlives_the_process(tmp_path):
     async def fence(osds, epoch, *columns):
         return [tuple(found[1:3]) for found in await raw(osds, "osd.fence", OsdFence(INO, epoch, columns))]
@@ -345,6 +352,7 @@ def test_many_files_are_fenced_by_one_call_and_one_commit(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize(
     ("method", "message"), [("osd.fence", OsdFence(INO, 9, (0,))), ("osd.delete", p.OsdDelete((INO,)))], ids=["fence", "delete"]
 )
@@ -439,6 +447,7 @@ def test_a_damaged_column_is_one_line_of_the_log_however_many_blocks_and_reads_f
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("is damaged")
 def test_a_damaged_block_is_eio_counted_listed_and_found_by_a_scrub_and_a_rewrite_heals_it(tmp_path):
     async def use(osds):
@@ -518,6 +527,7 @@ async def until_told(osds, blocks):
         osds.directory.look()
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("is gone from its disk|has .* bytes, not|is damaged")
 @pytest.mark.parametrize("how", ["removed", "shorter", "longer"])
 def test_a_clean_column_that_is_gone_or_has_another_length_is_no_hole_but_an_error(tmp_path, how):
@@ -610,6 +620,7 @@ def test_an_administrator_locks_a_disk_and_reads_go_on(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_the_quota_in_a_capability_is_kept(tmp_path):
     async def use(osds):
         file = osds.file(quota=1000)
@@ -623,6 +634,7 @@ def test_the_quota_in_a_capability_is_kept(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 def test_bytes_that_were_changed_on_their_way_are_refused(tmp_path):
     async def use(osds):
         message = p.OsdWrite(rights(), 0, 0, b"abd", sums_of(b"abc", 0))
@@ -633,6 +645,7 @@ def test_bytes_that_were_changed_on_their_way_are_refused(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize(
     "message",
     [
@@ -664,6 +677,7 @@ def test_what_no_honest_client_asks_is_refused_and_audited_and_nothing_breaks(tm
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 def test_a_descriptor_gives_the_file_itself_and_after_the_sync_its_sums_are_right(tmp_path):
     async def use(osds):
         file = osds.file()
@@ -693,6 +707,7 @@ def test_a_descriptor_gives_the_file_itself_and_after_the_sync_its_sums_are_righ
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 def test_a_descriptor_that_is_given_while_the_sums_of_the_last_one_are_made_is_no_less_heeded(tmp_path, monkeypatch):
     async def use(osds):
         file, whole = osds.file(), 64 * DATA
@@ -719,6 +734,7 @@ def test_a_descriptor_that_is_given_while_the_sums_of_the_last_one_are_made_is_n
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 def test_a_descriptor_that_outlives_the_osds_process_makes_no_damage(tmp_path):
     async def use(osds):
         file = osds.file()
@@ -740,6 +756,7 @@ def test_a_descriptor_that_outlives_the_osds_process_makes_no_damage(tmp_path):
     with_osds(tmp_path, use)
 
 
+@pytest.mark.guard
 def test_a_reader_gets_no_descriptor_for_writing(tmp_path):
     async def use(osds):
         with pytest.raises(FsError) as caught:
@@ -765,6 +782,7 @@ def test_more_files_than_may_be_open_are_served_and_keep_their_sums(tmp_path, mo
     with_osds(tmp_path, use)
 
 
+@pytest.mark.integrity
 @pytest.mark.log_warnings("a disk of this OSD is missing|d1 cannot be used|is failing")
 @pytest.mark.parametrize("dead", [False, True])
 def test_without_one_of_its_disks_an_osd_serves_what_is_on_the_other_and_takes_no_hole_for_it(tmp_path, monkeypatch, dead):

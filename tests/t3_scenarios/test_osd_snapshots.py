@@ -15,6 +15,8 @@ from xtreemos.xtreemfs.model import SUM_BYTES, SnapshotPlace, VolumeRecord, volu
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.osd.thinning import Thinning
 
+pytestmark = pytest.mark.integrity
+
 
 def snapshots(*numbers, until=0):
     places = tuple(SnapshotPlace(number, 90 + number) for number in numbers)

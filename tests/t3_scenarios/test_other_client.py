@@ -17,7 +17,7 @@ from kits.fsgrid import on_mounts
 from kits.otherclient import Client
 from xtreemos.xtreemfs.model import VolumePolicy
 
-pytestmark = on_mounts(timeout_s=60)
+pytestmark = [*on_mounts(timeout_s=60), pytest.mark.integrity]
 
 DATA = os.urandom(3_000_003)
 APPEND = "fd = os.open(a[0], os.O_WRONLY | os.O_APPEND)\nfor i in range(60): os.write(fd, b'%s%05d\\n' % (a[1].encode(), i))"
@@ -47,6 +47,7 @@ async def program(code, *args):
     return await asyncio.create_subprocess_exec(*words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
+@pytest.mark.story
 def test_it_reads_what_mounts_write_and_they_what_it_writes(grid):
     async def work(client, one, two):
         await asyncio.to_thread((one / "theirs").write_bytes, DATA)

@@ -12,6 +12,8 @@ from xtreemos.errors import XosError
 from xtreemos.fabric.caller import Caller
 from xtreemos.node.parts.service import Parts
 
+pytestmark = pytest.mark.guard
+
 JOB = "jaaaaaaaaaaaa"
 LINK = {"job": JOB, "user": USER, "to": 0, "from": 1}
 JOIN = {"job": JOB, "nodes": ["n1", "n2"]}

@@ -20,7 +20,7 @@ from instruments.posix.pool import Plan, run
 from kits.fsgrid import on_mounts
 from xtreemos.xtreemfs.model import VolumePolicy
 
-pytestmark = on_mounts(timeout_s=300)
+pytestmark = [*on_mounts(timeout_s=300), pytest.mark.integrity]
 
 HOST = suite.host_facts()
 OPS = 400
@@ -49,6 +49,7 @@ def one_of_each(cases):
     return list({case.id: case for case in first.values()}.values())
 
 
+@pytest.mark.story
 def test_every_operation_of_the_posix_suite_passes(grid):
     cases = one_of_each(suite.all_cases(HOST))
     deviations = known.for_folder(str(grid.paths[0]))

@@ -14,6 +14,8 @@ from xtreemos.fabric.caller import Caller
 from xtreemos.node.jobs.displays import Displays
 from xtreemos.node.jobs.processes import Processes
 
+pytestmark = pytest.mark.guard
+
 JOB = "jaaaaaaaaaaaa"
 STRANGERS = [Caller("user", vo=VO, name="other", roles=("admin",)), Caller("user", vo="other", name=USER)]
 

@@ -96,6 +96,7 @@ def uni(tmp_path, server):
     world.audit.close()
 
 
+@pytest.mark.story
 def test_a_device_flow_admits_a_newcomer_with_mapped_groups(uni):
     claims = {"groups": ["physics", "admin"], "wlcg.groups": ["/cms/uscms"], "entitlements": [f"{ENTITLEMENT}#aai.example.org"]}
     uni.has(s1={"preferred_username": "Dora.Müller", **claims})
@@ -196,6 +197,7 @@ def test_an_id_token_with_another_nonce_or_algorithm_is_refused_and_audited(uni)
     assert uni.call("members", ROOT)["members"] == []
 
 
+@pytest.mark.guard
 def test_a_provider_is_registered_only_under_its_own_issuer_and_where_the_owner_allows_it(uni):
     with pytest.raises(ProviderFailed, match="names another issuer"):
         uni.register(issuer=f"{uni.issuer}/")
@@ -283,6 +285,7 @@ def test_the_checks_run_by_themselves_but_not_on_a_node_that_may_not_act(uni, mo
     assert (refusals, uni.alive(session)) == ([0, 0, 0, 1], (False, True))
 
 
+@pytest.mark.guard
 def test_removing_a_provider_ends_the_sessions_of_its_members(uni):
     session = uni.log_in()
     uni.call("remove_provider", ROOT, provider="uni")
@@ -292,6 +295,7 @@ def test_removing_a_provider_ends_the_sessions_of_its_members(uni):
         uni.call("begin_login")
 
 
+@pytest.mark.guard
 def test_a_vo_no_longer_vouches_for_a_member_who_has_left_the_institute(uni):
     params = {"audience": bytes(32)}
     voucher = uni.call("vouch", uni.world.caller(uni.log_in()), **params)["voucher"]

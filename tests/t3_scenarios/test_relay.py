@@ -46,6 +46,7 @@ async def show(relay, ticket):
     return await asyncio.open_connection(sock=ours)
 
 
+@pytest.mark.guard
 def test_a_ticket_is_good_once_and_connections_end_with_the_nodes_line():
     async def scene():
         async with with_line() as (relay, events, line):
@@ -66,6 +67,7 @@ def test_a_ticket_is_good_once_and_connections_end_with_the_nodes_line():
     asyncio.run(scene())
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize(
     ("caller", "method", "params", "code"),
     [
@@ -86,6 +88,7 @@ def test_others_are_refused(caller, method, params, code):
     assert asyncio.run(scene()) == code
 
 
+@pytest.mark.guard
 def test_one_caller_does_not_take_all_connections_of_a_node():
     async def scene():
         async with with_line() as (relay, _events, _line):

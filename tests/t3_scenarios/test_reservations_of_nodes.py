@@ -142,6 +142,7 @@ def test_nobody_else_sees_it_uses_it_or_gives_it_back(nodes, user, vo):
     assert nodes.holding() == ["n1"]
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("kind", ["anonymous", "node"])
 def test_who_is_no_member_reserves_nothing(nodes, kind):
     for method in nodes.books["n1"].methods():
@@ -157,6 +158,7 @@ def test_a_job_that_could_never_run_in_it_is_refused_at_once(nodes):
         asyncio.run(nodes.agent("bob").check(job("bob", reservation=R)))
 
 
+@pytest.mark.guard
 def test_one_user_has_only_so_many(nodes):
     for number in range(holds.EACH_MAX):
         reserve(nodes, ["n1"], 1, name=reservation_id(bytes([number] * 8)), cpus=0.1)

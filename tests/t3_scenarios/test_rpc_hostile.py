@@ -11,6 +11,8 @@ from xtreemos.errors import RemoteError, Unreachable
 from xtreemos.fabric import rpc
 from xtreemos.foundation.frames import Frame, Kind, encode
 
+pytestmark = pytest.mark.guard
+
 MIB = 1 << 20
 
 

@@ -131,6 +131,7 @@ def test_of_two_mounts_at_one_folder_one_is_made_and_stays(node, folder, started
     assert len(started[0]) == 1
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("name", ["/xos", "/xos/demo", "/home/alice.demo", os.fsdecode(b"/tmp/latin\xe4")])
 def test_some_folders_are_no_place_for_a_mount(node, started, name):
     with pytest.raises(UsageError, match=r"not UTF-8|shows the grid's files"):

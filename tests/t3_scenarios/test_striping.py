@@ -18,6 +18,8 @@ from xtreemos.xtreemfs.osd.boots import Boot
 from xtreemos.xtreemfs.protocol import OsdData
 from xtreemos.xtreemfs.striping import OsdConnections
 
+pytestmark = pytest.mark.integrity
+
 NAMES = ("n1", "n2", "n3")
 OBJECT = 4 * SUM_BYTES
 

@@ -26,6 +26,8 @@ from xtreemos.vo.model import NODE_CREDENTIAL_S, Revocation
 from xtreemos.vo.revocation import is_revocation
 from xtreemos.vo.statement import sign_statement
 
+pytestmark = pytest.mark.guard
+
 
 class Vo:
     """One VO, and the runtime in which n1 follows its public records."""

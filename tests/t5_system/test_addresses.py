@@ -51,6 +51,7 @@ def test_an_address_that_the_machine_has_not_is_taken_with_a_warning_and_correct
     until(lambda: grid.sh("r -- true").returncode == 0, "n2 takes programs")
 
 
+@pytest.mark.guard
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("is_cut", [False, True])
 def test_programs_end_on_a_machine_that_is_taken_out(grid, is_cut):

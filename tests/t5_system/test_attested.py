@@ -28,6 +28,7 @@ def n2_at_s2(grid):
     until(lambda: certified(grid, "n2").site == "s1", "n2 has renewed its certificate")
 
 
+@pytest.mark.story
 def test_a_change_reaches_the_certificate_and_ends_no_job(grid, request):
     listed = json.loads(grid.out("xos vo resource list --json"))
     assert [(row["site"], row["owner"], row["labels"]) for row in listed] == [("s1", "org1", [])] * 2

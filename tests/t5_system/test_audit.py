@@ -34,6 +34,7 @@ def test_programs_in_the_foreground_detached_ones_and_arrays_are_in_the_audit_wi
     assert not decisions(grid, "n2", "told-a", "--who bob")
 
 
+@pytest.mark.guard
 def test_a_refused_program_is_in_the_audit_with_the_reason_also_after_the_daemon_was_killed(grid):
     policy = grid.file("n2", "/var/lib/xtreemos/node/policy.cedar")
     policy.write_text('@why("no games here") forbid(principal == User::"alice", action, resource);\n')
@@ -52,6 +53,7 @@ def test_a_refused_program_is_in_the_audit_with_the_reason_also_after_the_daemon
     until(lambda: decisions(grid, "n2", "echo"), "and it goes on")
 
 
+@pytest.mark.story
 def test_an_administrator_reads_and_verifies_the_audit_of_all_machines(grid):
     grid.out("cp /bin/true ./told-d; xos run --node n1 -- ./told-d; xos run --node n2 -- ./told-d; rm told-d")
 

@@ -16,6 +16,7 @@ from xtreemos.fabric.kv import ensure_bucket
 from xtreemos.node.vo import backups
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("servers", [1, 3])
 def test_what_comes_back_is_the_last_whole_backup_and_later_tokens_are_above_all_earlier_ones(tmp_path, servers):
     folder = tmp_path / "backups"
@@ -65,6 +66,8 @@ def test_every_day_gets_its_backup(tmp_path, monkeypatch):
     assert (today / "KV_vo.snapshot").stat().st_size > 0
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 @pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")
 def test_a_core_node_that_lost_its_fabric_s_data_goes_on_from_the_backup():
     with own_lab(f"t5-{os.getpid()}-backup", "--nodes", "1") as one:

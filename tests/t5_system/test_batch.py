@@ -23,6 +23,7 @@ def batch(grid):
     return run
 
 
+@pytest.mark.story
 def test_an_array_of_slurm_s_is_submitted_seen_and_found_in_its_files(batch):
     lines = batch(
         "slurm",
@@ -118,6 +119,7 @@ salloc -Q -J shell sh -c 'echo $SLURM_JOB_NAME'
     assert lines == ["long BeginTime", "1", "step", "script", "not signalled", "unharmed", "shell"]
 
 
+@pytest.mark.story
 def test_pbs_and_grid_engine_run_in_their_own_way(batch):
     script = "id=$(echo 'pwd; echo $PBS_O_WORKDIR $(wc -l <$PBS_NODEFILE); exit 3' | qsub -N a -j oe -l ncpus=2 -W block=true); cat a.o*; qstat -x -f $id | grep Exit"
     assert batch("pbs", script) == ["/home/alice.demo", "/home/alice.demo/batch 2", "    Exit_status = 3"]
@@ -125,6 +127,7 @@ def test_pbs_and_grid_engine_run_in_their_own_way(batch):
     assert lines == [lines[0], "/home/alice.demo/batch", lines[0]]
 
 
+@pytest.mark.story
 @pytest.mark.skipif(not LIBRARY.exists(), reason="no C compiler was there")
 def test_libdrmaa_runs_waits_and_terminates(batch):
     """As a program in C calls it; python-drmaa's own tests are run by `make soak`."""

@@ -23,6 +23,7 @@ def three():
         yield lab
 
 
+@pytest.mark.integrity
 @pytest.mark.timeout(900)
 def test_programs_and_jobs_end_right_while_daemons_die_and_a_core_node_is_cut_off(three):
     sizes = ["--runs=12", "--chaos-runs=12", "--mib=2", "--subs=60", "--cut-after=4", "--cut-for=12"]

@@ -50,6 +50,8 @@ def _nothing_left(grid):
     grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_checkpoint_is_restarted_as_often_as_wanted_with_the_files_of_then(grid):
     said = run(
         grid,
@@ -87,6 +89,8 @@ def test_an_image_is_its_users_alone_and_encrypted_and_one_that_was_changed_is_r
     assert (refused.returncode, b"is damaged" in refused.stderr) == (1, True), refused
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_kept_pipeline_goes_on_from_its_checkpoint_and_neither_loses_nor_repeats_a_byte(grid):
     """The last checkpoint is between lines 3 and 4, and the job is lost after line 6. A start from nothing would have another secret."""
     run(
@@ -122,6 +126,7 @@ def test_a_kept_job_is_listed_only_once_it_has_been_saved(grid):
     assert run(grid, script) == "[]\n1\nsaved\n"
 
 
+@pytest.mark.integrity
 def test_a_killed_job_keeps_its_checkpoint_and_goes_on_with_its_old_program_and_script_and_the_lines_of_others(grid):
     said = run(
         grid,
@@ -145,6 +150,7 @@ def test_a_killed_job_keeps_its_checkpoint_and_goes_on_with_its_old_program_and_
     assert any(line.startswith("xos: shared is not rolled back") for line in said), said
 
 
+@pytest.mark.integrity
 def test_again_runs_a_kept_task_from_its_beginning_under_its_id_and_leaves_the_repaired_file(grid):
     script = r"""
         echo 'echo begins; echo bad >>input; echo $XOS_JOB >job; grep -q good input || sleep 1000' >script

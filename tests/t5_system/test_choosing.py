@@ -26,6 +26,7 @@ def test_what_no_node_can_match_by_a_slip_is_refused_at_once_and_nothing_waits_f
     assert "touch never" not in grid.out("xos ps -a --json")
 
 
+@pytest.mark.story
 def test_what_no_node_is_is_said_with_what_they_are(grid):
     done = grid.sh("xos run --on 'arch==sparc' -- true; xos run --node n9 -- true")
     assert done.returncode == 75

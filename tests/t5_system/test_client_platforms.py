@@ -1,4 +1,4 @@
-"""The client's story on the lab's laptop, with the Pythons of other platforms. `make test` runs the stand-in for macOS."""
+"""The client's story on the lab's laptop, with the Pythons of other platforms. CI runs the stand-in for macOS."""
 
 import contextlib
 import json
@@ -70,6 +70,7 @@ def client(request, module_laptop, tmp_path_factory):
         shutil.rmtree(place, ignore_errors=True)
 
 
+@pytest.mark.story
 def test_programs_run_with_pipes_and_exit_codes(client):
     script = """head -c 3000000 /dev/urandom > data; cat data | LONG=$(seq 20000) xos run -- cat | cmp - data
         xos run -- sh -c 'echo out; echo err >&2; exit 7' > both 2>&1 || echo $?; cat both
@@ -122,6 +123,7 @@ def test_a_job_of_the_outbox_is_sent(client):
     assert client.out("job=$(echo later | xos sub --later -- cat); xos wait $job >&2; xos logs $job").split() == ["later"]
 
 
+@pytest.mark.integrity
 def test_files_are_copied_in_both_directions(client):
     name = f"platforms-{secrets.token_hex(4)}"
     script = f"""mkdir {name}; cd {name}; echo source > in

@@ -17,7 +17,7 @@ PAGE = "docs/run/cluster.md"
 SSH = "xos ssh-config >~/hall.conf; ssh -F ~/hall.conf hall-c"
 LOOP = "sh -c 'began=$(date +%s); while :; do echo $began $(hostname); sleep 0.2; done'"
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.story]
 
 
 @pytest.fixture(scope="module")

@@ -97,6 +97,7 @@ def test_machines_show_load_and_health_and_make_a_token(page):
     expect(page.locator("#command")).to_contain_text("xos join xos1.")
 
 
+@pytest.mark.story
 def test_a_person_is_invited_changed_suspended_and_removed(grid, console, page):
     assert console.post("/people/-/invite", user="webdave", until="2001-01-01").status == 400
     follow(page, "People")
@@ -219,6 +220,7 @@ def test_the_page_of_a_machine_shows_its_release(member):
     assert f"<dt>Release</dt><dd>{CURRENT}</dd>" in member.get("/machines/n2").text
 
 
+@pytest.mark.guard
 def test_a_member_reads_but_is_offered_no_change_and_is_refused_each(console, member):
     for path in ("/machines", "/machines/n2", "/people", "/people/-/dates", "/rules", "/usage", "/usage/budgets"):
         answer = member.get(path)

@@ -66,6 +66,7 @@ def digest(data):
     return hashlib.sha256(data).hexdigest()
 
 
+@pytest.mark.story
 def test_a_file_is_edited_restored_renamed_and_deleted(console, browser):
     sh(console, rf"mkdir -p work/data; cd work; printf '\r\n</textarea>\r\n' >run.sh; chmod 750 run.sh; echo '{PLOT}' >plot.svg")
     with console.opened(browser, at("work")) as page:
@@ -109,6 +110,7 @@ def test_a_file_is_edited_restored_renamed_and_deleted(console, browser):
         expect(page.locator("#listing a.row")).to_have_count(3)
 
 
+@pytest.mark.integrity
 def test_an_upload_resumes_in_another_console_and_asks_before_it_replaces(grid, console, browser, tmp_path):
     (source := tmp_path / "data.bin").write_bytes(data := os.urandom(2 * PIECE_BYTES + 5))
     assert console.post(at("", "new-folder"), name="up").status == 303

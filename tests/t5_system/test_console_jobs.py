@@ -55,6 +55,7 @@ def open_job(page, job):
     page.wait_for_url(f"**/{job}")
 
 
+@pytest.mark.story
 def test_the_form_counts_machines_keeps_its_input_after_an_error_and_submits(page):
     def preview():
         with page.expect_response("**/run/preview") as answer:
@@ -78,6 +79,7 @@ def test_the_form_counts_machines_keeps_its_input_after_an_error_and_submits(pag
     expect(page.get_by_label("Command")).to_have_value("echo '<b>hello</b>' | tr h H")
 
 
+@pytest.mark.story
 def test_a_job_is_watched_checkpointed_migrated_and_stopped(grid, console, page):
     job = grid.out("cd; cat >simulate.sh; xos sub --node n2 -- sh simulate.sh </dev/null", stdin=SIMULATION.encode()).strip()
     open_job(page, job)

@@ -15,7 +15,7 @@ from xtreemos.console.app import FORM_BYTES_MAX, PAGES
 from xtreemos.console.terminals import TERMINALS_MAX
 from xtreemos.console.views import SOCKETS_MAX
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.guard]
 
 ROUTES = sorted({(route.method, re.sub(r"\{.*?\}", "jobs", route.path)) for page in PAGES for route in page.routes})
 

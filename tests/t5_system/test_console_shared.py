@@ -107,6 +107,7 @@ def last_sid(grid):
     return [one for one in grid.audit(NODE, "console.sign_in") if one["allowed"]][-1]["detail"]["sid"]
 
 
+@pytest.mark.story
 def test_a_member_signs_in_uses_a_terminal_and_an_app_and_signs_out(shared, page, echo):
     page.goto("/terminal")
     sign_in(page, "alice", "wrong")

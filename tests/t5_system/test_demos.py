@@ -84,6 +84,7 @@ def last_picture(rays):
     return re.findall(r"38;2;[\d;]+m▀", "".join(rays.lines).rpartition("\x1b[H")[2])
 
 
+@pytest.mark.story
 def test_the_chat_has_twenty_lines_and_runs_between_machines(two, watch):
     assert len((ROOT / "examples/chat.py").read_text().splitlines()) <= 20
     alice = watch(two, CHAT)
@@ -111,6 +112,7 @@ def test_the_ray_tracer_paints_a_whole_picture(two, watch):
     assert len(set(last_picture(rays))) > 100
 
 
+@pytest.mark.integrity
 @pytest.mark.soak(case="demos")
 @pytest.mark.timeout(900)
 def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch):
@@ -138,6 +140,7 @@ def test_no_request_is_lost_while_machines_are_switched_off_in_turn(four, watch)
     assert signing.lines == [f"{number + 1} alice was here\n" for number in range(len(signing.lines))]
 
 
+@pytest.mark.integrity
 @pytest.mark.soak(case="demos")
 @pytest.mark.timeout(900)
 def test_the_picture_is_the_same_when_machines_come_and_go(four, watch):

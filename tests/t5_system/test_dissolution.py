@@ -25,6 +25,7 @@ def admit(grid, user, invite):
     grid.out(f"{person(user)} {PASSWORD} {accept}; {PASSWORD} {login}", user=None)
 
 
+@pytest.mark.story
 def test_a_dissolved_vo_leaves_only_its_audit_also_on_a_node_that_was_off(grid):
     def carol(script):
         return grid.sh(f"{person('carol')} {script}", user=None, timeout_s=150)

@@ -139,6 +139,8 @@ def test_all_three_are_safe_and_know_each_other(run):
     run(claim)
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(run):
     async def claim(grid):
         async with Load(grid, "killed") as load:
@@ -156,6 +158,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_killed(run):
     run(claim)
 
 
+@pytest.mark.integrity
 def test_nothing_acknowledged_is_lost_when_the_leader_is_paused(run):
     async def claim(grid):
         async with Load(grid, "paused") as load:
@@ -178,6 +181,7 @@ def test_nothing_acknowledged_is_lost_when_the_leader_is_paused(run):
     run(claim)
 
 
+@pytest.mark.integrity
 def test_a_lease_has_one_holder_at_a_time_while_its_leader_is_paused(run):
     async def claim(grid):
         spans: list[tuple[float, float, int]] = []
@@ -218,6 +222,7 @@ def test_a_lease_has_one_holder_at_a_time_while_its_leader_is_paused(run):
     run(claim)
 
 
+@pytest.mark.integrity
 def test_readers_of_a_stream_see_each_message_once_over_a_restart_of_everything(run):
     async def claim(grid):
         fabric = grid.fabrics[0]
@@ -256,6 +261,7 @@ def test_readers_of_a_stream_see_each_message_once_over_a_restart_of_everything(
     run(claim)
 
 
+@pytest.mark.integrity
 def test_a_server_counts_when_it_has_copied_everything(run):
     async def claim(grid):
         fabric, system = grid.fabrics[0], await grid.system_account()
@@ -274,6 +280,7 @@ def test_a_server_counts_when_it_has_copied_everything(run):
     run(claim)
 
 
+@pytest.mark.integrity
 def test_a_new_server_begins_from_a_snapshot_that_has_all_writes(run):
     async def claim(grid):
         fabric = grid.fabrics[0]

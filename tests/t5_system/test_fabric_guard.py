@@ -13,7 +13,7 @@ from xtreemos.fabric.errors import ApiError, Unreachable
 from xtreemos.fabric.kv import ensure_bucket, open_bucket
 from xtreemos.fabric.stream import append, ensure_stream, stream_info
 
-pytestmark = pytest.mark.log_warnings(r"the fabric refused")
+pytestmark = [pytest.mark.log_warnings(r"the fabric refused"), pytest.mark.guard]
 
 WAIT_S = 60
 RECORD = "$KV.vo.record"
@@ -228,6 +228,7 @@ def test_a_guard_that_lost_its_link_drops_the_waiting_submissions(tmp_path, monk
     asyncio.run(main())
 
 
+@pytest.mark.integrity
 def test_three_guards_store_a_submission_once_although_a_fourth_hangs(tmp_path):
     async def main():
         async with asyncio.timeout(4 * WAIT_S), NatsGrid(tmp_path, servers=3) as grid:

@@ -225,6 +225,7 @@ def test_a_node_cannot_speak_for_others(run, subject):
     run(claim)
 
 
+@pytest.mark.guard
 @REFUSED
 @pytest.mark.parametrize("subject", [">", "_INBOX.>", "_INBOX.user.bb.x", "jobs.>", "node.n7.>", "kv.vo.>", "$KV.>"])
 def test_a_member_hears_nothing_of_others(run, subject):
@@ -269,6 +270,7 @@ def test_an_expectation_fails_definitely(run):
     run(claim)
 
 
+@pytest.mark.integrity
 def test_a_write_whose_answer_was_lost_is_recognised_as_ours(run):
     """The server checks expectations before duplicates, so a repeated CAS is refused although it was stored."""
 
@@ -421,6 +423,7 @@ def audited(world, tmp_path):
     audit.close()
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("name", BAD_TOKENS)
 def test_a_bad_token_is_refused_by_the_server_and_audited(run, audited, name):
     make, why = BAD_TOKENS[name]
@@ -450,6 +453,7 @@ def test_a_good_token_is_taken_without_a_line(run, audited):
     run(claim)
 
 
+@pytest.mark.guard
 def test_revocation_drops_the_live_client_and_a_later_token_is_taken(run):
     async def claim(grid):
         system = await grid.system_account()
@@ -563,6 +567,7 @@ def test_an_account_can_be_added_while_running(run):
     run(claim)
 
 
+@pytest.mark.guard
 def test_the_server_we_start_is_safe(run):
     async def claim(grid):
         system = await grid.system_account()
@@ -605,6 +610,7 @@ def test_a_hostile_server_gets_nothing_signed(run):
     run(claim)
 
 
+@pytest.mark.guard
 def test_a_server_with_another_ca_is_not_talked_to(run):
     async def claim(grid):
         settings = grid.settings("member", "alice")
@@ -633,6 +639,7 @@ def test_a_port_in_use_is_one_clear_line(tmp_path):
     asyncio.run(claim())
 
 
+@pytest.mark.integrity
 def test_everything_goes_on_after_the_only_server_was_killed(tmp_path):
     async def claim():
         async with NatsGrid(tmp_path) as grid:
@@ -661,6 +668,7 @@ def test_everything_goes_on_after_the_only_server_was_killed(tmp_path):
     asyncio.run(claim())
 
 
+@pytest.mark.integrity
 def test_the_fabric_grows_from_one_server_to_three_and_keeps_every_revision(tmp_path):
     async def claim():
         grid = NatsGrid(tmp_path, servers=3)

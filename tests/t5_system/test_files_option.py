@@ -36,6 +36,7 @@ def test_a_job_sees_exactly_the_volumes_that_it_names(grid, command):
     assert grid.out(f"{script}; cat {RESULTS}/out; rm {RESULTS}/out", user="bob").split() == ["t5-data", "t5-results", "2", "input"]
 
 
+@pytest.mark.guard
 def test_a_home_that_is_named_ro_is_read_and_not_written(grid):
     look = "cat t5-private /xos/demo/home-bob/t5-private; touch x 2>&1 | grep -c Read-only"
     assert grid.out(f"cd; xos run --node n1 --files home:ro -- sh -c '{look}'", user="bob").split() == ["secret", "secret", "1"]

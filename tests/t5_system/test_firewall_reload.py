@@ -3,6 +3,8 @@
 import json
 import subprocess
 
+import pytest
+
 from kits.grid import until
 
 HAS_RULES = "nft list chain inet xtreemos_jobs input | grep -q reject && grep -q 1 /proc/sys/net/ipv4/conf/default/forwarding"
@@ -19,6 +21,7 @@ def test_the_rules_come_back_after_a_reload(grid):
         until(lambda: as_owner(grid, HAS_RULES).returncode == 0, f"the rules are back after {reload}")
 
 
+@pytest.mark.guard
 def test_no_job_starts_while_the_rules_cannot_be_loaded(grid):
     grid.out("r -- true; r -- true")  # leaves a waiting sandbox, which has its network already
     with subprocess.Popen(grid.inside("n2", "nft", "-i"), env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL) as holder:

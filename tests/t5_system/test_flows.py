@@ -99,6 +99,7 @@ def test_what_cannot_be_followed_is_refused_at_once(grid, words, told):
     assert done.returncode
 
 
+@pytest.mark.story
 def test_a_flow_goes_on_at_what_failed_and_at_what_changed(grid, sh):
     out(sh("cat > f.toml; printf '2\\n1\\n' > given", stdin=FLOW.encode()))
     failed = sh("xos flow f.toml")
@@ -186,6 +187,7 @@ def test_on_a_terminal_the_picture_is_live_and_the_flow_outlives_it(grid, sh, ow
     assert own_shell.do("ls").split() == ["go", "live.toml"]
 
 
+@pytest.mark.story
 def test_a_service_starts_again_when_it_ends_or_is_unwell_until_it_is_killed(grid, sh):
     serve = "trap 'echo reload >> starts' HUP; echo start >> starts; test -e once || { touch once; sleep 1000 & exit 0; }; rm -f sick; while :; do sleep 0.05; done"
     job = out(sh(f"xos sub --always --check '! test -e sick' --check-every 1500ms -- sh -c {shlex.quote(serve)}")).strip()
@@ -232,6 +234,7 @@ def test_stat_shows_processes_and_what_the_program_tells_also_after_its_end(grid
     assert (long.returncode, b"longer than 4096 bytes" in long.stderr) == (2, True)
 
 
+@pytest.mark.story
 def test_a_notice_comes_by_webhook_and_by_mail(sh, server):
     address, web, smtp, sent = server
     options = f"--on node==n2 --notify http://me:p%40ss@{address}:{web}/secret-hook --notify alice@example.invalid"
@@ -272,6 +275,7 @@ def test_a_flow_sends_one_notice_at_its_end(sh, server):
     assert json.loads(sent()["body"])["text"] == told
 
 
+@pytest.mark.guard
 def test_a_webhook_reaches_no_more_than_a_job(grid, sh, server):
     """The server is on the very node, where a daemon would reach it and no job does."""
     address, web, _, _ = server
@@ -286,6 +290,7 @@ def staging(name, way, url, more=""):
     return f"<DataStaging><FileName>{name}</FileName><CreationFlag>overwrite</CreationFlag>{more}<{way}><URI>{url}</URI></{way}></DataStaging>"
 
 
+@pytest.mark.story
 def test_a_jsdl_document_runs_and_stages_its_files(sh, server):
     address, web, _, sent = server
     more = '<p:Output>all out</p:Output><p:Environment name="A">Grüße aus</p:Environment>'

@@ -47,6 +47,8 @@ def schedule_only(grid, volume: str, folder: str) -> None:
     grid.out(f"{grid.python} -c '{SCHEDULE}'", user=None, stdin=json.dumps({"vo": "demo", "plan": plan}).encode())
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 @needs_s3
 @pytest.mark.timeout(300)
 def test_a_volume_comes_back_from_s3_and_only_changed_files_are_read_again(grid, volume):

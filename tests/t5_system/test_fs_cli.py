@@ -38,6 +38,7 @@ def rows(grid, **how):
     return {row["name"]: row for row in json.loads(grid.out("xos fs volumes --json", **how))}
 
 
+@pytest.mark.story
 def test_a_volume_is_listed_on_every_node_with_its_use(grid, volume):
     assert "293.0K" in grid.out(f"head -c 300000 /dev/zero > /xos/demo/{volume}/zeros; xos fs quota {volume}; sync /xos/demo/{volume}/zeros")
     row = rows(grid, user="bob", node="n2")[volume]
@@ -46,6 +47,7 @@ def test_a_volume_is_listed_on_every_node_with_its_use(grid, volume):
     assert re.search(rf"^{volume} +alice +293.0K +20.0G +2 ", grid.out("xos fs volumes"), re.MULTILINE)
 
 
+@pytest.mark.guard
 def test_who_does_not_own_a_volume_is_refused_with_a_reason(grid, volume):
     for words in (f"rmvol {volume} --force --yes", f"quota {volume} --bytes 1M", f"events {volume}"):
         assert "bob does not own tools; ask its owner" in refused(grid, f"xos fs {words}", 77, user="bob")
@@ -139,6 +141,7 @@ def test_files_have_as_many_copies_as_their_volume_says(grid, volume):
         grid.out("cd /; xos fs rmvol tools-copied --force --yes")
 
 
+@pytest.mark.guard
 def test_a_quota_of_a_user_is_kept(grid, volume):
     grid.out(f"xos fs quota {volume} --user alice --files 3")
     done = grid.sh(f"cd /xos/demo/{volume} && touch a b c")
@@ -148,6 +151,8 @@ def test_a_quota_of_a_user_is_kept(grid, volume):
     grid.out(f"rm -f /xos/demo/{volume}/[abc]")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_what_is_imported_is_exported_the_same_and_not_copied_twice(grid, volume):
     script = f"""
     rm -rf /tmp/in /tmp/out; mkdir -p /tmp/in/sub; echo one > /tmp/in/a; ln /tmp/in/a /tmp/in/sub/b; ln -s ../a /tmp/in/sub/l; chmod 640 /tmp/in/a
@@ -272,6 +277,7 @@ def test_a_check_names_the_files_in_which_a_scrub_found_damage(grid, volume):
     assert until(lambda: grid.sh("cd /; xos fs fsck", user=None).stdout == b"sound\n")
 
 
+@pytest.mark.integrity
 def test_an_owner_adds_a_disk_and_what_was_there_goes_on(grid, volume):
     file, disk = f"/xos/demo/{volume}/before", "/var/lib/xtreemos/two"
     grid.out(f"echo kept > {file}; sync {file}", node="n2")
@@ -294,6 +300,7 @@ def test_a_machine_can_tell_of_how_many_files_it_has_data(grid, volume):
     assert until(lambda: int(grid.out(f'{sys.executable} -c "{ask}"', user=None, node="n2")) <= known - 20)
 
 
+@pytest.mark.integrity
 def test_a_machine_is_emptied_and_takes_files_again(grid, volume):
     folder = f"/xos/demo/{volume}/moving"
     grid.out(f"mkdir {folder}; for i in $(seq 20); do echo $i > {folder}/$i; done; sync {folder}/*", node="n2")
@@ -331,6 +338,7 @@ with paused(paths, "mrc.demo"):
 """
 
 
+@pytest.mark.integrity
 def test_what_a_disk_did_to_the_metadata_server_s_store_costs_no_name_and_no_byte(grid, volume):
     folder = f"/xos/demo/{volume}/hurt"
     names = ("layout", "name", "record")
@@ -365,6 +373,7 @@ with paused(paths, "mrc.demo"), open(path, "r+b") as file:
 """
 
 
+@pytest.mark.integrity
 def test_a_metadata_server_with_damaged_pages_says_so_and_has_all_files_again_when_mended(grid, volume):
     folder = f"/xos/demo/{volume}/torn"
     grid.out(f"mkdir {folder}; cd {folder}; for i in $(seq 200); do echo $i > file$i; done; sync *")

@@ -32,6 +32,7 @@ def volume(grid):
     grid.out("xos fs rmvol placed --force --yes; xos vo resource set n2 --site s1")
 
 
+@pytest.mark.story
 @pytest.mark.usefixtures("volume")
 def test_files_follow_the_disks_of_their_volume_and_the_attested_site_of_a_machine(grid):
     write = f"cd {VOLUME}; mkdir -p d; for i in $(seq 30); do echo $i > d/$0$i || exit 1; done; sync d"

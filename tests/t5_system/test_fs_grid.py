@@ -142,6 +142,7 @@ def test_homes_are_bound_anew_for_everybody_when_nobody_asks(grid):
     grid.out("rm ~/t5-bob", user="bob")
 
 
+@pytest.mark.integrity
 def test_a_job_that_writes_and_syncs_loses_nothing_when_servers_are_killed(grid):
     words = grid.inside("n1", "bash", "-c", 'exec xos run --node n2 -- python3 -c "$1" t5-acks', "-", WRITER, user="alice")
     with subprocess.Popen(words, env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
@@ -166,6 +167,7 @@ def test_a_job_that_writes_and_syncs_loses_nothing_when_servers_are_killed(grid)
 UNSYNCED = WRITER.replace("    os.fsync(out)\n", "") + "os.fsync(out)\n"
 
 
+@pytest.mark.integrity
 def test_an_upgrade_replaces_the_processes_of_the_file_system_and_a_job_writes_on(grid):
     services = [("n1", "mrc.demo"), *((node, f"{kind}.demo") for node in ("n1", "n2") for kind in ("osd", "mount"))]
     before = [grid.pid(*one) for one in services]
@@ -256,6 +258,7 @@ def test_tickets_of_other_nodes_forged_and_altered_ones_are_refused_and_audited(
         assert any(why in text for text in found), why
 
 
+@pytest.mark.guard
 def test_a_home_is_its_users_alone(grid):
     grid.out("mkdir -p ~/t5-folder && touch ~/t5-folder/name")
     for node, run in (("n1", ""), ("n2", "xos run --node n2 -- ")):
@@ -281,6 +284,7 @@ def test_a_shared_volume_shows_the_right_owners_on_every_node(grid):
         grid.out("xos fs rmvol t5-shared --force --yes")
 
 
+@pytest.mark.guard
 def test_a_log_out_ends_the_sessions_ticket_and_a_detached_job_works_on(grid):
     grid.renew("bob")
     job = grid.out(
@@ -370,6 +374,7 @@ def test_the_home_of_who_is_logged_in_is_back_when_the_machine_is_up_again(grid)
     grid.out("rm ~/t5-stays")
 
 
+@pytest.mark.guard
 def test_a_job_reaches_no_file_server_of_another_node(grid):
     script = "for port in 7610 7611; do (exec 3<>/dev/tcp/n1/$port) 2>/dev/null && echo $port; done; echo tried"
     assert grid.out(script, user=None, node="n2").split() == ["7610", "7611", "tried"]

@@ -41,6 +41,7 @@ print(*said, took_s, flush=True)
 """
 
 
+@pytest.mark.guard
 def test_a_group_shares_a_volume_on_every_node_and_who_has_left_it_is_out_at_once(grid):
     grid.out("xos vo group alice students && xos vo group bob students")
     until(

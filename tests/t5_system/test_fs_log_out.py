@@ -37,6 +37,7 @@ except PermissionError:
 """
 
 
+@pytest.mark.integrity
 def test_every_file_that_was_closed_before_a_log_out_is_there_after_it(grid, volume):
     said = grid.out(f"cd {VOLUME}; (python3 -c '{MAKE}' | tail -n 1) & until [ -e 500 ]; do sleep 0.05; done; xos logout >&2; wait", user="bob")
     last = int(said)
@@ -45,6 +46,7 @@ def test_every_file_that_was_closed_before_a_log_out_is_there_after_it(grid, vol
     assert int(sizes) == last + 1
 
 
+@pytest.mark.guard
 def test_a_mount_as_root_is_closed_while_its_owner_is_logged_out(grid, volume):
     grid.out("echo text > /xos/demo/t5-bobs/f; sync /xos/demo/t5-bobs/f", user="bob", node="n2")
     grid.out(f"mkdir -p /tmp/t5-r; xos fs mount --root {volume} /tmp/t5-r", user=None, node="n2")

@@ -24,6 +24,7 @@ def refused(done, words: str) -> bool:
     return done.returncode != 0 and words in done.stderr.decode()
 
 
+@pytest.mark.guard
 def test_a_members_quota_covers_all_volumes_and_their_snapshots(grid):
     assert grid.sh("xos vo quota bob --bytes none", user="bob").returncode == 77
     assert refused(grid.sh("xos vo quota nosuch --bytes 1G"), "no member nosuch")

@@ -33,6 +33,7 @@ def run(grid, folder: str, node: str, script: str) -> subprocess.CompletedProces
     return grid.sh(f"cd {folder} && exec xos run --node {node} -- bash -c {shlex.quote(text)}", timeout_s=120)
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("program", [one for one in PROGRAMS if one.name in NAMES], ids=lambda one: one.name.replace(" ", "-"))
 def test_programs_find_a_home_on_xtreemfs_like_a_local_disk(grid, folder, program: Program):
     for step in program.steps:

@@ -16,6 +16,8 @@ def home(grid):
     grid.out("rm -rf ~/snap; for one in $(ls ~/.snapshots 2>/dev/null); do xos fs snapshot home-alice $one --remove; done")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_what_was_removed_and_spoiled_is_in_the_snapshot_on_each_machine_and_can_be_brought_back(grid, home):
     assert "is at /xos/demo/home-alice/.snapshots/before" in grid.out(f"xos fs snapshot {home} before")
     grid.out("echo spoiled > ~/snap/d/thesis; echo new > ~/snap/new")
@@ -39,6 +41,7 @@ def test_what_was_removed_and_spoiled_is_in_the_snapshot_on_each_machine_and_can
     grid.out(f"xos fs snapshot {home} before --remove")
 
 
+@pytest.mark.guard
 def test_only_the_owner_makes_them_and_others_see_what_the_modes_allow(grid, home):
     grid.out(f"chmod 755 ~; chmod 700 ~/snap/d; xos fs snapshot {home} mine")
     try:

@@ -39,6 +39,7 @@ def program(grid):
     return run
 
 
+@pytest.mark.story
 def test_functions_of_the_program_run_elsewhere_and_print_here(program):
     lines = program("""
 class Thing:
@@ -112,6 +113,7 @@ with Grid(1, initializer=load, initargs=("a model",)) as grid:
     assert lines == ["a model 1 ['a model 0', 'a model 1', 'a model 2', 'a model 3']"]
 
 
+@pytest.mark.integrity
 def test_a_killed_worker_s_calls_are_made_by_others(program):
     lines = program(
         """
@@ -136,6 +138,7 @@ with Grid(2) as grid:
     assert lines == ["True"]
 
 
+@pytest.mark.integrity
 def test_a_call_that_must_not_run_twice_does_not(program):
     lines = program(
         """
@@ -192,6 +195,7 @@ print("main is over", flush=True)
     assert lines == ["main is over", "last call"]
 
 
+@pytest.mark.story
 def test_joblib_uses_the_grid(program):
     lines = program("""
 import joblib, xtreemos.futures.joblib

@@ -84,6 +84,7 @@ class Played:
         return self.process.returncode, self.out.read_bytes()
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("seed", range(3))
 def test_every_byte_passes_once_however_often_lines_break_and_agents_die(ghost, tmp_path, seed):
     dice = random.Random(seed)
@@ -111,6 +112,7 @@ def test_every_byte_passes_once_however_often_lines_break_and_agents_die(ghost, 
     assert (read == given, played.end() == (0, printed)) == (True, True)
 
 
+@pytest.mark.integrity
 def test_an_attempt_from_the_beginning_gets_the_input_again_and_its_output_is_all_new(ghost, tmp_path):
     played = Played(ghost, tmp_path, b"input", WINDOW_BYTES)
     for how, text in ((0, b"first "), (How.ANEW | How.INPUT_GOES_BACK, b"second")):
@@ -120,6 +122,7 @@ def test_an_attempt_from_the_beginning_gets_the_input_again_and_its_output_is_al
     assert played.end() == (0, b"first second")
 
 
+@pytest.mark.integrity
 def test_an_attempt_from_a_checkpoint_reads_on_from_there_and_what_it_writes_again_is_left_out(ghost, tmp_path):
     played = Played(ghost, tmp_path, b"input", WINDOW_BYTES)
     for how, offset, (at, text) in ((0, 0, (0, b"one two ")), (How.INPUT_GOES_BACK, 2, (4, b"two three"))):
@@ -129,6 +132,7 @@ def test_an_attempt_from_a_checkpoint_reads_on_from_there_and_what_it_writes_aga
     assert played.end() == (0, b"one two three")
 
 
+@pytest.mark.integrity
 def test_a_job_that_is_joined_has_offsets_of_its_own(ghost, tmp_path):
     played = Played(ghost, tmp_path, b"input")
     played.new_line(How.ANEW | How.INPUT_BEGINS, 1 << 40)
@@ -137,6 +141,7 @@ def test_a_job_that_is_joined_has_offsets_of_its_own(ghost, tmp_path):
     assert played.end() == (0, b"late")
 
 
+@pytest.mark.integrity
 def test_input_that_is_not_kept_is_said_and_never_made_up(ghost, tmp_path):
     played = Played(ghost, tmp_path, bytes(4 * WINDOW_BYTES), WINDOW_BYTES)
     played.new_line()

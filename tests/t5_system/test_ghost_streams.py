@@ -31,6 +31,7 @@ def sh(script: str, env, **more) -> subprocess.CompletedProcess:
     return subprocess.run(["bash", "-c", script], env=env, capture_output=True, check=False, timeout=60, restore_signals=True, **more)
 
 
+@pytest.mark.integrity
 def test_every_exit_code_is_mirrored(ghost, env):
     step = 1 if ghost.read_bytes()[:4] == b"\x7fELF" else 15
     done = sh(f"for i in $(seq 0 {step} 255); do xos nodes $i </dev/null; [ $? = $i ] || echo bad $i; done", env)
@@ -38,12 +39,14 @@ def test_every_exit_code_is_mirrored(ghost, env):
     assert sh("xos run -- sh -c 'exit 42'", env).returncode == 42
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("number", FATAL)
 def test_death_by_signal_is_mirrored(env, number):
     done = subprocess.run(["xos", "run", "--", "sh", "-c", f"ulimit -c 0; kill -{number} $$"], env=env, stdin=subprocess.DEVNULL, timeout=20, check=False)
     assert done.returncode == -number
 
 
+@pytest.mark.integrity
 def test_streams_stay_separate_and_closed_ones_are_closed(env):
     done = sh("xos run -- sh -c 'cat; echo error >&2' < <(printf 'a\\0b\\n')", env)
     assert (done.stdout, done.stderr) == (b"a\0b\n", b"error\n")
@@ -51,11 +54,13 @@ def test_streams_stay_separate_and_closed_ones_are_closed(env):
     assert sh("xos run -- sh -c 'echo x; exit 3' >&-", env).returncode == 3
 
 
+@pytest.mark.integrity
 def test_one_pipe_for_both_streams_keeps_their_order(env):
     script = "xos run -- sh -c 'for i in 1 2 3 4 5 6 7 8 9; do echo $i; echo e$i >&2; done' 2>&1 | cat"
     assert sh(script, env).stdout.decode().split() == [word for i in range(1, 10) for word in (str(i), f"e{i}")]
 
 
+@pytest.mark.integrity
 def test_64_mib_pass_two_ghosts_unchanged(env, tmp_path):
     source = tmp_path / "big"
     block = os.urandom(1024 * 1024)
@@ -224,6 +229,7 @@ def test_without_an_agent_the_python_command_line_takes_over(ghost, env, tmp_pat
         assert done.stdout.split()[-1] == b"ps"
 
 
+@pytest.mark.guard
 def test_a_folder_that_others_may_look_into_is_named_and_not_used(tmp_path):
     folder = tmp_path / "open"
     folder.mkdir(mode=0o755)
@@ -268,6 +274,7 @@ def test_a_ghost_with_a_terminal_waits_for_the_next_agent(ghost, tmp_path):
         agent.stop()
 
 
+@pytest.mark.integrity
 def test_a_hundred_ghosts_at_once_all_end_right(env):
     script = 'for i in $(seq 100); do (xos run -- sh -c "cat; exit $i" <<< $i; [ $? = $i ] && echo ok) & done; wait'
     assert sorted(sh(script, env).stdout.split()) == sorted([b"ok"] * 100 + [str(i).encode() for i in range(1, 101)])

@@ -15,7 +15,11 @@ from kits.grid import own_lab, until
 from kits.images import file, layer, link
 from xtreemos.lab.gpus import FOLDER, LIBRARIES, MAJOR, VERSION
 
-pytestmark = [pytest.mark.root, pytest.mark.skipif(Path("/proc/driver/nvidia").exists(), reason="the stand-ins would be real")]
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(Path("/proc/driver/nvidia").exists(), reason="the stand-ins would be real"),
+    pytest.mark.story,
+]
 
 CARDS = "sh -c 'echo $CUDA_VISIBLE_DEVICES /dev/nvidia[0-9]'"
 HOLD = "sh -c 'echo $CUDA_VISIBLE_DEVICES /dev/nvidia[0-9]; exec sleep 1000'"
@@ -94,6 +98,7 @@ def test_a_job_cannot_open_another_card_even_by_a_file_of_its_own(grid):
     assert opened(grid, "n2", job) == [FILTERED, ALLOWED]
 
 
+@pytest.mark.guard
 def test_a_job_without_a_card_has_none(grid):
     assert grid.out(f"CUDA_VISIBLE_DEVICES=0 r --cwd home -- {CARDS}") == "/dev/nvidia[0-9]\n"
 

@@ -33,6 +33,7 @@ def in_shell(grid, script: str, **how) -> str:
     return grid.out(f"xos shell -c {shlex.quote(script)}", **how)
 
 
+@pytest.mark.story
 def test_a_program_of_the_catalogue_goes_however_it_is_called(grid):
     script = "\n".join(f"echo {name}: $( {call})" for name, call in CALLERS.items())
     assert in_shell(grid, script) == "".join(f"{name}: n2\n" for name in CALLERS)
@@ -86,6 +87,7 @@ def test_a_job_on_this_very_machine_is_listed_once(grid):
     assert in_shell(grid, script) == "once\n"
 
 
+@pytest.mark.integrity
 def test_a_build_gives_the_same_bytes_and_its_compilers_are_jobs(grid):
     script = r"""
         set -e; cd $(mktemp -dp .); for n in 1 2 3 4; do echo "int f$n(void) { return $n; }" >f$n.c; done; echo 'int main(void) { return 0; }' >main.c
@@ -151,6 +153,7 @@ def test_job_control_and_htop_on_a_terminal(grid, own_shell):
     shell.do("wait")
 
 
+@pytest.mark.guard
 def test_the_vo_has_a_catalogue_that_only_administrators_set_and_the_users_own_comes_first(grid):
     assert b"line 1" in grid.sh("echo 'far uname -X' | xos vo catalogue --set -").stderr
     assert grid.sh("echo 'far uname' | xos vo catalogue --set -", user="bob").returncode == 77
@@ -180,6 +183,7 @@ def test_a_shell_outlives_its_agent_and_its_log_in(grid):
     assert grid.out(script, user="bob") == "n2\nn1\nn1\n"
 
 
+@pytest.mark.guard
 def test_windows_open_on_the_users_display_whose_secret_stays_here(grid):
     script = r"""
         export XAUTHORITY=/tmp/alice-xauth DISPLAY=:41; touch $XAUTHORITY; xauth add :41 . $(mcookie)

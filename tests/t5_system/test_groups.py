@@ -24,6 +24,7 @@ def four():
         yield one
 
 
+@pytest.mark.story
 def test_the_counter_and_the_bank_work_as_their_pages_say(grid):
     folder = grid.out("mktemp -dp $HOME").strip()
     for name, text in (("counter.py", COUNTER), ("count.py", CALLS), ("bank.py", BANK)):

@@ -15,7 +15,7 @@ from kits import images
 from kits.grid import Shell, own_lab, until
 from kits.images import file, folder, layer, link
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.story]
 
 PLACE = "/var/tmp/images"
 REF = "127.0.0.1:5000/lab/tools:1"

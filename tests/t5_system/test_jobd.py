@@ -77,6 +77,7 @@ def read_until(client, channel, text, out):
 # --- streams -----------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integrity
 def test_bytes_pass_exactly_both_ways_and_end_of_file_too(kit):
     data = os.urandom(WINDOW_BYTES - 7)
     outcome = kit.run_job(sh("tee /dev/stderr"), data)
@@ -84,6 +85,7 @@ def test_bytes_pass_exactly_both_ways_and_end_of_file_too(kit):
     assert outcome.exit["code"] == 0
 
 
+@pytest.mark.integrity
 def test_input_larger_than_the_window_flows_as_it_is_acknowledged(kit, client):
     data = os.urandom(3 * WINDOW_BYTES + 11)
     job = kit.start(client, ["md5sum"])
@@ -107,6 +109,7 @@ def test_input_larger_than_the_window_flows_as_it_is_acknowledged(kit, client):
     assert out.split()[0].decode() == hashlib.md5(data).hexdigest()
 
 
+@pytest.mark.integrity
 def test_nobody_reading_makes_the_job_wait_and_nothing_is_lost(kit, client):
     job = kit.start(client, [PY, "-c", "import os\nn=0\nwhile n < 4<<20: n += os.write(1, b'%07d\\n' % (n//8) * 1024)"])
     channel = client.open("attach", {"job": job})
@@ -118,6 +121,7 @@ def test_nobody_reading_makes_the_job_wait_and_nothing_is_lost(kit, client):
     assert bytes(outcome.out[1]) == b"".join(b"%07d\n" % (i * 1024) * 1024 for i in range(512))
 
 
+@pytest.mark.integrity
 def test_output_resumes_by_offset_after_the_client_is_cut_mid_stream(kit):
     first = kit.client()
     job = kit.start(first, sh("i=0; while [ $i -lt 300000 ]; do echo line $i; i=$((i+1)); done"))
@@ -237,6 +241,7 @@ def until_eof(client, channel):
             return
 
 
+@pytest.mark.integrity
 def test_spooled_output_is_whole_when_the_end_is_told(kit, client):
     job = kit.start(client, sh("seq 100000; echo bad >&2; exit 4"), stdio="spool")
     watch = kit.client()
@@ -271,6 +276,7 @@ def test_given_descriptors_are_the_jobs_own_and_keep_their_owner(kit, client):
 # --- ends --------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize(
     ("argv", "code", "sig"),
     [
@@ -641,6 +647,7 @@ def test_jobs_of_a_dead_jobd_are_ended_and_recorded_as_lost():
         client.close()
 
 
+@pytest.mark.guard
 def test_jobd_is_for_root_alone(kit):
     assert kit.socket.stat().st_mode & 0o777 == 0o600
     kit.socket.chmod(0o666)  # even so the kernel's word about the peer decides
@@ -673,6 +680,7 @@ def test_bad_frames_cost_the_connection_and_nothing_else(kit, client):
             client.call(method, params)
 
 
+@pytest.mark.integrity
 def test_many_jobs_at_once_all_end_right(kit):
     results = {}
 

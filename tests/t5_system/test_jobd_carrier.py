@@ -58,6 +58,7 @@ def kept_mib(kit: JobKit) -> int:
     return max(sizes)
 
 
+@pytest.mark.integrity
 def test_output_is_kept_up_to_the_backlog_while_nobody_is_attached_and_none_is_lost(kit, client):
     job = kit.start(client, ["/usr/bin/seq", "4000000"], stdio="pipes", backlog_bytes_max=12 << 20)
     until(lambda: kept_mib(kit) >= 12, "the backlog is full")
@@ -67,6 +68,7 @@ def test_output_is_kept_up_to_the_backlog_while_nobody_is_attached_and_none_is_l
     until(lambda: kept_mib(kit) < 12, "the memory is given back")
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("stdio", ["pipes", "pty"])
 def test_a_carrier_that_is_killed_in_the_midst_of_its_work_loses_and_repeats_nothing(kit, client, stdio):
     dice = random.Random(1)
@@ -135,6 +137,7 @@ def link(client, orders: socket.socket, key: bytes):
     return call, next(client.frames(call))
 
 
+@pytest.mark.guard
 def test_a_link_with_another_key_never_comes_up(client):
     with session_carrier() as orders:
         assert link(client, orders, b"x" * carrying.KEY_BYTES)[1].kind is Kind.RESULT

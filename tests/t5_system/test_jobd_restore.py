@@ -204,6 +204,7 @@ print(b'new' in os.read(watch, 999), os.read(slave, 9), child.communicate(b'echo
 """
 
 
+@pytest.mark.integrity
 def test_a_job_comes_back_with_its_kernel_objects_and_its_own_filter_under_another_user_number(kit, client):
     assert finish(client, restore(kit, client, save(kit, client, STATE, STATE_USED), uid=OTHER_UID)).splitlines() == [
         "b'shared' b'shared' 7 b'sent'",
@@ -235,6 +236,7 @@ for one, other in (half, half6):
 """
 
 
+@pytest.mark.integrity
 def test_tcp_connections_come_back_with_their_queues_also_half_closed(kit, client):
     said = finish(client, restore(kit, client, save(kit, client, CONNECTIONS, CONNECTIONS_USED)))
     assert said.splitlines() == ["1 0", "False True", "True", *["b'last' b'' b'answer'"] * 2]

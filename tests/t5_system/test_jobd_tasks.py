@@ -145,6 +145,7 @@ def test_a_task_that_kills_its_keeper_is_told_of_as_killed_and_the_next_one_runs
     close_array(kit, client, array)
 
 
+@pytest.mark.guard
 def test_a_task_can_not_reach_the_order_socket_nor_trace_its_keeper(kit, client):
     script = "ls -l /proc/self/fd | grep -c socket; ls /proc/1/fd 2>&1 | head -1; ls /proc/$PPID/fd 2>&1 | head -1"
     array = open_array(kit, client, script)

@@ -145,6 +145,7 @@ def test_listed_ports_of_the_node_and_the_own_loopback_are_open(answers):
     assert answers["node_self"]
 
 
+@pytest.mark.guard
 def test_without_the_table_jobs_reach_nothing(answers):
     assert answers["unguarded"] == []
     assert answers["ipv6"] == ""

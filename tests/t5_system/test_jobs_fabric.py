@@ -145,6 +145,7 @@ async def leading(managers):
     return tasks[0]
 
 
+@pytest.mark.integrity
 def test_jobs_end_once_while_daemons_and_the_leader_die(tmp_path, record_property):
     async def work(grid, client, nodes, managers):
         begun = time.monotonic()
@@ -185,6 +186,7 @@ def test_jobs_run_though_the_first_submission_ever_was_refused_by_a_full_disk(tm
     asyncio.run(scenario(tmp_path, work, prepare))
 
 
+@pytest.mark.integrity
 def test_a_submission_published_twice_runs_once_and_a_running_job_is_killed(tmp_path):
     async def work(_grid, client, nodes, _managers):
         one = record(1, cwd="/forever", node="n2")

@@ -61,10 +61,12 @@ CHILD = (
 )
 
 
+@pytest.mark.guard
 def test_a_job_of_another_uid_sees_no_key_of_its_starter_after_joining_a_new_session():
     assert in_child(CHILD.format(join="k.join_new_session(); ")) == ["None"]
 
 
+@pytest.mark.guard
 def test_without_joining_it_would():
     """The trap is real: the session keyring crosses setuid. If this fails the kernel has changed and the test above proves nothing."""
     assert in_child(CHILD.format(join="")) == ["of", "the", "session"]

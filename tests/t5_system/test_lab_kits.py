@@ -12,6 +12,7 @@ from kits import evidence
 from kits.grid import LABS, own_lab
 
 
+@pytest.mark.story
 def test_a_command_has_its_streams_its_exit_status_and_a_timeout(grid):
     data = os.urandom(1 << 20)
     done = grid.sh("cat; echo error >&2; exit 3", stdin=data)
@@ -21,6 +22,7 @@ def test_a_command_has_its_streams_its_exit_status_and_a_timeout(grid):
         grid.sh("while echo waiting; do sleep 0.1; done", timeout_s=0.3)
 
 
+@pytest.mark.story
 def test_the_logs_of_daemons_and_agents_are_kept(grid, tmp_path, monkeypatch):
     monkeypatch.setenv(evidence.VARIABLE, str(tmp_path))
     grid.out("true")
@@ -29,6 +31,7 @@ def test_the_logs_of_daemons_and_agents_are_kept(grid, tmp_path, monkeypatch):
     assert list(tmp_path.rglob("n1/*agent-demo.log"))
 
 
+@pytest.mark.story
 def test_a_lab_that_an_exception_takes_down_leaves_its_logs(tmp_path, monkeypatch):
     monkeypatch.setenv(evidence.VARIABLE, str(tmp_path))
     monkeypatch.delenv("XOS_T5_LAB", raising=False)

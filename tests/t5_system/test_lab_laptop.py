@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import shlex
 
+import pytest
+
 from xtreemos.foundation.paths import RPC_PORT
 
 CALL = f"""
@@ -23,6 +25,7 @@ def call(laptop, timeout_s: float = 30.0) -> tuple[str, float]:
     return address, float(took_s)
 
 
+@pytest.mark.story
 def test_a_local_account_without_root_or_node_runs_programs_in_the_grid(laptop):
     assert laptop.out("id -un; pwd; test -w /dev/fuse && test ! -w /etc && ls /var/lib/xtreemos").split() == ["me", "/home/me"]
     assert "/home/alice" in laptop.terminal().do("xos run --cwd home -- pwd")

@@ -98,6 +98,7 @@ def test_a_node_is_a_machine_of_its_own(lab):
     assert lab.inside("n1", "cat", "/etc/machine-id") != lab.inside("n2", "cat", "/etc/machine-id")
 
 
+@pytest.mark.guard
 def test_a_node_cannot_write_to_the_host(lab):
     script = "for d in / /usr /opt /srv /boot /tmp; do touch $d/xos-lab-test 2>/dev/null && echo $d; done; true"
     assert lab.inside("n1", "sh", "-c", script) == "/tmp\n"
@@ -285,6 +286,7 @@ def test_exec_refuses_what_is_not_there_in_one_line(lab):
     assert "knows no user" in lab("exec", "--name", NAME, "n1", "--user", "nobody-here", "--", "true", code=1)
 
 
+@pytest.mark.guard
 def test_exec_gives_no_descriptor_and_no_environment_of_ours(lab):
     reading, writing = os.pipe()
     os.set_inheritable(writing, True)
@@ -453,6 +455,7 @@ def test_software_in_a_private_folder_is_visible_to_every_user_of_a_node(tmp_pat
         shutil.rmtree(clone)
 
 
+@pytest.mark.guard
 def test_without_root_everything_is_refused_with_code_77():
     words = openly("setpriv", "--reuid=65534", "--regid=65534", "--clear-groups", PYTHON, "-m", "xtreemos.cli", "lab")
     env = {**os.environ, "HOME": "/nonexistent", "PYTHONPATH": SRC, "PYTHONDONTWRITEBYTECODE": "1"}

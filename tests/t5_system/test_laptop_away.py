@@ -15,6 +15,7 @@ def is_live(grid, job):
     return any(row["job"] == job and row["state"] == "running" for row in json.loads(grid.out("xos ps --json")))
 
 
+@pytest.mark.story
 def test_a_terminal_outlives_sleep_and_a_new_address_and_can_be_left_meanwhile(grid, laptop):
     stays, leaves, piped = laptop.terminal(), laptop.terminal(), laptop.terminal()
     stays.begin(ECHO, options="--cwd home")

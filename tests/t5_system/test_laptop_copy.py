@@ -34,6 +34,7 @@ def sh(laptop, _no_copies_stay, request):
     return lambda script: NOTE.sub(b"", laptop.out(f"cd {folder}; exec 2>&1; {script}").encode()).decode()
 
 
+@pytest.mark.story
 @pytest.mark.usefixtures("_no_copies_stay")
 def test_the_page_can_be_followed_word_for_word(laptop, monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "tools")
@@ -69,6 +70,7 @@ def test_a_copy_takes_only_the_short_list_of_variables(sh):
         assert "hidden" not in seen
 
 
+@pytest.mark.integrity
 def test_a_submission_has_its_own_copy_and_wait_fetches_its_results(sh):
     gate = "until [ -e ~/.xos-copies/go ]; do sleep 0.1; done; make"
     job = sh(f"xos sub --cwd copy -- sh -c '{gate}'").split()[-1]
@@ -77,6 +79,7 @@ def test_a_submission_has_its_own_copy_and_wait_fetches_its_results(sh):
     assert not [row for row in json.loads(sh("xos copies --json")) if row["job"]]
 
 
+@pytest.mark.integrity
 def test_results_outlive_an_interrupt_and_a_kill(sh):
     script = "mkfifo ready; xos run --cwd copy -- sh -c 'echo {0} >{0}; echo; exec sleep 600' >ready & read <ready; kill -{0} $!; wait; rm ready"
     assert sh(script.format("TERM") + "; cat TERM").endswith("TERM\nTERM\n")

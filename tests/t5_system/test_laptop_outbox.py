@@ -28,6 +28,8 @@ with socket.socket(socket.AF_UNIX) as line:
         select.select([ended], [], [])'"""
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of_their_time(laptop):
     laptop.offline()
     good, refused, *array = laptop.out(ON_THE_TRAIN).split()
@@ -58,6 +60,7 @@ def test_jobs_written_off_line_outlive_a_restart_and_run_once_with_the_folder_of
         laptop.sh("xos copies --forget project --force")
 
 
+@pytest.mark.guard
 def test_a_job_has_no_outbox(grid):
     done = grid.sh("xos run -- xos sub --later -- true")
     assert (done.returncode, b"--later needs" in done.stderr) == (2, True), done

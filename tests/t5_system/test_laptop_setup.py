@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from kits.grid import LABS
 
 BY_PYTHON = """python - <<'E'
@@ -18,6 +20,7 @@ with Grid(workers=1) as grid:
 E"""
 
 
+@pytest.mark.story
 def test_a_member_logs_in_by_a_nodes_grid_file_or_by_the_link(module_laptop, grid):
     laptop, password = module_laptop, json.loads((LABS / grid.name / "users.json").read_text())["alice"].encode()
     assert json.loads(laptop.file(".config/xtreemos/grid.json").read_text())["node"] == "n1"

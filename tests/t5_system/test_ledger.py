@@ -6,6 +6,8 @@ import json
 import re
 import subprocess
 
+import pytest
+
 from kits.grid import USER, until
 from xtreemos.aem.scheduling.model import memory_text
 from xtreemos.node.jobs.protection import jobs_memory_bytes
@@ -20,6 +22,7 @@ def booked_mib(grid):
     return n2(grid)["ledger"]["used"]["memory_bytes"] >> 20
 
 
+@pytest.mark.story
 def test_a_foreground_job_keeps_its_memory_over_a_restart_of_the_daemon_and_others_wait_with_the_reason(grid):
     mib = (n2(grid)["memory"] >> 20) * 6 // 10
     large, why = f"--node n2 --memory {mib}M", f"n2: it has booked {memory_text(mib << 20)} of its"

@@ -25,6 +25,8 @@ def _is_frozen(grid, job: str) -> bool:
     return bool(grid.row(job).get("frozen"))
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_jobs_are_frozen_outside_the_hours_can_be_killed_and_continue_after_xosd_was_killed(grid, owner):
     folder = grid.out("mktemp -dp $PWD").strip()
     program = "exec 3>open; echo before >&3; echo $XOS_JOB; until [ -e go ]; do sleep 0.05; done; echo after >&3; cat open"
@@ -60,6 +62,7 @@ def test_jobs_are_frozen_outside_the_hours_can_be_killed_and_continue_after_xosd
     until(lambda: grid.row(waiting)["outcome"] == "exited")
 
 
+@pytest.mark.integrity
 def test_guests_that_have_to_leave_migrate_or_restart_or_stay_frozen(grid, owner):
     free, bound = run(
         grid,

@@ -30,6 +30,7 @@ def lab(unlike):
         rules.write_text(before)
 
 
+@pytest.mark.story
 def test_a_venv_and_make_run_on_a_node_that_lacks_them_and_no_secret_travels(lab):
     script = f"""
         cd $(mktemp -dp ~); {SYSTEM_PYTHON} -m venv --without-pip venv; . venv/bin/activate

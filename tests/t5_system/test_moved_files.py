@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+pytestmark = pytest.mark.integrity
+
 PRELUDE = r"""
 set -e
 mkdir -p moved-files/$$ && cd moved-files/$$
@@ -71,6 +73,7 @@ def _nothing_left(grid):
     grid.kill_all()
 
 
+@pytest.mark.story
 def test_locks_of_all_sorts_and_a_transaction_of_sqlite_move_with_their_job(grid):
     script = f"""
         try() {{ python3 -c '{TRY}'; }}

@@ -7,6 +7,8 @@ import pytest
 from kits.grid import until
 from kits.parts import with_parts
 
+pytestmark = pytest.mark.integrity
+
 
 @pytest.fixture(autouse=True)
 def _nothing_left(grid):
@@ -15,6 +17,7 @@ def _nothing_left(grid):
     until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no part is left")
 
 
+@pytest.mark.story
 def test_parts_move_one_by_one_and_at_once_and_no_byte_between_them_is_lost_or_repeated(grid):
     script = """
         ring 2; listed "p0 on n1, p1 on n2"

@@ -11,6 +11,8 @@ import pytest
 from instruments.movable.programs import PROGRAMS
 from kits.grid import ROOT
 
+pytestmark = pytest.mark.integrity
+
 ALL = "XOS_ALL_PROGRAMS" in os.environ
 
 

@@ -71,6 +71,8 @@ def lab(unlike):
         unlike.kill_all(user)
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_plain_job_moves_to_another_release_and_back(lab):
     job = Job(lab, "--node n1")
     question = f"sys.version_info[:2], {RELEASE}, open('/dev/shm/kept').read()"
@@ -86,6 +88,7 @@ def test_a_plain_job_moves_to_another_release_and_back(lab):
     job.out(f"xos kill -9 {job.id}")
 
 
+@pytest.mark.integrity
 def test_a_job_in_an_image_without_tar_moves_and_restarts_and_its_checkpoint_keeps_the_image(lab):
     place = lab.file("n1", "/var/tmp/moved-image")
     plug_in = images.file("usr/lib/criu/broken.so", b"CRIU would fail if it loaded this")
@@ -129,6 +132,7 @@ def test_a_job_in_an_image_that_preloads_libraries_is_not_saved(lab):
     lab.out(f"xos kill -9 {job}")
 
 
+@pytest.mark.integrity
 def test_keep_saves_while_the_software_is_stored_and_the_job_restarts_on_another_release(lab):
     """The test holds the lock of the store, so the capture lasts until a checkpoint has been made."""
     store, question = "/xos/demo/images-bob", f"sys.version_info[:2], {RELEASE}"
@@ -165,6 +169,7 @@ def alike():
         yield one
 
 
+@pytest.mark.integrity
 def test_an_update_of_zlib_stops_neither_a_drain_nor_a_restart_and_equal_nodes_capture_nothing(alike):
     job = Job(alike, "")
     first, old = job.ask(ZLIB_BYTES).split()

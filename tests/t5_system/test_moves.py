@@ -17,6 +17,8 @@ def _nothing_left(grid):
     grid.kill_all()
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_shell_moves_there_and_back_with_its_jobs_its_terminal_and_what_was_typed_ahead(grid, own_shell):
     shell = own_shell
     shell.sendline("xos run --node n2 -- env PS1='far''> ' bash --norc --noediting -i 2>&1")
@@ -42,6 +44,7 @@ def test_a_shell_moves_there_and_back_with_its_jobs_its_terminal_and_what_was_ty
     assert shell.code() == 7
 
 
+@pytest.mark.integrity
 def test_a_pipeline_loses_and_repeats_no_byte_also_of_unread_input(grid):
     said = run(
         grid,
@@ -69,6 +72,7 @@ def test_two_jobs_of_a_pipeline_change_places_at_once_and_no_byte_between_them_i
     assert run(grid, script) == "n2\nn1\n"
 
 
+@pytest.mark.integrity
 def test_a_detached_job_takes_its_output_its_files_and_its_limits_along(grid):
     program = r"""
 import os, socket, sys, time

@@ -190,6 +190,7 @@ def _upgrade_core(new: Grid) -> None:
     until(lambda: not new.sh("xos nodes", node="n3").stderr and len(_releases(new)) == 3, "the disconnected nodes are back")
 
 
+@pytest.mark.integrity
 @pytest.mark.story
 @pytest.mark.timeout(1200)
 def test_programs_jobs_and_files_go_between_old_and_new_nodes(old, release):

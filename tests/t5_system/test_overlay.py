@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from kits.grid import ROOT
 
 PAGE = (ROOT / "docs/use/overlays.md").read_text()
 
 
+@pytest.mark.story
 def test_the_example_of_the_page(grid):
     program = re.search(r"```python\n(.*?)```", PAGE, re.DOTALL)[1]
     command = re.search(r"```sh\n(.*?)```", PAGE, re.DOTALL)[1].strip()

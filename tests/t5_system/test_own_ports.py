@@ -60,6 +60,7 @@ def reach(grid, how: str, targets: list[str], **who: str) -> list[str]:
     return grid.out(f"{how} python3 - {' '.join(targets)}", stdin=CLIENT.encode(), **who).split()
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("how", ["xos run --node n1 --", "xos run --node n2 --", "ssh -F ports/config n1", ""])
 def test_a_users_jobs_and_logins_reach_each_other(grid, ports, how):
     names = ["detached", "foreground", "login", "ssh"]

@@ -21,6 +21,7 @@ def _nothing_left(grid):
     until(lambda: len(grid.out("xos ps").splitlines()) == 1, "no part is left")
 
 
+@pytest.mark.story
 def test_the_first_part_runs_the_program_and_reaches_the_others_by_name(grid):
     script = f"""
         head -c 8M /dev/urandom >blob
@@ -30,6 +31,7 @@ def test_the_first_part_runs_the_program_and_reaches_the_others_by_name(grid):
     assert run(grid, script).split() == ["p0", "p1", "n2", "3", "5", "oops"]
 
 
+@pytest.mark.story
 def test_open_mpi_needs_no_setting(grid):
     program = "from mpi4py import MPI; sum = MPI.COMM_WORLD.gather(MPI.Get_processor_name()); sum and print(*sum)"
     assert grid.out(f"{BOTH} -- mpirun -N 1 /usr/bin/python3 -c '{program}'") == "p0 p1\n"
@@ -55,6 +57,7 @@ def test_a_job_has_one_exit_code_and_ends_or_goes_on_with_a_part_as_asked(grid, 
     assert grid.out(f"echo $({{ {BOTH} {options} -- sh -c '{program}'; echo rc=$?; }} 2>&1 | while read line; do echo $line; touch told; done | sort; rm told)") == f"{printed}\n"
 
 
+@pytest.mark.guard
 def test_it_is_one_entry_that_one_ctrl_c_ends_and_no_other_job_reaches_it(grid, own_shell):
     own_shell.sendline(f"{BOTH} --each -- sh -c 'echo up$XOS_PART; sleep 1000'")
     own_shell.expect(r"(?s)up\d.*up\d")
@@ -86,6 +89,7 @@ def test_a_part_that_is_added_is_reached_by_name_and_ends_with_the_job(grid, sta
     assert run(grid, script).split() == ["p0", "p2" if "(" in start else "p1"]
 
 
+@pytest.mark.integrity
 def test_what_a_part_wrote_last_arrives(grid):
     program = """
 import os, socket, time
@@ -229,6 +233,7 @@ def test_a_detached_one_is_lost_or_retried_when_the_node_of_a_part_loses_power(g
     assert grid.out(f"touch ~/cut/go; xos wait {retried} && cat ~/cut/out; rm -r ~/cut", timeout_s=120) == "finished\n" * 2
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize("words", ["run -X -- true", "sub job.jsdl", "sub --name x --port 1 -- true", "forward x"])
 def test_a_job_gets_nothing_of_the_machine_by_its_agent(grid, words):
     done = grid.sh(f"r -- xos {words} </dev/null")

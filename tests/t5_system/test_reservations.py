@@ -9,7 +9,7 @@ import pytest
 
 from kits.grid import own_lab, until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [pytest.mark.timeout(300), pytest.mark.story]
 KEPT = "/var/lib/xtreemos/node/reservations.json"
 RULES = "/var/lib/xtreemos/node/policy.cedar"
 
@@ -57,6 +57,7 @@ def test_a_whole_node_is_hers_over_the_death_of_its_daemon_until_she_gives_it_ba
     assert lab.out(f"xos wait {his} && xos logs {his}", user="bob") == "n2\n"
 
 
+@pytest.mark.guard
 def test_the_owner_s_rules_and_the_vo_have_the_last_word(lab):
     program = "from xtreemos import xosaga; import time; print(xosaga.reserve(7200, cpus=0.5, nodes=2, begins_at=time.time() + 86400).id)"
     held = lab.out(f"python3 -c '{program}'", user="bob").strip()

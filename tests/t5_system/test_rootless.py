@@ -13,7 +13,7 @@ from kits.rootless import NO_NAMESPACES, Lender
 ROOT = Path(__file__).parents[2]
 OWN, LEFT = "sleep 7001", "sleep 7002"
 ESCAPE = f'trap "" HUP; (setsid {LEFT} <&- >&- 2>&- &); until pgrep -xf "{LEFT}" >/dev/null; do :; done'
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.timeout(400), pytest.mark.story]
 
 
 @pytest.fixture(scope="module")

@@ -67,6 +67,7 @@ def client(grid: Grid, name: str) -> str:
     return f"{THREE.removesuffix('--')} -e PATH=/opt/bin:/usr/bin --"
 
 
+@pytest.mark.story
 def test_machines_behind_routers_run_each_others_programs_on_the_same_files(four):
     script = "echo $(hostname) >from; xos run --node n4 -- sh -c 'hostname >>from'; cat from; xos ssh-config >/tmp/config; ssh -F /tmp/config n4 hostname"
     assert four.out(script, node="n3").split() == ["n3", "n4", "n4"]

@@ -22,6 +22,7 @@ def listed(grid, words):
     return {row["index"]: row for row in json.loads(grid.out(f"xos ps --json {words}"))}
 
 
+@pytest.mark.story
 def test_an_array_is_waited_for_shown_and_run_again_by_its_name(grid):
     """Its folder and variables are those of the first time, and the numbers of the tasks that failed."""
     script = r"""sh -c 'echo $XOS_INDEX $GREETING; pwd >&2; printf end; test $((XOS_INDEX % 2)) = 1 || test -e good'"""
@@ -62,6 +63,7 @@ def test_tasks_of_a_limited_array_take_turns_and_are_found_by_their_label(grid):
     assert grid.out("cat turns/{0,1,2,3}.out; rm -r turns") == "0\n1\n2\n3\n"
 
 
+@pytest.mark.integrity
 def test_output_that_its_node_no_longer_has_is_read_from_the_home(grid):
     job = grid.out("xos sub --node n2 -- sh -c 'seq 100000; echo warned >&2'").strip()
     until(lambda: grid.sh(f"cd ~/.xos-output && test -e {job}.1.stdout -a -e {job}.1.stderr").returncode == 0, "the output is saved")

@@ -65,6 +65,7 @@ def test_tools_of_the_home_are_found_before_the_node_s_as_locally(grid):
     assert grid.out(script) == "mine 1\nmine 2\nmine 3\n" + "/home/alice.demo/t/venv\n" * 6
 
 
+@pytest.mark.story
 def test_a_project_with_a_makefile_and_a_virtual_environment_is_built_and_tested_on_another_node(grid):
     """Cloned into the home on one machine; then not a word is changed for the grid."""
     grid.out(r"""

@@ -35,6 +35,7 @@ def held(grid):
 HOLD = "until test -e release; do sleep 0.05; done"
 
 
+@pytest.mark.story
 def test_ps_lists_ghosts_jobs_as_a_table_and_as_json(grid, shell):
     job = shell.begin("sleep 300", end="&")
     table = grid.out("xos ps")
@@ -47,6 +48,7 @@ def test_ps_lists_ghosts_jobs_as_a_table_and_as_json(grid, shell):
     until(lambda: job not in grid.out("xos ps"))
 
 
+@pytest.mark.guard
 def test_ps_a_shows_administrators_everybodys_jobs_and_others_their_own(grid):
     detached = {user: grid.out("xos sub --node n2 -- sleep 302", user=user).strip() for user in ("alice", "bob")}
     words = grid.inside("n1", "xos", "run", "--node", "n2", "--", "sleep", "303", user="bob")
@@ -130,6 +132,8 @@ def test_wait_gives_the_exit_code_of_a_foreground_and_a_detached_job(grid, shell
     assert grid.sh(f"xos wait {job}").returncode == 7, "also when it has ended"
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_detached_job_outlives_the_log_out_and_its_output_is_kept(grid, held):
     job = submit(grid, f"echo before; {HOLD}; echo after; echo wrong >&2; exit 3")
     until(lambda: state(grid, job) == "running")
@@ -166,6 +170,7 @@ def test_many_jobs_by_one_submission_know_their_number(grid):
     assert grid.out(f"for j in {' '.join(jobs)}; do xos wait $j; echo $?; done").split() == ["0", "1", "2", "3", "4"]
 
 
+@pytest.mark.story
 def test_attach_takes_a_terminal_over(grid, held):
     """The first terminal is told and let go; the program goes on under the second, with its size."""
     one, two = Shell(grid), Shell(grid)
@@ -278,6 +283,7 @@ def test_commands_on_nothing_say_so_in_one_line(grid, words, code, said):
     assert done.stderr.count(b"\n") == 1
 
 
+@pytest.mark.guard
 def test_everybody_sees_how_the_node_is_and_only_root_changes_it(grid):
     assert grid.out("xos status").startswith("node n1  ")
     for words in ("vo create chem --admin carol", "leave", "down"):

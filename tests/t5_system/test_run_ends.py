@@ -17,11 +17,14 @@ SIGNALS = ("HUP", "INT", "QUIT", "ABRT", "KILL", "SEGV", "USR1", "PIPE", "ALRM",
 BUSY = 'python3 -c "import time\nwhile time.process_time() < 0.5: pass"'
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_exit_codes_pass(grid):
     text = grid.out(f'for c in {" ".join(map(str, CODES))}; do r -- sh -c "exit $c"; echo $?; done')
     assert [int(word) for word in text.split()] == list(CODES)
 
 
+@pytest.mark.integrity
 def test_death_by_a_signal_is_the_same_death_for_the_shell(grid):
     """The shell sees WIFSIGNALED: `wait` gives 128+n, and python's returncode is -n, which no exit code can fake."""
     ask = (
@@ -142,11 +145,13 @@ def test_nothing_starts_from_a_folder_that_another_node_removed(grid):
     assert done.stderr.count(b"xos: the folder you are in was removed or renamed; cd to it again\n") == 2
 
 
+@pytest.mark.integrity
 def test_a_program_starts_in_the_same_folder_and_finds_what_was_written_before_and_leaves_what_it_writes(grid):
     done = grid.sh("rm -rf ~/here; mkdir ~/here; cd ~/here; echo before > f; r sh -c 'pwd; cat f; echo after >> f'; cat f; cd; rm -r here")
     assert (done.stdout, done.stderr) == (b"/home/alice.demo/here\nbefore\nbefore\nafter\n", b"")
 
 
+@pytest.mark.integrity
 def test_every_byte_of_words_variables_and_the_folder_arrives_however_a_program_is_started(grid):
     script = r"""
         export X=$'\xfc=\xc3\xa9'; mkdir -p ~/$'M\xfcller'; cd ~/$'M\xfcller'; ln -sf $(command -v xos) ~/printf
@@ -161,6 +166,7 @@ def test_every_byte_of_words_variables_and_the_folder_arrives_however_a_program_
     assert all(row["command"].endswith(r" - a\xff\xc3") for row in grid.ps()[-3:])
 
 
+@pytest.mark.guard
 def test_environment_is_carried_minus_what_is_unsafe(grid):
     kept = {"FOO": "a b\nc", "EMPTY": "", "LC_TIME": "C", "BASH_ENV_X": "1", "TZ": "UTC"}
     unsafe = {
@@ -206,6 +212,7 @@ def test_memory_limit_ends_the_program_and_says_so(grid):
     assert b"memory limit" in done.stderr
 
 
+@pytest.mark.integrity
 def test_a_script_that_loses_a_process_to_the_memory_limit_is_no_success(grid):
     done = grid.sh("""xos run --node n2 --memory 40M -- sh -c 'python3 -c "x = bytearray(200 << 20)"; echo after'; echo $?""")
     assert done.stdout == b"after\n137\n"

@@ -47,6 +47,7 @@ def wait_recovered(grid, lanes, pause_s):
     until(lambda: count() > before + LANES or lanes.poll() is not None, "programs run again", 120)
 
 
+@pytest.mark.integrity
 @pytest.mark.timeout(300 + STARTS)
 def test_each_program_runs_once_with_all_its_bytes_or_not_at_all_and_says_so(grid):
     dice, kills = random.Random(STARTS), collections.Counter()

@@ -60,6 +60,7 @@ def test_running_programs_end_with_the_right_to_run_them(grid, bob, ending):
         until(lambda: not runs(grid, detached), "the detached job ends", ENDS_S)
 
 
+@pytest.mark.guard
 def test_jobs_that_wait_on_a_node_do_not_start_for_a_suspended_user(grid, bob):
     """The node has taken more than run at once; each that is killed makes room for the next one."""
 

@@ -59,6 +59,7 @@ class Caught:
         until(has_all, str(lines))
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("options", ["", "-T"], ids=["terminal", "pipes"])
 def test_a_signal_reaches_the_program_alone_and_with_all_its_tree(grid, shell, options):
     caught = Caught(shell, options)

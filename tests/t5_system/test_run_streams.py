@@ -34,6 +34,7 @@ def test_with_n_standard_input_is_left_to_the_next_reader(grid):
     assert grid.out("seq 3 | while read x; do xos run -n --node n2 -- echo $x; done") == "1\n2\n3\n"
 
 
+@pytest.mark.integrity
 def test_64_mib_go_there_and_back_byte_exact(grid, big):
     done = grid.sh("xos run --node n2 -- cat", stdin=big)
     assert done.returncode == 0, done.stderr
@@ -41,12 +42,15 @@ def test_64_mib_go_there_and_back_byte_exact(grid, big):
     assert done.stderr == b""
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_both_outputs_are_separate_and_byte_exact(grid, big):
     part = big[: 8 * MIB]
     done = grid.sh("xos run --node n2 -- tee /dev/stderr", stdin=part)
     assert (done.returncode, done.stdout == part, done.stderr == part) == (0, True, True)
 
 
+@pytest.mark.integrity
 def test_a_file_passes_as_standard_input_and_output(grid, big):
     path = grid.home("n1", "part")
     path.write_bytes(big[: 4 * MIB])
@@ -60,6 +64,7 @@ def test_a_program_on_the_own_machine_has_the_very_pipe_and_one_elsewhere_anothe
     assert own == here != there
 
 
+@pytest.mark.integrity
 def test_order_of_merged_outputs_is_kept(grid):
     script = "for i in $(seq 200); do echo o$i; echo e$i >&2; done"
     text = grid.out(f"r -- sh -c '{script}' 2>&1")
@@ -201,12 +206,14 @@ subprocess.run(["xos", "run", "--node", "n1", "--", "/usr/bin/python3", "-c", sy
 """
 
 
+@pytest.mark.guard
 def test_a_socket_as_input_is_no_way_into_the_network_of_the_node(grid):
     words = grid.inside("n1", "/usr/bin/python3", "-c", HAND_OVER, DIAL_ANEW, user="alice")
     done = subprocess.run(words, env=grid.env, capture_output=True, text=True, check=False, timeout=60)
     assert done.stdout.splitlines()[1:] == ["kept out"], done
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize(
     ("program", "printed"),
     [("true", "1 2 3 4 5 6"), ("sh -c 'read line'", "1 3 5"), ("sh -c 'cat >/dev/null'", "1"), ("sh -c 'exec <&-; sleep 0.1'", "1 2 3 4 5 6")],
@@ -215,6 +222,7 @@ def test_a_program_in_a_loop_takes_from_a_pipe_what_it_reads_and_no_more(grid, p
     assert grid.out(f"echo $(seq 6 | while read n; do echo $n; r -- {program}; done)") == f"{printed}\n"
 
 
+@pytest.mark.integrity
 def test_two_programs_that_read_one_pipe_get_each_line_once(grid):
     script = "seq 1000 | { r -- sh -c 'until [ -e lent ]; do sleep 0.05; done; cat' <&0 & r -- sh -c 'touch lent; cat'; wait; rm lent; } | sort -n"
     assert grid.out(script) == "".join(f"{n + 1}\n" for n in range(1000))

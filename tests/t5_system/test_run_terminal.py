@@ -99,6 +99,7 @@ def test_ctrl_c_can_be_caught_by_the_program(shell, sane):
     assert shell.code() == 9
 
 
+@pytest.mark.story
 def test_ctrl_z_fg_and_bg_act_on_program_and_ghost(shell, sane):
     job = shell.begin("sleep 1000")
     sleeps(shell)
@@ -183,6 +184,7 @@ def test_an_interactive_shell_afar_has_its_own_job_control(shell, sane):
     assert shell.code() == 4
 
 
+@pytest.mark.story
 def test_vim_edits_a_file_on_the_other_node(shell, sane):
     screen = Screen(shell)
     shell.sendline("r -- sh -c 'rm -f note; vim -n -u NONE -N note'")
@@ -259,6 +261,7 @@ def test_the_terminal_is_sane_when_the_ghost_is_killed_and_the_program_ends_too(
     until(lambda: shell.grid.row(job).get("state") in (None, "exited"), "the program ended")
 
 
+@pytest.mark.integrity
 def test_nothing_typed_ahead_is_lost(shell):
     shell.send("r -- sh -c 'sleep 0.3; head -1'\nfor the program\necho for the shell\n")
     shell.expect_exact("for the shell\r\n")

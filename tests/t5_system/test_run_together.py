@@ -51,6 +51,7 @@ class Together:
         until(lambda: not self.grid.sh("xos nodes").stderr, "every node answers")
 
 
+@pytest.mark.integrity
 @pytest.mark.parametrize("when", [pytest.param("all run", marks=pytest.mark.soak), "they start"])
 def test_every_xosd_dies_at_one_instant_and_all_programs_and_jobs_end_right_and_once(grid, when):
     names = sorted(row["node"] for row in json.loads(grid.out("xos nodes --json")))

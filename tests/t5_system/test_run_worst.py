@@ -69,6 +69,7 @@ def numbers(grid):
         grid.kill_all()
 
 
+@pytest.mark.integrity
 def test_killed_daemons_of_both_nodes_leave_terminals_and_pipes_untouched(grid, numbers, own_shell):
     """xosd is killed on the node of the program and on the core node; jobd keeps the job, the agent finds it again."""
     own_shell.begin('stty -echo; while read line; do echo "got $line"; done; exit 5')
@@ -111,6 +112,7 @@ def test_bulk_data_is_byte_exact_over_killed_daemons(grid):
     assert out.split()[0].decode() == digest, said
 
 
+@pytest.mark.integrity
 def test_a_short_network_cut_is_healed_byte_exact_and_said(grid, numbers, own_shell):
     own_shell.begin('stty -echo; while read line; do echo "got $line"; done; exit 5')
     own_shell.send("one\n")
@@ -145,6 +147,7 @@ def test_a_frozen_node_goes_on_when_it_is_thawed(grid, own_shell):
     assert own_shell.code() == 5, said
 
 
+@pytest.mark.integrity
 def test_a_piped_program_calls_its_killed_agent_back_and_goes_on(grid):
     script = "xos run --node n2 -- sh -c 'echo READY; cat; exit 3' | cat; echo ${PIPESTATUS[0]}"
     with subprocess.Popen(grid.inside("n1", "bash", "-c", script, user="bob"), env=grid.env, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
@@ -203,6 +206,7 @@ def single_copies(grid):
         grid.out("rm -f /xos/demo/single/*; xos fs rmvol single --yes")
 
 
+@pytest.mark.story
 @pytest.mark.timeout(300)
 def test_a_dead_node_ends_programs_with_75_and_retried_ones_start_elsewhere(grid, busy_n1, single_copies):
     """Power cut of n2 under eight programs at once: with and without terminal, input and retries."""

@@ -25,6 +25,7 @@ def program(grid):
     return run
 
 
+@pytest.mark.story
 @pytest.mark.parametrize(("text", "printed"), re.findall(r"```python\n(.*?)```\n\n```text\n(.*?)```", PAGE, re.DOTALL))
 def test_the_example_of_the_page_prints_what_it_says(program, text, printed):
     assert program(text) == printed.splitlines()

@@ -44,6 +44,7 @@ def inside(kit, script, **params):
     return outcome.out[1].decode().strip()
 
 
+@pytest.mark.guard
 def test_no_descriptor_is_inherited(kit):
     assert Path(f"/proc/{kit.pid}/fd").exists()
     assert inside(kit, "print(sorted(map(int, os.listdir('/proc/self/fd'))))") == "[0, 1, 2, 3]"  # 3 is the listing's own
@@ -87,6 +88,7 @@ def test_nothing_of_the_node_or_other_jobs_is_seen(kit):
     assert inside(kit, script) == "False False 2 ['lo'] n1"
 
 
+@pytest.mark.guard
 def test_a_job_sees_its_own_control_group_alone_and_cannot_change_it(kit):
     script = """
 os.chdir('/sys/fs/cgroup')
@@ -97,6 +99,7 @@ for change in (lambda: open('cgroup.freeze', 'w'), lambda: os.mkdir('below')):
     assert inside(kit, script).split() == ["True", "[]", "EROFS", "EROFS"]
 
 
+@pytest.mark.guard
 def test_mounts_pass_neither_in_nor_out_where_the_machines_are_shared(kit):
     kit.space.run("mount", "--make-rshared", "/")
     try:
@@ -107,6 +110,7 @@ def test_mounts_pass_neither_in_nor_out_where_the_machines_are_shared(kit):
     assert [row for row in rows if row.split(" - ")[0].split(" ")[6:]] == []  # optional fields: shared:N, master:N
 
 
+@pytest.mark.guard
 def test_pid_one_is_init_and_the_job_cannot_touch_it(kit):
     script = """
 print(open('/proc/1/cmdline').read().split(chr(0))[0], os.getpid() > 1)
@@ -208,6 +212,7 @@ def test_nothing_runs_if_the_work_folder_is_there_and_cannot_be_entered(kit):
     assert (outcome.exit["code"], outcome.exit["reason"], outcome.out[1]) == (75, "working folder out of reach", b"")
 
 
+@pytest.mark.guard
 def test_read_only_work_is_read_only_and_hidden_is_empty(kit):
     shown = kit.folder / "shown"
     shown.mkdir()

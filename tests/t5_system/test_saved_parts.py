@@ -28,6 +28,8 @@ def _nothing_left(grid):
     grid.out("for one in $(xos checkpoint | awk 'NR>1 {print $1}'); do xos checkpoint --remove $one; done")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_parts_that_were_saved_while_they_talked_go_on_without_losing_or_repeating_a_byte(grid):
     script = """
         ring 2; saved=$(xos checkpoint $job)
@@ -42,6 +44,7 @@ def test_parts_that_were_saved_while_they_talked_go_on_without_losing_or_repeati
     assert with_parts(grid, script) == ["still runs", "p0:whole p1:whole", "1", "p0:whole p1:whole 1", "incomplete", "gone"]
 
 
+@pytest.mark.integrity
 def test_files_that_several_parts_change_go_back_to_the_moment_also_after_a_move(grid):
     program = r"""
         turn() { echo $1 >>log; mv last.* last.$1; cat count >count.new; echo $1 >>count.new; mv count.new count; }
@@ -105,6 +108,7 @@ def check_kept(grid, secrets):
     assert grid.out("xos checkpoint --json") == "[]\n"
 
 
+@pytest.mark.integrity
 def test_kept_parts_go_on_together_when_one_is_lost_and_no_output_is_lost_or_repeated(grid):
     secrets = start_kept(grid, "xos run --keep 1s")
     grid.out(f"kill -9 {grid.pid('n2', 'jobd')}", user=None, node="n2")

@@ -213,6 +213,7 @@ def test_what_one_program_leaves_in_tmp_is_there_for_the_next_one_on_that_node_a
     grid.out("r rm /tmp/t5-x /var/tmp/t5-x")
 
 
+@pytest.mark.story
 def test_what_is_written_to_tmp_does_not_count_as_the_program_s_memory(grid):
     grid.out("xos run --node n2 --memory 100M -- sh -c 'head -c 200M /dev/zero > /tmp/t5-big && rm /tmp/t5-big'")
 

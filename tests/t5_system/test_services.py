@@ -24,6 +24,7 @@ def _nothing_left(grid):
     grid.out("for name in $(xos services | awk 'NR>1 {print $1}'); do xos services --remove $name; done")
 
 
+@pytest.mark.guard
 def test_a_name_works_in_jobs_that_run_already_and_on_a_port_that_is_the_users_alone(grid):
     script = f"""
         rm -f began port; xos run --node n1 -- sh -c 'touch began; until getent hosts wiki >/dev/null; do sleep 0.05; done; {GET} wiki:8080; {GET} wiki:81 2>/dev/null' &
@@ -61,6 +62,7 @@ def test_a_port_that_the_program_never_opens_is_said(grid):
     assert b"of service mute has not opened port 80" in done.stderr
 
 
+@pytest.mark.integrity
 def test_no_request_is_lost_while_a_copy_moves_and_a_standby_is_never_beside_another(grid):
     job = grid.out(f"xos sub --name wiki --standby {WEB}").strip()
     assert b"there are never two" in grid.sh(f"xos sub --name wiki {WEB}").stderr

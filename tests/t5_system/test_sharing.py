@@ -40,6 +40,7 @@ def both(grid):
         grid.kill_all(user)
 
 
+@pytest.mark.story
 def test_one_process_beside_six_jobs_of_another_user_gets_half_a_core_and_stays_counted(both):
     begin(both, "alice", SPIN, count=6)
     (job,) = begin(both, "bob", SPIN)

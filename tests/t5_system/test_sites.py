@@ -12,7 +12,7 @@ from kits.grid import Shell, until
 from kits.sites import SETTLE_S, core_cut_off, site_lab, vo_status, wait_on_fabric
 from xtreemos.lab import store
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.timeout(600), pytest.mark.story]
 
 
 def patiently(grid, script: str, node: str = "n1") -> str:
@@ -106,6 +106,7 @@ def test_nodes_attributes_and_foreground_jobs_are_found_at_another_site(sites):
         until(lambda: sites.sh(remove, node="n4") and patiently(sites, "xos attr list --json") == "[]", remove, SETTLE_S)
 
 
+@pytest.mark.integrity
 def test_a_job_of_the_cores_manager_ends_once_after_its_node_has_entered_a_site(grown):
     grid, (code, said) = grown
     assert code == 7, said
@@ -127,6 +128,7 @@ def test_a_head_is_trusted_for_its_site_only_and_its_tokens_end_with_the_session
         ]
 
 
+@pytest.mark.guard
 def test_a_login_at_a_site_is_refused_a_personal_node(sites):
     for verb in ("run", "sub"):
         patiently(sites, f"xos {verb} --node box_alice -- true 2>&1 | grep 'no jobs from site s2'", "n4")

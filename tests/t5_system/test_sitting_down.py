@@ -75,6 +75,7 @@ def assert_sits(said):
     assert "\nn1\n" in said
 
 
+@pytest.mark.story
 def test_at_the_console_home_and_session_are_there_at_once(node):
     said, _code = talk(node, "login", ("login: ", "dora"), ("Password: ", PASSWORD), (r"\$ ", LOOK))
     assert_sits(said)
@@ -119,6 +120,7 @@ def test_who_has_no_session_there_gets_one_by_xos_login_which_stays(node):
     assert "dora@demo  session " in node.out("su - dora -c 'xos whoami'", user=None, node="n2")
 
 
+@pytest.mark.guard
 def test_a_wrong_password_opens_nothing(node):
     said, code = talk(node, as_hugo("su - dora"), ("Password: ", "nonsense"))
     assert code == 1
@@ -129,6 +131,7 @@ def test_a_wrong_password_opens_nothing(node):
     assert PASSWORD not in words
 
 
+@pytest.mark.guard
 def test_a_member_of_a_vo_that_the_machine_does_not_serve_is_nobody_there(node):
     said, code = talk(node, as_hugo("su - dora.physics"))
     assert code == 1
@@ -171,6 +174,7 @@ def test_a_suspended_member_gets_up_and_cannot_sit_down(node):
             node.out("xos vo restore dora")
 
 
+@pytest.mark.guard
 def test_nobody_sits_where_the_owner_has_not_said_so(node):
     done = node.sh("su - dora", user=None)
     assert done.returncode != 0

@@ -26,6 +26,7 @@ def traces(hpc):
     return "".join(hpc.out(script, node=node) for node in ("c1", "c2"))
 
 
+@pytest.mark.guard
 def test_bad_options_are_refused_and_spend_no_token(hpc):
     token = hpc.token()
     for options, said in [
@@ -42,6 +43,7 @@ def test_bad_options_are_refused_and_spend_no_token(hpc):
     hpc.out("PATH=$(xos batch path):$PATH xos join --slurm - && xos leave --user", stdin=token)
 
 
+@pytest.mark.story
 def test_a_pilot_shows_no_secret_while_it_is_pending_and_then_runs_jobs_in_the_home(hpc):
     grid = hpc.grid
     with hpc.joined("--pilots 1 -- -c4 --begin now+1hour"):

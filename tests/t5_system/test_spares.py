@@ -24,6 +24,7 @@ def bob(grid):
     grid.sh("xos logout", user="bob")  # the next command logs him in again
 
 
+@pytest.mark.story
 def test_programs_that_follow_one_another_share_sandboxes_and_each_counts_only_its_own_time(grid):
     in_spare(grid)
     assert len(set(grid.out("for n in $(seq 20); do r -- cat /proc/1/stat | cut -d' ' -f22; done").split())) < 5
@@ -44,6 +45,7 @@ def test_the_page_cache_is_no_memory_of_a_job_and_costs_no_sandbox(grid):
     assert len(set(started)) < 10
 
 
+@pytest.mark.guard
 @pytest.mark.parametrize(
     ("leave", "look"),
     [
@@ -59,6 +61,7 @@ def test_no_program_finds_what_the_one_before_has_left(grid, leave, look):
     assert [in_spare(grid, f"{look}; :") for _ in range(3)] == ["", "", ""]
 
 
+@pytest.mark.guard
 def test_one_that_waits_holds_nothing_of_a_session_and_goes_when_its_user_is_suspended(grid, bob):
     secret = "not-for-the-next-one"
     grid.out(f"export PASS={secret}; until r -- grep -q park /proc/1/cmdline; do :; done", user="bob")

@@ -46,6 +46,7 @@ def connect(grid, words: str, *, user: str = "alice", dimensions: tuple[int, int
 # -- programs --------------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.story
 def test_a_command_runs_in_the_sandbox_of_its_user_with_streams_and_code(grid, config):
     script = "cat; echo complaint >&2; hostname; id -un; echo $HOME; test ! -e /var/lib/xtreemos/node && cat /proc/1/comm; exit 7"
     done = grid.sh(f"ssh {config} n2 '{script}'", stdin=b"typed\n")
@@ -60,6 +61,7 @@ def test_the_machine_s_own_ssh_service_may_be_stopped(grid, config):
     assert grid.out(f"ssh {config} n2 hostname") == "n2\n"
 
 
+@pytest.mark.guard
 def test_either_name_opens_the_users_own_account_and_no_other(grid, config):
     for name in ("alice", "alice.demo"):
         assert grid.out(f"ssh {config} -l {name} n2 'echo $USER; id -un'") == "alice\nalice\n"
@@ -68,6 +70,7 @@ def test_either_name_opens_the_users_own_account_and_no_other(grid, config):
         assert (done.returncode, done.stdout) == (255, b""), name
 
 
+@pytest.mark.guard
 def test_a_local_account_of_the_same_name_is_not_opened(grid, config):
     """As `alice` it is the owner's account that sshd would open: by a certificate of the VO it must not."""
     grid.out("cp -a /etc/passwd /tmp/t5-passwd; echo alice:x:4321:4321::/:/bin/bash >> /etc/passwd", user=None, node="n2")
@@ -109,6 +112,8 @@ def test_a_tmux_whose_server_is_a_detached_job_stays_between_sessions(grid, conf
         grid.out(f"xos kill {job}; rm -f ~/t5-tmux")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_scp_sftp_and_pipes_bring_every_byte_both_ways(grid, config):
     script = f"""
         cd $(mktemp -d) && head -c 8000000 /dev/urandom > a
@@ -192,6 +197,7 @@ def test_keys_are_echoed_while_all_python_stands_still(grid, config, way):
     assert terminal.exitstatus == 0
 
 
+@pytest.mark.integrity
 def test_a_terminal_loses_and_repeats_nothing_when_carrier_and_xosd_are_killed(grid, config):
     victims, piece_bytes = ["^xos-carrier node"] * 6 + ["-m xtreemos.node.xosd"] + ["^xos-carrier node"] * 3, 700_000
     sent = random.Random(1).randbytes(piece_bytes * (len(victims) + 2))
@@ -227,6 +233,7 @@ asyncio.run(ask())
 """
 
 
+@pytest.mark.guard
 def test_only_a_grid_user_gets_a_link_and_only_one_for_a_connection(grid, config):
     def answers(uid: str) -> list[str]:
         return grid.out(f"{grid.python} - {uid}", user=None, node="n2", stdin=ASK_FOR_LINKS.encode()).split()
@@ -259,6 +266,7 @@ def test_local_forwarding_leads_to_the_programs_of_the_session(grid, config):
         assert session.wait(WAIT_S) == 0
 
 
+@pytest.mark.guard
 def test_local_forwarding_does_not_reach_the_loopback_of_the_node(grid, config):
     with subprocess.Popen(grid.inside("n2", "/usr/bin/python3", "-c", NODE), env=grid.env, stdout=subprocess.PIPE) as server:
         try:
@@ -291,6 +299,7 @@ def policy(grid):
     path.unlink(missing_ok=True)
 
 
+@pytest.mark.guard
 def test_the_owner_refuses_log_ins_and_with_them_tunnels(grid, config, site, policy):
     tunnel = f"ssh {config} -W {site} n2 </dev/null"
     assert grid.out(tunnel) == "inside"
@@ -302,6 +311,7 @@ def test_the_owner_refuses_log_ins_and_with_them_tunnels(grid, config, site, pol
     assert (line["allowed"], line["who"]) == (False, "user alice@demo")
 
 
+@pytest.mark.guard
 def test_the_owner_refuses_forwarding_and_lets_programs_run(grid, config, site, policy):
     policy('@id("no tunnels") forbid (principal, action == Action::"forward", resource);')
     assert grid.out(f"ssh {config} n2 echo runs") == "runs\n"
@@ -363,6 +373,7 @@ def test_a_host_that_the_vo_does_not_vouch_for_is_refused(grid, config):
         server.wait(WAIT_S)
 
 
+@pytest.mark.guard
 def test_the_agent_signs_log_ins_and_nothing_else(grid, config):
     script = """
         export SSH_AUTH_SOCK=$XDG_RUNTIME_DIR/xtreemos/ssh-demo.sock; cd $(mktemp -d)
@@ -411,6 +422,7 @@ BAD = {
 }
 
 
+@pytest.mark.guard
 def test_bad_certificates_are_refused_by_the_real_sshd_with_one_audit_line_each(grid, config):
     keys = IssuingKeys(load_vo(grid.file("n1", "/var/lib/xtreemos/node/vo/demo")))
     authorities = {"stranger": ed25519.Ed25519PrivateKey.generate(), "user": keys.ssh_user_ca, "host": keys.ssh_host_ca}

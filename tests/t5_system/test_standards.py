@@ -38,6 +38,7 @@ def activity(text):
     return f"<b:ActivityDocument>{definition(text)}</b:ActivityDocument>"
 
 
+@pytest.mark.story
 def test_activities_from_their_documents_to_their_ends(grid, password):
     texts = [program("sh", "-c", 'echo "$0"; exit 3', "<a> $b", more="<p:Output>bes.out</p:Output>"), program("sleep", "100")]
     made = [tostring(ask(grid, password, "CreateActivity", activity(text))[0], encoding="unicode") for text in texts]
@@ -66,6 +67,7 @@ def test_activities_from_their_documents_to_their_ends(grid, password):
     until(lambda: states() == ["Failed", "Cancelled"], "it is cancelled")
 
 
+@pytest.mark.guard
 def test_without_the_password_nothing_is_done_or_told(grid, password):
     operations = [
         "CreateActivity",
@@ -98,6 +100,7 @@ def test_what_cannot_be_done_is_refused_by_name(grid, password):
     assert grid.out(f"{CURL} -o /dev/null -H 'Content-Length: 262145'") == "413"
 
 
+@pytest.mark.story
 def test_the_example_of_gridrpc_prints_what_it_says(grid):
     assert grid.out('python3 -c "$(cat)"', stdin=EXAMPLE.encode()) == PRINTED
 

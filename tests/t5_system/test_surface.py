@@ -5,6 +5,7 @@ import pytest
 from kits import released, surface
 
 
+@pytest.mark.story
 @pytest.mark.timeout(400)
 def test_commands_in_a_lab_have_the_fields_and_exit_codes_of_each_release():
     today = surface.in_lab()

@@ -164,6 +164,7 @@ def test_checkpoints_end_with_their_temporary_vo(grid, isolated):
     assert saved not in grid.out("xos checkpoint", user="bob")
 
 
+@pytest.mark.story
 @pytest.mark.parametrize("how", ["xos run {}", "job=$(xos sub {}); xos wait $job >&2; xos logs $job"], ids=["run", "sub"])
 def test_a_job_creates_a_temporary_vo_that_ends_with_it(grid, how):
     assert grid.out("cd; " + how.format(f"--on node==n2 -- python3 -c '{IN_JOB}'"), user="bob") == "n2\nno-such-member\n"

@@ -35,6 +35,7 @@ def started(grid):
             one.kill()
 
 
+@pytest.mark.story
 def test_the_chat_of_the_page_runs_between_machines(grid, started):
     grid.renew("bob")
     assert len(CHAT.splitlines()) <= 25
@@ -72,6 +73,8 @@ def test_a_core_node_judges_the_filter_of_a_job(grid):
     assert b"PermissionError" in grid.sh(f'python3 -c "{knock}"').stderr
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_the_durable_subscription_of_the_page_misses_nothing(grid, started):
     make, *publish, read, listed, drop = next(block for block in re.findall(r"```sh\n(.*?)```", PAGE, re.DOTALL) if "--durable" in block).splitlines()
     grid.out("\n".join(["set -e", make, *publish]))
@@ -96,6 +99,7 @@ def test_whole_names_are_taken_for_jobs_and_files(grid):
     assert b"is of VO chem, and this is VO demo" in done.stderr
 
 
+@pytest.mark.guard
 def test_closed_topics_are_for_those_whom_the_rules_of_the_vo_name(grid):
     pub = "xos pub payroll.may 1"
     grid.out(f"cat > t5.cedar <<'END'\n{PAYROLL}END\nxos vo policy --set t5.cedar; xos vo group alice staff")
@@ -122,6 +126,7 @@ def test_who_is_suspended_hears_nothing_more(grid, started):
             grid.sh("xos logout", user="bob", node=node)
 
 
+@pytest.mark.guard
 def test_who_is_no_member_is_not_let_in(grid):
     """The door of a VO is for uids of its members; another user of the machine, root included, has a session of their own or none."""
     knock = "import socket as s; d = s.socket(s.AF_UNIX); d.connect('/run/xtreemos/app/demo/door.sock'); d.sendall(b'CONNECT {}\\r\\n'); print(d.makefile().read())"

@@ -41,6 +41,8 @@ def test_a_mount_needs_no_root_carries_no_secret_and_ends_with_the_log_in(laptop
     until(lambda: laptop.sh(search).returncode == 1, "its processes have ended")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_folder_is_merged_through_any_node_and_a_conflict_keeps_both_versions(laptop, grid):
     laptop.out("mkdir notes; echo old | tee notes/{both,gone,kept.tex}; xos fs sync notes home:t5-x/notes --node n1")
     grid.out("cd t5-x/notes; echo theirs > both; rm gone kept.tex")
@@ -49,6 +51,8 @@ def test_a_folder_is_merged_through_any_node_and_a_conflict_keeps_both_versions(
     laptop.out("test -e notes/kept.tex")
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_a_tree_goes_up_to_another_volume_and_down_again(laptop, grid):
     grid.out("xos fs mkvol t5-cp")
     try:

@@ -22,6 +22,8 @@ def tree(grid, job):
     return {row["command"].split()[-1]: row for row in json.loads(grid.out(f"xos ps --tree --json {job}"))}
 
 
+@pytest.mark.story
+@pytest.mark.integrity
 def test_bytes_exit_codes_and_signals_go_through_three_generations(grid):
     down = "r -- xos run --node n1 -- xos run --node n2 --"
     said = run(
@@ -92,6 +94,7 @@ def test_a_job_has_neither_its_users_other_jobs_nor_their_commands(grid):
     until(lambda: grid.row(other)["state"] == "running", "the other job runs")
 
 
+@pytest.mark.guard
 def test_the_door_of_jobs_is_not_for_other_processes_whatever_their_environment_says(grid):
     job = grid.out("xos sub --node n1 -- sleep 1000").strip()
     knock = "import socket; s = socket.socket(1, socket.SOCK_SEQPACKET); s.connect('/run/xtreemos/app/demo/ghost.sock'); print(s.recv(99), list(s.recv(9)))"
@@ -111,6 +114,7 @@ def test_a_child_has_its_parents_limits_at_most(grid):
     assert "node==n1" in said[2]
 
 
+@pytest.mark.guard
 def test_three_generations_pass_the_checks_of_the_limits_that_they_inherit(grid):
     limits = "--time 10m --cpus 1 --memory 200M --on 'cpus>=1 or gpus'"
     grid.out(

@@ -4,6 +4,8 @@ import json
 import os
 from pathlib import Path
 
+import pytest
+
 from kits.grid import until
 from xtreemos.foundation.jobd.container import Runtime
 from xtreemos.foundation.jobd.launch import init_path
@@ -17,6 +19,7 @@ def trial_row(grid, script="xos doctor --json", user=None):
     return next(row for row in json.loads(grid.sh(script, user=user, node="n2").stdout) if row["name"] == "trial job")
 
 
+@pytest.mark.story
 def test_it_runs_beside_a_job_and_leaves_nothing(grid):
     job = grid.out("xos sub --node n2 -- sleep 600").strip()
     try:

@@ -10,6 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.story
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("page", ["tutorial.md", "run/grid.md"])
 def test_a_page_can_be_followed_word_for_word(page):

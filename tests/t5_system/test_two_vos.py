@@ -12,7 +12,7 @@ import pytest
 from kits.cputime import SPIN, share_of_first
 from kits.grid import WALL_DOWN, WALL_UP, own_lab, until
 
-pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root"), pytest.mark.timeout(300), pytest.mark.story]
 
 CAROL = "export XOS_AGENT_DIR=/tmp/t5-carol; cd /tmp;"
 

@@ -47,6 +47,7 @@ def test_the_lab_s_second_node_has_another_release(unlike):
     assert [first[at] != second[at] for at in (0, -2, -1)] == [True] * 3
 
 
+@pytest.mark.story
 def test_a_program_that_one_node_lacks_always_runs_on_the_other(do):
     do(r"printf 'all:\n\t@echo $$XOS_NODE\n' >Makefile")
     assert nodes_of(do, "make") == ["n1"] * 10

@@ -191,6 +191,7 @@ def test_the_owner_can_give_a_local_account_the_name_of_a_member_who_is_shown_by
     assert namespace.run("getent", "group", str(FIRST_GRID_UID + 8))[0].stdout.startswith("students.demo:")
 
 
+@pytest.mark.guard
 def test_a_socket_of_a_vo_knows_that_vo_only(namespace):
     namespace.start()
     wait_until((namespace.vos / "physics" / userdb.SERVICE).exists, "the VO's socket")
@@ -284,6 +285,7 @@ def test_silent_and_noisy_clients_hurt_nobody_else(namespace):
         assert namespace.run("id", "-u", "bob.demo")[0].stdout == f"{FIRST_GRID_UID + 1}\n"
 
 
+@pytest.mark.guard
 def test_the_password_field_is_for_root_only(namespace):
     namespace.start()
     path = namespace.vos / "demo" / userdb.SERVICE

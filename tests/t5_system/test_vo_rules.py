@@ -16,6 +16,7 @@ RULES = """
 """
 
 
+@pytest.mark.guard
 def test_what_the_rules_of_the_vo_forbid_is_refused_on_every_node_until_they_end(grid):
     def said(command: str) -> str:
         return grid.sh(command).stderr.decode()
@@ -32,6 +33,7 @@ def test_what_the_rules_of_the_vo_forbid_is_refused_on_every_node_until_they_end
     until(lambda: not grid.sh("xos run --node n2 -- sleep 0").returncode, "n2 knows that they have ended")
 
 
+@pytest.mark.guard
 def test_whom_the_owner_of_a_machine_bans_has_no_files_there_until_the_ban_is_lifted(grid):
     policy, reads = "/var/lib/xtreemos/node/policy.cedar", "cat /xos/demo/home-bob/t5-banned"
     grid.out("echo text > t5-banned", user="bob", node="n2")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from kits.grid import ROOT, until
 
 _FILES, SHM = next(
@@ -34,6 +36,7 @@ def volatile_ones(grid):
     return sorted(set(re.findall(r"volatile-\w+", grid.out("xos fs volumes"))))
 
 
+@pytest.mark.story
 def test_posix_shared_memory_is_shared_between_machines_and_goes_with_the_command(grid):
     grid.home("n1", "ball.py").write_text(PING_PONG)
     command = SHM.replace("-- one", "--node n1 -- python3 ball.py 0").replace("-- other", "--node n2 -- python3 ball.py 1")

@@ -48,6 +48,7 @@ def log_in_at_provider(grid, script: str) -> str:
         return process.stdout.read()
 
 
+@pytest.mark.guard
 @pytest.mark.skipif(not real.IS_INSTALLED, reason=real.NOT_INSTALLED)
 def test_a_newcomer_logs_in_with_the_institutes_account_and_is_out_after_leaving(grid):
     people, settings, ines = grid.file("n1", PEOPLE), grid.file("n1", SETTINGS), laptop("ines")
@@ -71,6 +72,7 @@ def test_a_newcomer_logs_in_with_the_institutes_account_and_is_out_after_leaving
             grid.sh("xos vo provider rm uni; xos vo remove ines")
 
 
+@pytest.mark.story
 def test_a_rescued_administrator_adds_a_second_factor_and_runs_a_robot(grid):
     frida, robot = laptop("frida"), laptop("robot")
     invitation = grid.out("xos vo rescue demo frida", user=None).split()[-1]

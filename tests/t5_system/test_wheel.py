@@ -20,6 +20,7 @@ def installed(tmp_path_factory):
         yield place
 
 
+@pytest.mark.story
 def test_the_command_speaks_and_knows_its_exit_codes(installed):
     def xos(*words):
         return subprocess.run([installed / "bin/xos", *words], cwd="/", capture_output=True, text=True, check=False)

@@ -44,6 +44,7 @@ def wrong_clock(grid, tmp_path):
         grid.kill_all()
 
 
+@pytest.mark.integrity
 def test_a_node_with_a_wrong_clock_says_so_gets_nothing_new_and_loses_nothing(grid, wrong_clock):
     line = "the clock of n2 is 10 min ahead: it gets no programs and no new files until it is set"
     assert f"{line}; timedatectl set-ntp true\n" in grid.out("xos status", user=None, node="n2")

@@ -44,6 +44,7 @@ def _check_service(grid: Grid) -> None:
     until(lambda: grid.sh("grep -qx $(date +%Y) years", user="bob").returncode == 0, "the service has its files", timeout_s=120)
 
 
+@pytest.mark.integrity
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("pauses", [[1, 11], pytest.param([1] * 10, marks=pytest.mark.soak(case="years"))], ids=["twice", "yearly"])
 def test_a_grid_works_as_before_each_time_it_was_off_for_years(old_grid, pauses):

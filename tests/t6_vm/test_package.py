@@ -121,6 +121,7 @@ def test_a_program_beyond_its_memory_is_killed_and_told_why(node):
     assert "exit code 137" in done.stdout
 
 
+@pytest.mark.guard
 def test_a_program_reads_its_own_limits_and_cannot_change_them(node):
     script = "cd /sys/fs/cgroup; cat memory.max cpu.max pids.max; find . -mindepth 1 -type d; ! (echo max >memory.max) 2>&-"
     said = node.out(f"{RUN} --memory 64M --cpus 0.5 -- sh -c '{script}'")
@@ -188,6 +189,7 @@ def test_booked_cores_are_a_cpuset(node):
     assert node.out(f"{RUN} -- nproc") == "1"
 
 
+@pytest.mark.guard
 def test_jobs_cannot_take_the_nodes_memory_and_the_victim_is_told_why(node):
     daemons = node.out("cat /run/xtreemos/pids.json")
     limit = int(node.out(f"cat {JOBS}/memory.max"))
@@ -206,6 +208,7 @@ def test_jobs_cannot_take_the_nodes_memory_and_the_victim_is_told_why(node):
     assert node.out("cat /run/xtreemos/pids.json") == daemons
 
 
+@pytest.mark.integrity
 def test_a_checkpoint_restarts_with_its_memory_and_open_limits(node):
     node.out("echo 1 >/proc/sys/kernel/yama/ptrace_scope")  # as Ubuntu has it
     script = "exec 3</sys/fs/cgroup/pids.max; ipcmk -M 9 >/dev/null; echo ready; word=$RANDOM$RANDOM; echo $word; until test -e on; do sleep 1; done; echo $word; cat <&3; ipcs -m | grep -c ^0x; ls -d /sys/fs/cgroup/*/ 2>&- || true"
@@ -243,6 +246,7 @@ def test_a_daemon_that_the_kernel_kills_for_memory_ends_no_job(node, bystander):
     assert node.out("systemctl show --value -p MainPID xtreemos") == supervisor
 
 
+@pytest.mark.guard
 def test_a_reload_of_the_owners_firewall_leaves_the_jobs_network_and_its_guard(node):
     node.out(NEIGHBOUR)
     job = begin(node, f"rm -f look; {REACHES}; echo ready; until test -e look; do sleep 1; done; {REACHES}")
@@ -252,6 +256,7 @@ def test_a_reload_of_the_owners_firewall_leaves_the_jobs_network_and_its_guard(n
     assert "This machine can be a node" in node.out("xos doctor")
 
 
+@pytest.mark.guard
 def test_the_node_forwards_for_jobs_only_until_the_owner_makes_the_machine_a_router(node):
     """After the test above, which has made the neighbour."""
     chain = "nft list chain inet xtreemos_jobs forward"
@@ -270,6 +275,7 @@ def test_a_job_reaches_a_port_of_another_job_of_its_user(node):
     node.out(f"xos wait {job}")
 
 
+@pytest.mark.guard
 def test_a_job_cannot_open_a_foreign_device_even_if_it_has_the_file(node):
     """The number is that of a GPU. It has no driver here, so only the device filter answers EPERM."""
     look = "until test -e /dev/foreign; do sleep 0.2; done; head -c 1 /dev/foreign 2>&1; head -c 1 /dev/zero | wc -c"
