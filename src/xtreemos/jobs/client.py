@@ -220,7 +220,7 @@ class Jobs:
 
     def nodes(self) -> list[str]:
         """Return the names of the VO's nodes that answer."""
-        return [row["node"] for row in json.loads(self._run("nodes", ["--json"]))]
+        return [row["node"] for row in json.loads(self._run("nodes", ["--json"])) if not row.get("silent")]
 
     def ask(self, verb: str, *words: str) -> Any:
         """Return what a command of `xos` that lists something prints with `--json`."""

@@ -109,7 +109,8 @@ def wait_ready(lab: Lab, node: Node, admin: str) -> None:
     wanted = {member.name for member in lab.nodes if member.init}
     end = time.monotonic() + READY_WAIT_S + READY_WAIT_PER_NODE_S * len(wanted)
     while True:
-        seen = {str(row["node"]) for row in _json_if_up(lab, node, ["nodes", "--json"], user=admin) or []}
+        rows = _json_if_up(lab, node, ["nodes", "--json"], user=admin) or []
+        seen = {str(row["node"]) for row in rows if not row.get("silent")}
         if wanted <= seen and all(_carries(lab, member) for member in lab.nodes if member.core and member.init):
             return
         if time.monotonic() > end:

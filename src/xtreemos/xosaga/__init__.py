@@ -82,7 +82,8 @@ def nodes(where: str = "", vo: str | None = None, *, on: str | None = None, gpus
         UsageError: an expression is none.
     """
     wanted = demands.checked(on=on, where=where, gpus=gpus).on
-    return [Node.of(row) for row in Jobs(vo).ask("nodes", *(["--where", wanted] if wanted else []))]
+    rows = Jobs(vo).ask("nodes", *(["--where", wanted] if wanted else []))
+    return [Node.of(row) for row in rows if not row.get("silent")]
 
 
 def reserve(

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict
@@ -369,15 +370,21 @@ class JobsApi:
                 status = await self._finder.find(status.job, past=True)
             except JobUnknown:
                 return {"code": None, "signal": None, "reason": "it ended before a node took it"}
+            except JobUnconfirmed:
+                continue  # the late node will answer, or count as down
         return status.exit or await moving.wait_end(self._core.pool, status.job, locating.undisputed(status).node)
 
     async def wait_for_children(self, job: str, *, adopts: bool, warn: Warn) -> None:
         """Wait until a job has no live child."""
         # A listing is no snapshot: it may show a child's end and lack the child's last submission, which `job` would adopt.
         looks = empty_max = 2 if adopts else 1
+        nodes: set[str] = set()  # where children were last seen: a late node's foreground jobs are missing from a listing
         while True:
-            children = [one for one in await until_manager_answers(self.list) if one.parent == job and not one.has_ended]
-            looks = empty_max if children else looks - 1
+            attendance = Attendance()
+            listed = await until_manager_answers(functools.partial(self.list, attendance=attendance))
+            children = [one for one in listed if one.parent == job and not one.has_ended]
+            nodes = {one.node for one in children} | nodes.intersection(attendance.late.names)
+            looks = empty_max if nodes else looks - 1
             if not looks:
                 return
             if detached := [one.job for one in children if one.detached]:

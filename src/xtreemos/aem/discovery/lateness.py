@@ -7,7 +7,8 @@
 | has let a whole wait run out, and not answered since | late, and overdue | only the usual time |
 | any other | late | `Need.late_s` longer, unless enough nodes match |
 
-Without the manager's list, only the number of missing nodes is known, and all of them count as late.
+Without the manager's list, only the number of missing nodes is known, and all of them count as late. A manager of 0.3 or
+earlier never has that list; there, a node that has let a whole wait run out counts as down, or no verdict would ever be final.
 """
 
 from __future__ import annotations
@@ -71,6 +72,8 @@ class Tally:
         self._unheard: set[str] | None = None
         """The nodes that are up and have not answered by name; None while nobody has said which nodes are up."""
         self._went_down: set[str] = set()
+        self._down_count: int | None = None
+        """How many of the missing nodes count as down, if the manager has no list."""
 
     def note_answer(self, node: str | None, member_count: int) -> None:
         """Count an answer. A node of an earlier release gives no name if it does not match."""
@@ -89,8 +92,14 @@ class Tally:
         self._went_down |= (self._unheard or set()).difference(nodes)
         self._unheard = set(nodes) - self._heard
 
+    def note_no_list(self, now_s: float) -> None:
+        """Note that the manager cannot say which nodes are up."""
+        self._down_count = self._overdue.count(now_s)
+
     def note_timeout(self, now_s: float) -> None:
         """Note that the whole wait has run out."""
+        if self._down_count is not None:
+            self._down_count = self.missing_count
         self._overdue.note_timeout(self._unheard or (), self.missing_count, now_s)
 
     @property
@@ -116,7 +125,7 @@ class Tally:
     def late(self) -> Absent:
         """Return the relevant nodes that have not answered, and were not known to be down when the query began."""
         if self._unheard is None:
-            return Absent(has_unnamed=self._lacks_more_than(0))
+            return Absent(has_unnamed=self._lacks_more_than(self._down_count or 0))
         unheard = self._unheard | (self._went_down - self._heard)
         names = tuple(sorted(node for node in unheard if is_relevant(node, self._asked, self._need)))
         if self._nameless_count:

@@ -240,6 +240,7 @@ async def gather(
         while ask_up is not None and tally.missing_count:
             try:
                 if (up := await ask_up()) is None:
+                    tally.note_no_list(asyncio.get_running_loop().time())
                     return
                 tally.note_up(up)
                 await asyncio.sleep(UPLINK.allow(wait_s, 1))

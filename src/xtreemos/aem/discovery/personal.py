@@ -28,6 +28,7 @@ class OwnNodes:
 
     def __init__(self) -> None:
         self._up: set[str] = set()
+        self._overdue = Overdue()
 
     async def ask(
         self,
@@ -47,7 +48,7 @@ class OwnNodes:
         """
         if not (member := fabric.settings.member):
             return []
-        clock_s, tally = asyncio.get_running_loop().time, Tally(asked, need, Overdue())
+        clock_s, tally = asyncio.get_running_loop().time, Tally(asked, need, self._overdue)
         tally.note_up({named} if member_of(named) == member else self._up)
         usual_s, inbox = clock_s() + UPLINK.allow(wait_s), f"{fabric.settings.inbox}.g{secrets.token_hex(8)}"
         heard, found, late_s = set[str](), dict[str, dict[str, Any]](), 0.0
@@ -56,7 +57,7 @@ class OwnNodes:
             await fabric.publish(subjects.personal_query(member), message, reply=inbox)
             while tally.missing_count and not _suffices(found, wanted, named):
                 is_short = (named in found if named else len(found)) < need.enough_of(wanted)
-                late_s = need.late_s if is_short and tally.late() else 0.0
+                late_s = need.late_s if is_short and tally.is_waiting(clock_s(), for_overdue=False) else 0.0
                 reply = await listening.next(max(0.0, usual_s + late_s - clock_s()))
                 if reply is not None and reply.status == "503":  # none is connected
                     self._up.clear()
@@ -69,6 +70,7 @@ class OwnNodes:
         except TimeoutError:
             attendance.note_late(tally.late())
             if late_s:
+                tally.note_timeout(clock_s())
                 self._up.clear()
         finally:
             await listening.close()

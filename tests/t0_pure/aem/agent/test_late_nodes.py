@@ -16,6 +16,8 @@ from xtreemos.aem.agent.api import JobsApi
 from xtreemos.aem.agent.commands import nodes as nodes_command
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.finding import JobFinder
+from xtreemos.aem.agent.runs.parallel import parts_running
+from xtreemos.aem.agent.runs.signalling import Signaller
 from xtreemos.aem.discovery.asking import gather_on
 from xtreemos.aem.discovery.lateness import OVERDUE_S
 from xtreemos.aem.discovery.need import LATE_S, SMALL_MAX, Need, Page, Question
@@ -35,6 +37,13 @@ PERSONAL = "pc_alice"
 sizes = pytest.mark.parametrize("size", [3, 20])
 
 
+async def _nothing(*_words, **_named):
+    return []
+
+
+NO_DETACHED = SimpleNamespace(statuses=_nothing, statuses_of=_nothing, tasks=_nothing, unless_absent=lambda error: error)
+
+
 class Fabric:
     """Nodes that give their real answers after `delays_s`. Only n2 has the tag `rare`."""
 
@@ -51,7 +60,7 @@ class Fabric:
     def answer(self, node, question):
         if node in self.nameless:
             return msgspec.msgpack.encode({"members": self.size})
-        facts = {"node": node, "cpus": 2, "tags": ["rare"] * (node == "n2")}
+        facts = {"node": node, "cpus": 2, "users": ["alice"], "tags": ["rare"] * (node == "n2")}
         me = {"node": node, "address": "192.0.2.1", "port": 1, "free": 1}
         return queries.answer(
             question, facts, me, members=1 if member_of(node) else self.size, has_personal=PERSONAL in self.delays_s
@@ -156,9 +165,7 @@ def test_a_caller_who_needs_several_nodes_waits_only_if_too_few_have_answered(pa
     assert outcomes(Fabric(n2=2).count(None, Need(limit=16), lambda found: len(found) >= parts)) == [(parts, took_s)]
 
 
-@pytest.mark.parametrize(
-    ("size", "manager", "who"), [(3, "new", "n2"), (20, "new", "n2"), (3, "old", "some nodes"), (3, None, "some nodes")]
-)
+@pytest.mark.parametrize(("size", "manager", "who"), [(3, "new", "n2"), (20, "new", "n2"), (3, None, "some nodes")])
 def test_a_silent_node_is_reported_and_delays_an_asker_once_a_minute(size, manager, who):
     fabric = Fabric(size, manager=manager, n2=NEVER)
     said = f"no answer from {who}; no other node matches 'tag==rare'"
@@ -211,6 +218,57 @@ def test_a_personal_node_is_awaited_if_it_is_named_or_has_answered_before():
     assert outcomes(fabric.start(node=PERSONAL), fabric.count(), fabric.start()) == [(PERSONAL, 2), (4, 2), ("n1", GATHER_S)]
     fabric.delays_s[PERSONAL] = NEVER
     assert outcomes(fabric.count(), fabric.count()) == [(3, BOUND_S), (3, GATHER_S)]
+
+
+def test_a_silent_personal_node_delays_the_queries_that_name_it_once():
+    fabric, where = Fabric(**{PERSONAL: NEVER}), f"node=={PERSONAL}"
+    assert outcomes(fabric.count(where), fabric.count(where)) == [(0, BOUND_S), (0, GATHER_S)]
+
+
+def test_under_an_old_manager_a_node_counts_as_down_after_the_whole_wait():
+    assert outcomes(Fabric(manager="old", n2=2).start(refusing=("n1", "n3")))[0][0] == "n2"
+    fabric, said = Fabric(manager="old", n2=NEVER), f"there is no job {JOB} of yours"
+    assert outcomes(fabric.find(), fabric.find()) == [(said, BOUND_S), (said, GATHER_S)]
+
+
+def test_a_node_that_stalls_after_the_query_may_still_have_the_job():
+    async def call(node, *_words, **_named):
+        if node == "n2":
+            raise Unreachable("no answer")
+        return {"jobs": []}
+
+    fabric = Fabric()
+    fabric.pool.call = call
+    steps = fabric.find(), parts_running(fabric.pool, "alice", JOB), fabric.core.locator.sole_claim(JOB, bool)
+    assert [said for said, _ in outcomes(*steps)] == [f"no answer from n2; job {JOB} may be there"] * 3
+
+
+def test_an_administrator_signals_a_members_job_beside_a_silent_node():
+    fabric, theirs = Fabric(n2=NEVER), JobStatus(job=JOB, node="n3", detached=True)
+    finder = JobFinder(fabric.core, NO_DETACHED)
+    finder.of_others = lambda _name: asyncio.sleep(0, [theirs])
+    signaller = Signaller(fabric.pool, SimpleNamespace(kill=lambda *_words, **_named: asyncio.sleep(0, "")), finder)
+    [(result, _)] = outcomes(anext(signaller.to_named([JOB], 9, all_processes=True, all_users=True)))
+    assert (result.reached, result.error) == ((theirs,), None)
+
+
+def test_the_wait_for_children_outlasts_a_stall_of_their_node():
+    async def call(node, *_words, **_named):
+        return {"jobs": [{"job": job_name(2), "parent": JOB, "state": "running"}] * (node == "n2")}
+
+    async def main():
+        api = JobsApi(fabric.core, NO_DETACHED, JobFinder(fabric.core, NO_DETACHED), whoami=dict)
+        waiting = asyncio.create_task(api.wait_for_children(JOB, adopts=False, warn=None))
+        await asyncio.sleep(1)
+        fabric.delays_s["n2"] = NEVER
+        await asyncio.sleep(3 * BOUND_S)
+        assert not waiting.done()
+        fabric.down = ["n2"]
+        await waiting
+
+    fabric = Fabric()
+    fabric.pool.call = call
+    run_virtual(main())
 
 
 def test_the_listing_keeps_a_row_with_all_fields_for_a_late_node():

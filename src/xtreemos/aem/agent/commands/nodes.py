@@ -22,7 +22,9 @@ def parser() -> options.Parser:
         "nodes", "List the nodes of the VO. The VO attests site, owner and labels; each node reports its other attributes itself."
     )
     made.add_argument(
-        "--all", action="store_true", help='with --json, add a row with "silent": true for each node that does not answer'
+        "--all",
+        action="store_true",
+        help='with --json, also list the nodes that are down; like late nodes, they have "silent": true',
     )
     made.add_argument(
         "--where",

@@ -462,7 +462,7 @@ class AgentCore:
                 say(line)
             if not patience.lasts(refusals, time.monotonic()):
                 verdict = _no_node(patience.refusals, sorted(avoid) if patience.only_lost_ones else [])
-                if found and spec.node is None and (late := self.pool.late(spec.where)):
+                if found and spec.node is None and not isinstance(verdict, NodeDied) and (late := self.pool.late(spec.where)):
                     raise NoNode(late.line(verdict.message), verdict.hint)
                 raise verdict
             placing.note_refusals(patience.refusals, place.why)

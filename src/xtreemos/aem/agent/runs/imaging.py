@@ -186,7 +186,7 @@ class Imaging:
                 if await self._pool.candidates(query, None):
                     return
             there = {str(one.facts.get("arch")) for one in await self._pool.ask(None, ALL_NODES, GATHER_S, EXAMPLES)}
-            if there and image.arch not in there:
+            if there and image.arch not in there and not self._pool.late(query):
                 raise WrongArchitecture(
                     f"image {image.name} is for {image.arch}, and the nodes are {', '.join(sorted(there))}",
                     "add a variant for their processor: xos image add --arch ARCH REF",

@@ -6,19 +6,19 @@ agent only the nodes' claims exist, and a claim counts only if no other node mak
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import msgspec
 
-from xtreemos.aem.discovery.attendance import Absent
-from xtreemos.aem.discovery.nodes import EVERY_ANSWER, GATHER_S, NodePool
+from xtreemos.aem.discovery.attendance import Absent, Attendance
+from xtreemos.aem.discovery.nodes import EVERY_ANSWER, GATHER_S, Candidate, NodePool
 from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.manager.model import NoManager, checked_exit
 from xtreemos.aem.status import JobStatus
-from xtreemos.errors import TryLater, XosError
+from xtreemos.errors import TryLater, Unreachable, XosError
+from xtreemos.foundation.cancelling import side_by_side
 
 log = logging.getLogger(__name__)
 
@@ -63,6 +63,28 @@ def claims_of(node: str, rows: Iterable[Any]) -> list[JobStatus]:
             continue
         claims.append(claim.having(exit=checked_exit(claim.exit)) if claim.exit else claim)
     return claims
+
+
+async def live_claims(
+    pool: NodePool, found: Sequence[Candidate], late: Absent, known: Iterable[str] = ()
+) -> tuple[list[JobStatus], Absent]:
+    """Ask the nodes that a query has `found`, and the `known` ones, for the user's live jobs.
+
+    Also return the query's `late` nodes, together with those that have answered the query but not this call.
+    """
+    attendance, reachable = Attendance(late=late), {one.node for one in found if not one.is_shut}
+
+    async def claims_on(node: str) -> list[JobStatus]:
+        try:
+            return claims_of(node, (await pool.call(node, "job.list"))["jobs"])
+        except XosError as error:
+            log.info("node %s lists no jobs: %s", node, error)
+            if isinstance(error, Unreachable) and node in reachable:
+                attendance.note_late(Absent((node,)))
+            return []
+
+    lists = await side_by_side(claims_on, {*known, *(one.node for one in found)})
+    return [claim for claims in lists for claim in claims if not claim.has_ended], attendance.late
 
 
 def believed(claims: Iterable[JobStatus], managed: Mapping[str, JobStatus], own: Mapping[str, str]) -> list[JobStatus]:
@@ -142,13 +164,8 @@ class Locator:
         for one in found:
             if places[one.node] != (one.address, one.port):  # the true node would not be asked
                 raise Disputed(f"two machines answer as node {one.node}", "try again; if it lasts, tell the VO's administrator")
-        claims: dict[str, JobStatus] = {}
-        for answer in await asyncio.gather(*map(self.claims_on, places), return_exceptions=True):
-            if isinstance(answer, XosError):
-                continue  # it has gone away since it answered
-            if isinstance(answer, BaseException):
-                raise answer
-            claims |= {status.node: status for status in answer if is_meant(status) and not status.has_ended}
+        live, late = await live_claims(self._pool, found, late)
+        claims = {status.node: status for status in live if is_meant(status)}
         if len(claims) > 1:
             raise Disputed.between(job, claims)
         if late and not claims:

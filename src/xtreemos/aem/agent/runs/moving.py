@@ -16,7 +16,7 @@ from xtreemos.aem.agent.runs.again import notes_of_successor
 from xtreemos.aem.agent.runs.core import AgentCore
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder
-from xtreemos.aem.agent.runs.locating import JobUnconfirmed, undisputed
+from xtreemos.aem.agent.runs.locating import undisputed
 from xtreemos.aem.agent.runs.parallel import is_driver, named, parts_running
 from xtreemos.aem.agent.runs.remote import LOST_S
 from xtreemos.aem.agent.runs.together import save_parts, settled
@@ -217,8 +217,6 @@ class Moving:
         parts: list[JobStatus] = []
         if saved.part is not None:
             parts += (await self._parts(saved.job)).values()
-            if not parts and (late := self._core.pool.late(f"users=={self._core.user}")):
-                raise JobUnconfirmed.of(saved.job, late)
         else:
             with contextlib.suppress(NotFound):
                 parts.append(await self._finder.find_one(saved.job))

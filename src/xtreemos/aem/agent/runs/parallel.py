@@ -19,7 +19,7 @@ import msgspec
 from xtreemos.aem import redirect
 from xtreemos.aem.agent.ghost.ports import Ended, Ending, How, Line, Message, RunEvent
 from xtreemos.aem.agent.runs import executing, queueing
-from xtreemos.aem.agent.runs.locating import Disputed, claims_of
+from xtreemos.aem.agent.runs.locating import Disputed, JobUnconfirmed, live_claims
 from xtreemos.aem.agent.runs.patience import AWAY, FULL, SAY_AFTER_S
 from xtreemos.aem.agent.runs.placing import Placing
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS, EVENTS_MAX, LOST_S, Place, Placement, RemoteRun
@@ -637,22 +637,16 @@ def is_driver(command: str) -> bool:
 async def parts_running(pool: NodePool, user: str, job: str, known: Iterable[str] = ()) -> dict[int, JobStatus]:
     """Return the rows of a job's parts by their numbers, as the nodes that answer have them; `job` may be its driver.
 
-    `known`: nodes to ask in any case. Raises Unreachable, Disputed.
+    `known`: nodes to ask in any case. Raises Unreachable, Disputed, and JobUnconfirmed if only late nodes can have parts.
     """
-
-    async def rows_of(node: str) -> list[JobStatus]:
-        try:
-            return claims_of(node, (await pool.call(node, "job.list"))["jobs"])
-        except XosError as error:
-            log.info("node %s lists no parts: %s", node, error)
-            return []
-
-    nodes = {*known, *(one.node for one in await pool.ask(f"users=={user}", ALL_NODES, GATHER_S))}
-    lists = await side_by_side(rows_of, nodes)
-    rows = [row for rows in lists for row in rows if not row.has_ended]
+    where = f"users=={user}"
+    found = await pool.ask(where, ALL_NODES, GATHER_S)
+    rows, late = await live_claims(pool, found, pool.late(where), known)
     if any(row.job == job and is_driver(row.command) for row in rows):
         job = next((row.part_of for row in rows if row.part_of is not None and row.started_by == job), job)
     rows = [row for row in rows if row.part_of == job]
+    if late and not rows:
+        raise JobUnconfirmed.of(job, late)
     parts = {row.part or 0: row for row in sorted(rows, key=lambda row: (row.part or 0, row.attempt))}
     for row in rows:
         if row.node != (other := parts[row.part or 0].node):

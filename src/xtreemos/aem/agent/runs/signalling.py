@@ -10,7 +10,7 @@ from typing import Final
 
 from xtreemos.aem.agent.runs.detached import Detached
 from xtreemos.aem.agent.runs.finding import JobFinder, subtrees
-from xtreemos.aem.agent.runs.locating import on_each_claimant
+from xtreemos.aem.agent.runs.locating import JobUnconfirmed, on_each_claimant
 from xtreemos.aem.agent.runs.named import Named, ids_of
 from xtreemos.aem.agent.runs.remote import ENDING_SIGNALS
 from xtreemos.aem.discovery.nodes import NodePool
@@ -68,7 +68,7 @@ class Signaller:
         """Send a signal to jobs, and yield a result for each name, in order. One failure does not stop the other names."""
         targets = await self._targets(names)
         for name in targets if all_users else ():
-            if isinstance(targets[name], NotFound):
+            if isinstance(targets[name], NotFound | JobUnconfirmed):
                 theirs = _to_signal(await self._finder.of_others(name))
                 targets[name] = theirs or await self._finder.why_not_signalled(name) or targets[name]
         for name, found in targets.items():
