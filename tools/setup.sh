@@ -51,11 +51,12 @@ install_packages() { # install_packages LIST
 	[ ${#missing[@]} = 0 ] || apt_install "${missing[@]}"
 }
 install_slurm() { # labs start these daemons inside their machines; the host starts none, neither now nor at its next boot
-	local name added=()
-	for name in munge slurmctld slurmd; do installed $name || added+=("$name.service"); done
+	local name added=build/stamps/services-to-disable # a file, so that the next set-up finishes an interrupted one
+	for name in munge slurmctld slurmd; do installed $name || echo "$name.service" >>$added; done
 	SYSTEMD_OFFLINE=1 install_packages tools/apt-packages-slurm.txt
-	[ ${#added[@]} = 0 ] || ! command -v systemctl >/dev/null && return
-	as_root systemctl disable "${added[@]}" >>build/apt.log 2>&1 || die "cannot disable ${added[*]}; see build/apt.log"
+	[ ! -e $added ] || ! command -v systemctl >/dev/null && return
+	as_root xargs systemctl disable <$added >>build/apt.log 2>&1 || die "cannot disable the services in $added; see build/apt.log"
+	rm $added
 }
 
 # --- Python ----------------------------------------------------------------------------------------------------------------
