@@ -378,13 +378,14 @@ class JobsApi:
         """Wait until a job has no live child."""
         # A listing is no snapshot: it may show a child's end and lack the child's last submission, which `job` would adopt.
         looks = empty_max = 2 if adopts else 1
-        nodes: set[str] = set()  # where children were last seen: a late node's foreground jobs are missing from a listing
+        nodes: set[str] = set()  # where the job and its children were seen: a listing lacks a late node's foreground jobs
         while True:
             attendance = Attendance()
             listed = await until_manager_answers(functools.partial(self.list, attendance=attendance))
             children = [one for one in listed if one.parent == job and not one.has_ended]
-            nodes = {one.node for one in children} | nodes.intersection(attendance.late.names)
-            looks = empty_max if nodes else looks - 1
+            late = nodes.intersection(attendance.late.names)
+            nodes = late | {one.node for one in listed if job in (one.job, one.parent) and not one.has_ended}
+            looks = empty_max if children or late else looks - 1
             if not looks:
                 return
             if detached := [one.job for one in children if one.detached]:

@@ -252,18 +252,20 @@ def test_an_administrator_signals_a_members_job_beside_a_silent_node():
     assert (result.reached, result.error) == ((theirs,), None)
 
 
-def test_the_wait_for_children_outlasts_a_stall_of_their_node():
+@pytest.mark.parametrize("stalled", ["n1", "n2"])
+def test_the_wait_for_children_outlasts_a_stall_of_their_node_or_the_parents(stalled):
     async def call(node, *_words, **_named):
-        return {"jobs": [{"job": job_name(2), "parent": JOB, "state": "running"}] * (node == "n2")}
+        child = {"job": job_name(2), "ancestors": [[JOB, 1]], "state": "running"}
+        return {"jobs": {"n1": [{"job": JOB, "state": "running"}], "n2": [child]}.get(node, [])}
 
     async def main():
         api = JobsApi(fabric.core, NO_DETACHED, JobFinder(fabric.core, NO_DETACHED), whoami=dict)
         waiting = asyncio.create_task(api.wait_for_children(JOB, adopts=False, warn=None))
         await asyncio.sleep(1)
-        fabric.delays_s["n2"] = NEVER
+        fabric.delays_s[stalled] = NEVER
         await asyncio.sleep(3 * BOUND_S)
         assert not waiting.done()
-        fabric.down = ["n2"]
+        fabric.down = [stalled]
         await waiting
 
     fabric = Fabric()
