@@ -9,6 +9,7 @@ import pytest
 
 from kits.nodejobs import VO, NodeKit
 from xtreemos.aem.agent.runs.reserving import Reserving
+from xtreemos.aem.discovery.attendance import Absent
 from xtreemos.aem.discovery.nodes import Candidate
 from xtreemos.aem.jobspec import JobSpec
 from xtreemos.aem.scheduling import holds
@@ -52,7 +53,7 @@ class Nodes:
 
     def agent(self, user="alice"):
         caller = Caller("user", vo=VO, name=user)
-        return Reserving(types.SimpleNamespace(ask=self.ask, ask_all=self.ask, call=lambda *words: self.call(caller, *words)), VO, user)
+        return Reserving(types.SimpleNamespace(ask=self.ask, late=lambda _where: Absent(), ask_all=self.ask, call=lambda *words: self.call(caller, *words)), VO, user)
 
     def holding(self):
         return [name for name, book in self.books.items() if book.book(VO) is not None]

@@ -15,6 +15,7 @@ import pytest
 
 from kits.grid import NOTE, USER, WAIT_S
 from xtreemos.aem.agent.commands.table import COMMANDS
+from xtreemos.aem.discovery.nodes import PING_EVERY_S, PING_LOST_S
 from xtreemos.lab import groups
 
 pytestmark = [pytest.mark.story, pytest.mark.skipif(os.geteuid() != 0, reason="a lab needs root")]
@@ -97,7 +98,7 @@ fetch() {
 """
 
 
-def during_a_stall(grid, variables: str, rows: list[Row]) -> dict[Row, tuple[int, str]]:
+def during_a_stall(grid, variables: str, rows: list[Row], stall_s: float = STALL_S) -> dict[Row, tuple[int, str]]:
     """Start all rows once n2 is frozen, and return their exit codes and output."""
     script = "\n".join(
         [
@@ -112,7 +113,7 @@ def during_a_stall(grid, variables: str, rows: list[Row]) -> dict[Row, tuple[int
         try:
             groups.set_frozen(grid.name, "n2", frozen=True)  # starting `xos lab thaw` would lengthen the stall
             shell.stdin.write(b"\n")
-            time.sleep(STALL_S)  # the fault itself
+            time.sleep(stall_s)  # the fault itself
         finally:
             groups.set_frozen(grid.name, "n2", frozen=False)
         fields = NOTE.sub(b"", shell.communicate()[0]).decode().split("\0")
@@ -146,6 +147,13 @@ def test_a_command_gives_its_usual_result_while_a_node_is_stalled(outcomes, row)
     assert code == row.code, printed
     assert re.search(row.printed, printed, re.MULTILINE), printed
     assert not re.search("no answer|not answer|silent", printed), printed
+
+
+def test_wait_and_kill_outlast_a_stall_that_breaks_the_agents_connection(grid):
+    start = "read job < <(xos run -n --node n2 --time 10m -- sh -c 'echo $XOS_JOB; exec sleep 600' </dev/null 2>/dev/null)"
+    wait, kill = Row(1, "wait $job", ""), Row(1, "kill $job", "")
+    found = during_a_stall(grid, start, [wait, kill], PING_EVERY_S + PING_LOST_S + 0.2)
+    assert (found[wait][0], found[kill]) == (143, (0, "")), found
 
 
 def test_every_command_of_the_agent_has_a_row_or_a_reason():

@@ -90,7 +90,7 @@ def _records(entity: str, names: Sequence[str], grid: Grid) -> Iterable[Record]:
         return map(_job_record, _jobs(grid, names) if names else [job for job in grid.jobs() if not job.state.is_end])
     if entity not in ("node", "nodes", "nodename", "partition", "partitions", "partitionname"):
         raise UsageError(f"`show {entity[:40]}` is not possible on the grid", "see `scontrol --help`")
-    nodes = {node.name: node for node in map(Node.of, grid.nodes(None))}
+    nodes = {node.name: node for node in map(Node.of, grid.all_nodes())}
     if entity.startswith("partition"):  # a job of any partition runs on these nodes
         totals = {"TotalCPUs": str(sum(node.cpus for node in nodes.values())), "TotalNodes": str(len(nodes))}
         head = {"PartitionName": names[0] if names else PARTITION}

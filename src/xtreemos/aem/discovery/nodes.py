@@ -26,7 +26,7 @@ import msgspec
 from xtreemos.aem.discovery import need as needs
 from xtreemos.aem.discovery.attendance import Absent, Attendance
 from xtreemos.aem.discovery.lateness import Overdue, Tally
-from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, LISTING, SMALL_MAX, SOME, Need
+from xtreemos.aem.discovery.need import ANY_NEED, EXAMPLES, LATE_S, LISTING, SMALL_MAX, SOME, Need
 from xtreemos.aem.scheduling.fit import fits, names_text
 from xtreemos.aem.scheduling.model import ANY_JOB, NodeState, Request, Resources, Scorer, state_of_answer
 from xtreemos.aem.scheduling.rank import (
@@ -877,6 +877,23 @@ class NodePool:
     async def call(self, node: str, method: str, params: dict[str, Any] | None = None, timeout_s: float = 10.0) -> Any:
         """Make a call to `node` and return its result."""
         return await (await self.peer(node)).call(method, params, timeout_s=timeout_s)
+
+    async def wait_answering(self, node: str, wait_s: float = LATE_S) -> None:
+        """Wait until a node answers on its connection, before a call that must not be sent twice. Raises Unreachable.
+
+        A node that stalls for PING_LOST_S loses its connection, and the outcome of every open call is then unknown.
+        """
+        clock_s = asyncio.get_running_loop().time
+        end_s = clock_s() + wait_s
+        while True:
+            try:
+                with contextlib.suppress(RemoteError):  # a refusal is an answer, too
+                    await self.call(node, "ping")
+                return
+            except Unreachable:
+                if clock_s() >= end_s:
+                    raise
+            await asyncio.sleep(GATHER_S)
 
     async def warm(self, count: int = 3) -> None:
         """Connect to a few nodes ahead of the first program."""

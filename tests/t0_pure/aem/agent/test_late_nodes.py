@@ -273,6 +273,17 @@ def test_the_wait_for_children_outlasts_a_stall_of_their_node_or_the_parents(sta
     run_virtual(main())
 
 
+def test_a_job_of_this_session_is_not_unknown_while_its_node_counts_as_down():
+    fabric = Fabric(down=["n2"], n2=NEVER)
+    fabric.core.runs[JOB] = SimpleNamespace(node="n2", is_waiting=False)
+    assert outcomes(JobFinder(fabric.core, NO_DETACHED).named([JOB]))[0][0] == f"no answer from n2; job {JOB} may be there"
+
+
+def test_a_reservation_may_be_on_a_late_node():
+    api = JobsApi(Fabric(n2=NEVER).core, NO_DETACHED, None, whoami=dict)
+    assert outcomes(api.end_reservation("raaaaaaaaaaaa"))[0][0] == "no answer from n2; reservation raaaaaaaaaaaa may be there"
+
+
 def test_the_listing_keeps_a_row_with_all_fields_for_a_late_node():
     fabric = Fabric()
 

@@ -24,7 +24,7 @@ def parser() -> options.Parser:
     made.add_argument(
         "--all",
         action="store_true",
-        help='with --json, also list the nodes that are down; like late nodes, they have "silent": true',
+        help='also list the nodes that are down; with --json they have "silent": true, like late nodes',
     )
     made.add_argument(
         "--where",
@@ -50,5 +50,5 @@ async def run(api: JobsApi, args: Namespace, call: Invocation) -> int:
         await call.write_json([*rows, *({"node": name, "silent": True} for name in unlisted)])
     else:
         table = (listings.nodes_table if args.machines else listings.folded_table)(nodes, excluded)
-        await call.write(table + listings.late_rows(attendance.late.names))
+        await call.write(table + listings.late_rows(absent.names if args.all else attendance.late.names))
     return 0

@@ -171,7 +171,9 @@ class JobFinder:
         found = {status.job: status for status in listed}
         for one in named:
             if not found.keys() & set(one.jobs):
-                raise self._detached.unless_absent(_unknown(one.word, attendance.late))
+                own = self._core.locator.own()  # these jobs exist, even if the manager counts their nodes as down
+                silent = {own[job] for job in one.jobs if own.get(job)} - attendance.heard
+                raise self._detached.unless_absent(_unknown(one.word, Absent(tuple(sorted(silent))) or attendance.late))
         arrays = {array_of(one.jobs[0]) for one in named if one.word != one.jobs[0]}
         return mark_arrays([found[job] for job in jobs if job in found], arrays)
 

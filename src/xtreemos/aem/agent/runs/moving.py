@@ -62,11 +62,21 @@ class Checkpoint(TypedDict):
 
 async def wait_end(pool: NodePool, job: str, node: str) -> ExitRecord:
     """Return the exit record of a foreground job that runs on `node` now, wherever it ends."""
-    record = dict(await (await pool.open(node, "job.wait", {"job": job})).result())
+    record = await _wait_attempt(pool, job, node)
     while (to := moved_to(record)) is not None:
         await _wait_there(pool, job, to.node)
-        record = dict(await (await pool.open(to.node, "job.wait", {"job": job})).result())
+        record = await _wait_attempt(pool, job, to.node)
     return record
+
+
+async def _wait_attempt(pool: NodePool, job: str, node: str) -> ExitRecord:
+    """Return the exit record of a job's attempt on one node. The wait outlasts a broken connection as long as the job does."""
+    while True:
+        await pool.wait_answering(node, LOST_S)
+        try:
+            return dict(await (await pool.open(node, "job.wait", {"job": job})).result())
+        except ConnectionLost:
+            await asyncio.sleep(LOOK_S)
 
 
 async def _wait_there(pool: NodePool, job: str, node: str) -> None:
@@ -127,6 +137,7 @@ class Moving:
 
     async def _call(self, status: JobStatus, method: str, params: dict[str, Any], warn: Warn) -> Any:
         """Ask a job's node, and pass on what it says meanwhile."""
+        await self._core.pool.wait_answering(status.node)
         with contextlib.closing(await self._core.pool.open(status.node, method, {"job": status.job, **params})) as call:
             while (frame := await call.receive()).kind is not Kind.RESULT:
                 if isinstance(frame.body, dict) and "note" in frame.body:

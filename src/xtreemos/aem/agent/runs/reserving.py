@@ -22,7 +22,7 @@ from xtreemos.aem.discovery.registry import RegistryView, narrowed
 from xtreemos.aem.jobspec import NARROW_PARTS_MAX, JobSpec
 from xtreemos.aem.scheduling import holds
 from xtreemos.aem.scheduling.holds import Hold
-from xtreemos.errors import NotFound, RemoteError, Unreachable, UsageError, XosError
+from xtreemos.errors import NotFound, RemoteError, TryLater, Unreachable, UsageError, XosError
 from xtreemos.foundation import query
 from xtreemos.names import check_node, reservation_id
 
@@ -169,9 +169,12 @@ class Reserving:
         ]
 
     async def _find(self, reservation: str) -> Hold:
-        for one in await self.reservations(holds.query(self._user, reservation)):
+        where = holds.query(self._user, reservation)
+        for one in await self.reservations(where):
             if one.hold.id == reservation:
                 return one.hold
+        if late := self._pool.late(where):
+            raise TryLater(late.line(f"reservation {reservation} may be there"), "try again")
         raise NotFound(f"no node that answers has a reservation {reservation} of yours", "see `xos reserve`")
 
     async def give_back(self, reservation: str) -> None:

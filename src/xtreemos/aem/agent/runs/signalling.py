@@ -57,6 +57,7 @@ class Signaller:
             if (run := self._finder.own_run(status.job)) is not None:
                 await run.signal(number, group=all_processes)
             return "" if number in ENDING_SIGNALS else f"job {status.job} has not started yet, so the signal has no effect"
+        await self._pool.wait_answering(status.node)
         await self._pool.call(status.node, "job.signal", {"job": status.job, "signal": number, "tree": all_processes})
         return ""
 
