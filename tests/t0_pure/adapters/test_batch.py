@@ -60,7 +60,7 @@ ENV = {"HOME": "/home/alice", "USER": "alice", "A": "mine"}
 NOW = time.mktime((2027, 3, 10, 12, 0, 0, 0, 0, -1))
 NODES = [{"node": f"n{at}", "cpus": 8, "memory": 1 << 30, "running": at == 2, "serves": at != 4} for at in (1, 2, 3, 4)]
 NODES[0]["gpu_cards"] = ["GPU-1 nvidia 32768M 550.1 Tesla V100-SXM2-32GB"]
-GRID = words.Grid(lambda _where: NODES, lambda: JOBS, NOW, "laptop")
+GRID = words.Grid(lambda _where: NODES, lambda: JOBS, NOW, "laptop", lambda: NODES)
 
 
 def test_every_table_knows_every_state():

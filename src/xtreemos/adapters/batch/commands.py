@@ -55,7 +55,7 @@ class Call:
 
     def __init__(self, name: str, words: Sequence[str], vo: str | None) -> None:
         self.name, self.words, self.jobs = name, words, Jobs(vo)
-        self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname())
+        self.grid = Grid(self.nodes, self.mine, time.time(), socket.gethostname(), self.all_nodes)
 
     @functools.cached_property
     def known(self) -> list[Job]:

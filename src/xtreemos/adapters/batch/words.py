@@ -34,6 +34,8 @@ class Grid:
     jobs: Callable[[], Sequence[Job]] = tuple
     now_at: float = 0.0
     host: str = "localhost"
+    all_nodes: Callable[[], Sequence[Mapping[str, Any]]] = tuple
+    """The rows of `xos nodes --all`, which include the nodes that are down."""
 
 
 NO_GRID: Final = Grid()
