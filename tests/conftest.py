@@ -80,8 +80,9 @@ def pytest_collection():
         gc.enable()
 
 
-def _uses_shared_lab(item: pytest.Function) -> bool:
-    return levels.tier(item) == "t5" and "grid" in item.fixturenames and not hasattr(item.module, "grid")
+def _files_with(items: list[pytest.Function], lab: str) -> set[Path]:
+    """Return the files that use a lab of t5_system/conftest.py."""
+    return {item.path for item in items if levels.tier(item) == "t5" and lab in item.fixturenames and not hasattr(item.module, lab)}
 
 
 def pytest_itemcollected(item):
@@ -96,12 +97,12 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if levels.tier(item) == "t5" and (bound := item.get_closest_marker("timeout")):
             longest[item.path] = max(longest[item.path], bound.args[0])
-    # The files that share a lab form one group, so that each test finds the same history in that lab in every run.
-    sharing = {item.path for item in items if _uses_shared_lab(item)}
+    # The files that share a lab form one group, so that the lab starts once and each test finds the same history in every run.
+    sharing = dict.fromkeys(_files_with(items, "unlike"), "unlike") | dict.fromkeys(_files_with(items, "grid"), "shared")
     # Within a tier the order is pytest's; of the last one the long groups come first, or the end would be one worker's alone.
     items.sort(key=lambda item: (levels.tier(item), item.path not in sharing, -longest[item.path]))
     for item in items:  # the tests of a file share fixtures: one after the other, in their order
-        group = "shared" if item.path in sharing else item.path.stem
+        group = sharing.get(item.path, item.path.stem)
         item.add_marker(pytest.mark.xdist_group(f"{'waits' if item.get_closest_marker('waits') else levels.tier(item)}-{group}"))
     if os.geteuid() != 0:
         for item in items:

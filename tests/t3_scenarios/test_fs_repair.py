@@ -12,10 +12,11 @@ from random import Random
 import pytest
 
 from instruments.fsgrid import USER, FsGrid, ask, wait_for
+from kits import released
 from kits.fsgrid import on_mounts, sync_mount
 from kits.osd import places
-from kits.released import NEWEST, checkout
 from xtreemos.fabric import rpc
+from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.model import VolumePolicy
 from xtreemos.xtreemfs.protocol import Act, OsdScrub, OsdStatus, Who
@@ -356,10 +357,11 @@ def test_a_writer_goes_through_blocks_that_are_damaged_in_one_replica_each():
 
 
 @pytest.mark.soak
-def test_a_damaged_replica_on_a_server_of_the_last_release_is_made_anew():
+@pytest.mark.parametrize("release", released.lacking(Feature.PACKS)[:1])
+def test_a_damaged_replica_on_a_server_of_an_earlier_release_is_made_anew(release):
     with FsGrid(osds=2, mounts=1, policy=TWO) as grid:
         grid.osds[1].kill()
-        grid.osds[1].python = str(checkout(NEWEST) / ".venv/bin/python")
+        grid.osds[1].python = str(released.checkout(release) / ".venv/bin/python")
         grid.osds[1].start()
         contents = write(grid.paths[0], 3)
         wait_copied(grid, contents)

@@ -18,7 +18,8 @@ import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
 from kits.fsgrid import on_mounts, patiently
-from kits.released import NEWEST, checkout
+from kits.released import checkout, lacking
+from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.client.operations.folders import SWEEPS_MAX
 from xtreemos.xtreemfs.model import VolumePolicy
@@ -206,9 +207,10 @@ def test_files_up_to_128_kib_are_written_in_parcels(grid):
     assert (counts(grid, grid.mounts[0]) - before)["osd.write"] == 0
 
 
-def test_servers_of_the_last_release_are_asked_file_by_file():
+@pytest.mark.parametrize("release", lacking(Feature.PACKS)[:1])
+def test_servers_of_an_earlier_release_are_asked_file_by_file(release):
     grid = FsGrid(osds=1, mounts=2, policy=VolumePolicy(ahead=True))
-    grid.mrc.python = grid.osds[0].python = str(checkout(NEWEST) / ".venv/bin/python")
+    grid.mrc.python = grid.osds[0].python = str(checkout(release) / ".venv/bin/python")
     with grid:
         texts = make_tree(grid.paths[0] / "tree", folders=3, files=4)
         with (grid.paths[0] / "synced").open("wb", buffering=0) as file:

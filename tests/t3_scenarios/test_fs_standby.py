@@ -14,8 +14,9 @@ import msgspec
 import pytest
 
 from instruments.fsgrid import FsGrid, ask, wait_for
-from kits.released import NEWEST, checkout
+from kits.released import checkout, having
 from xtreemos.errors import XosError
+from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import calls, protocol
 from xtreemos.xtreemfs.model import MrcRecord, VolumePolicy
 from xtreemos.xtreemfs.protocol import CLAIMS_PIECE
@@ -131,11 +132,12 @@ def test_a_server_that_was_frozen_answers_nobody_once_another_has_its_place():
         assert sorted(os.listdir(grid.paths[0])) == ["before", "meanwhile"]
 
 
-def test_servers_of_the_last_release_and_of_this_one_take_over_from_each_other():
+@pytest.mark.parametrize("release", having(Feature.REPLICATION))
+def test_servers_of_an_earlier_release_and_of_this_one_take_over_from_each_other(release):
     def wait_standbys(primary):
         wait_for(lambda: record(grid).node == primary and len(record(grid).standbys) == 2, f"two standbys of {primary}")
 
-    released = str(checkout(NEWEST) / ".venv/bin/python")
+    released = str(checkout(release) / ".venv/bin/python")
     with FsGrid(mounts=1) as grid:
         servers = dict(zip(("n2", "n3"), grid.add_copies("n1", "n2", "n3", python=released), strict=True))
         wait_standbys("n1")

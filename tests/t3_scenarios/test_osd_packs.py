@@ -13,7 +13,8 @@ import threading
 import pytest
 
 from kits.osd import INO, clean, path_of, places, raw, rights, scrub, with_osds
-from kits.released import NEWEST, checkout
+from kits.released import checkout, lacking
+from xtreemos.foundation.releases import Feature
 from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.calls import answer_of
 from xtreemos.xtreemfs.osd import keeper, service
@@ -44,13 +45,14 @@ async def check(osds, contents):
         assert await osds.file(ino=ino).read(0, len(data) + 1) == data + b"\0"
 
 
-def test_the_last_release_opens_a_disk_until_it_has_a_pack_and_then_refuses_it(tmp_path):
+@pytest.mark.parametrize("release", lacking(Feature.PACKS)[:1])
+def test_an_earlier_release_opens_a_disk_until_it_has_a_pack_and_then_refuses_it(tmp_path, release):
     disk = tmp_path / "n1" / "d0"
     program = "import pathlib, sys; from xtreemos.xtreemfs.osd.disks import Disks; Disks([pathlib.Path(sys.argv[1])], vo='demo', node='n1')"
 
     def released():
         return subprocess.run(
-            [checkout(NEWEST) / ".venv/bin/python", "-c", program, disk], capture_output=True, text=True, check=False
+            [checkout(release) / ".venv/bin/python", "-c", program, disk], capture_output=True, text=True, check=False
         )
 
     async def large(osds):
