@@ -60,7 +60,7 @@ ENV = {"HOME": "/home/alice", "USER": "alice", "A": "mine"}
 NOW = time.mktime((2027, 3, 10, 12, 0, 0, 0, 0, -1))
 NODES = [{"node": f"n{at}", "cpus": 8, "memory": 1 << 30, "running": at == 2, "serves": at != 4} for at in (1, 2, 3, 4)]
 NODES[0]["gpu_cards"] = ["GPU-1 nvidia 32768M 550.1 Tesla V100-SXM2-32GB"]
-GRID = words.Grid(lambda _where: NODES, lambda: JOBS, NOW, "laptop", lambda: NODES)
+GRID = words.Grid(lambda _where: NODES, lambda: JOBS, NOW, "laptop", lambda: [*NODES, {"node": "n9", "silent": True}])
 
 
 def test_every_table_knows_every_state():
@@ -443,7 +443,7 @@ def test_scancel_ends_no_more_than_slurm_would():
 
 def test_sinfo_groups_and_filters_nodes():
     def sinfo(*options):
-        return slurm_nodes.sinfo(["-h", *options], lambda: NODES).lines
+        return slurm_nodes.sinfo(["-h", *options], lambda: [*NODES, {"node": "n9", "silent": True}]).lines
 
     assert sinfo("-o", "%P %D %N") == ["grid* 4 n[1-4]"]
     assert sinfo("-o", "%t %N %C") == ["idle n[1,3] 0/16/0/16", "mix n2 1/7/0/8", "drain n4 0/0/8/8"]
@@ -479,6 +479,7 @@ def test_scontrol_shows_jobs_and_hosts():
         return scontrol.scontrol(arguments, {"SLURM_JOB_NODELIST": "p[0-1]"}, GRID).listing.lines
 
     assert show("show", "hostnames") == ["p0", "p1"]
+    assert "State=DOWN*" in show("-o", "show", "node", "n9")[0].split()
     assert {"JobState=FAILED", "ExitCode=3:0", "ArrayTaskId=3"} <= set(show("-o", "show", "jobid", f"{NUMBERS}_3")[0].split())
     for arguments in (("show", "job", "7"), ("update", "JobId=1"), ("requeue", str(NUMBER))):
         with pytest.raises(UsageError):
@@ -609,7 +610,7 @@ COMMANDS = [
     (slurm_looking.SQUEUE, lambda line: slurm_looking.squeue(line, GRID.jobs)),
     (slurm_looking.SACCT, lambda line: slurm_looking.sacct(line, GRID.jobs, now_at=NOW)),
     (slurm_looking.SCANCEL, lambda line: slurm_looking.scancel(line, GRID.jobs)),
-    (slurm_nodes.SINFO, lambda line: slurm_nodes.sinfo(line, lambda: NODES)),
+    (slurm_nodes.SINFO, lambda line: slurm_nodes.sinfo(line, lambda: [*NODES, {"node": "n9", "silent": True}])),
     (pbs_looking.QSTAT, lambda line: pbs_looking.qstat(line, GRID.jobs)),
     (pbs_looking.QDEL, lambda line: pbs_looking.qdel(line, GRID.jobs)),
     (gridengine.QDEL, lambda line: gridengine.qdel(line, GRID.jobs)),
