@@ -170,7 +170,7 @@ class Stage:
     def listing(self, command: str, *, show: bool = True) -> str:
         """Return the output of a listing that every node has answered. Raises StepFailed.
 
-        A listing warns of a late node instead of waiting for it, so the command is repeated until it prints no warning.
+        A listing waits only some seconds for a late node, so the command is repeated until it prints no warning.
         """
         end = time.monotonic() + WAIT_S
         while warning := re.search(r"^xos: .*", text := self.run(command, show=False), re.MULTILINE):
