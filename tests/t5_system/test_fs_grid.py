@@ -111,7 +111,8 @@ for number in range(100):
     os.write(kept, b"%d\\n" % number)
     os.fsync(kept)
     with open("t5-again", "a" if number else "w") as again:
-        print(number, file=again)
+        print(number, file=again, flush=True)
+        os.fsync(again)  # a killed mount process loses the bytes that it has not sent, and reports that by EIO
     print(number, flush=True)
     if not sys.stdin.readline().strip():
         break
