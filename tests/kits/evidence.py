@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 from xtreemos.foundation.paths import SEATS
@@ -56,6 +57,16 @@ def keep_logs(lab_name: str) -> None:
         for name, path in logs.items():
             with contextlib.suppress(FileNotFoundError):  # a logout has just removed it
                 shutil.copyfile(path, target / name)
+
+
+def keep_server_logs(fixtures: Iterable[object], folder: Path) -> None:
+    """Copy the logs of the file systems among a test's fixtures."""
+    from instruments.fsgrid import FsGrid
+
+    for grid in fixtures:
+        if isinstance(grid, FsGrid):
+            for name, text in grid.logs():
+                (folder / f"{name}.log").write_text(text)
 
 
 def last_warnings(folder: Path) -> str:

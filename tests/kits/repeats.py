@@ -62,6 +62,7 @@ class Repeats:
                 (folder / f"{call.when}.txt").write_text(report.longreprtext, errors="replace")
                 for lab in evidence.own_labs():
                     evidence.keep_logs(lab)
+                evidence.keep_server_logs(getattr(item, "funcargs", {}).values(), folder)
                 report.sections.append(("evidence", f"{folder}\n{evidence.last_warnings(folder)}"))
             except OSError as error:
                 report.sections.append(("evidence", f"The logs could not be kept: {error}"))
