@@ -443,7 +443,7 @@ def test_scancel_ends_no_more_than_slurm_would():
 
 def test_sinfo_groups_and_filters_nodes():
     def sinfo(*options):
-        return slurm_nodes.sinfo(["-h", *options], lambda: [*NODES, {"node": "n9", "silent": True}]).lines
+        return slurm_nodes.sinfo(["-h", *options], lambda: NODES).lines
 
     assert sinfo("-o", "%P %D %N") == ["grid* 4 n[1-4]"]
     assert sinfo("-o", "%t %N %C") == ["idle n[1,3] 0/16/0/16", "mix n2 1/7/0/8", "drain n4 0/0/8/8"]
@@ -610,7 +610,7 @@ COMMANDS = [
     (slurm_looking.SQUEUE, lambda line: slurm_looking.squeue(line, GRID.jobs)),
     (slurm_looking.SACCT, lambda line: slurm_looking.sacct(line, GRID.jobs, now_at=NOW)),
     (slurm_looking.SCANCEL, lambda line: slurm_looking.scancel(line, GRID.jobs)),
-    (slurm_nodes.SINFO, lambda line: slurm_nodes.sinfo(line, lambda: [*NODES, {"node": "n9", "silent": True}])),
+    (slurm_nodes.SINFO, lambda line: slurm_nodes.sinfo(line, lambda: NODES)),
     (pbs_looking.QSTAT, lambda line: pbs_looking.qstat(line, GRID.jobs)),
     (pbs_looking.QDEL, lambda line: pbs_looking.qdel(line, GRID.jobs)),
     (gridengine.QDEL, lambda line: gridengine.qdel(line, GRID.jobs)),
