@@ -9,7 +9,6 @@ from kits.grid import ROOT
 CLIENTS = ROOT / "build" / "clients"
 pytestmark = [
     pytest.mark.soak(case="batch-clients"),
-    pytest.mark.slow,
     pytest.mark.timeout(900),
 ]
 PYTEST = "/usr/bin/python3 -m pytest -c /dev/null --rootdir . -q -p no:cacheprovider"

@@ -16,7 +16,6 @@ from xtreemos.adapters.batch.slurm_options import SALLOC, SBATCH, SRUN
 
 pytestmark = [
     pytest.mark.soak(case="slurm"),
-    pytest.mark.slow,
     pytest.mark.timeout(600),
 ]
 SESSION_S = 200

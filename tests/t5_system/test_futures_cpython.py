@@ -10,7 +10,6 @@ SUITE = ROOT / "build" / "cpython-tests"
 pytestmark = pytest.mark.soak(case="cpython-futures")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(400)
 def test_cpython_s_own_tests_for_executors_pass(grid):
     done = grid.sh(f"python3 {ROOT}/tests/futures_suite.py {SUITE} 2>&1", timeout_s=380)
