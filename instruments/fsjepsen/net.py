@@ -155,6 +155,11 @@ class CutGrid(FsGrid):
         (self.folder / f"{server.log.stem}.boot").write_text(f"{BOOT_FILE.read_text().strip()} {disk.losses}")
         return torn
 
+    def commit_journals(self) -> None:
+        """See `PowerDisk.commit_journal`."""
+        for disk in self._disks.values():
+            disk.commit_journal()
+
     def _do(self, work: Coroutine[Any, Any, Any]) -> Any:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(30)
 

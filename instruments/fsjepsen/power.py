@@ -53,6 +53,11 @@ class PowerDisk:
         disks.lose_power(self.folder)
         return sum(_tear(path, data, chance) for path, data in written.items() if chance is not None and path.exists())
 
+    def commit_journal(self) -> None:
+        """Have the file system commit its journal, as another program's sync does. Unsynced bytes stay in memory."""
+        with tempfile.NamedTemporaryFile(dir=self.folder) as other:
+            os.fsync(other.fileno())
+
     def close(self) -> None:
         """Take it away; somebody may be looking at it, as `du` does."""
         linux.detach(str(self.folder))

@@ -44,7 +44,8 @@ def test_who_goes_by_lengths_sees_that_files_were_lost_with_the_power(grid):
     assert (here / "f7").read_bytes() == TEXT
 
 
-def test_a_short_append_that_was_lost_leaves_no_zeros_and_synced_zeros_stay(grid):
+@pytest.mark.parametrize("length_survives", [False, True])
+def test_a_short_append_that_was_lost_leaves_no_zeros_and_synced_zeros_stay(grid, length_survives):
     here, there = grid.paths[:2]
     for name, length in (("grown", 106), ("log", 6)):
         with (here / name).open("wb", 0) as file:
@@ -54,6 +55,8 @@ def test_a_short_append_that_was_lost_leaves_no_zeros_and_synced_zeros_stay(grid
     with (here / "log").open("ab") as file:
         file.write(b" and more")
     assert (there / "log").stat().st_size == 15
+    if length_survives:
+        grid.commit_journals()
     lose_power(grid, *grid.osds)
     whole = {b"synced", b"synced and more"}  # the disk's own journal may have saved it
     wait_for(lambda: patiently((there / "log").read_bytes) in whole, "a file without zeros", 30)

@@ -41,6 +41,19 @@ def zeros_after(sum_: int, more: int) -> int:
     return HOLE if sum_ == HOLE else stored(crc32(memoryview(_ZEROS)[:more], sum_))
 
 
+def summed_length(block: bytes, sum_: int) -> int:
+    """Return the length that a block had when `sum_` was stored, if it has only grown by zeros since; else its present length."""
+    if sum_ == HOLE or stored(crc32(block)) == sum_:
+        return len(block)
+    head = block.rstrip(b"\0") or block[:1]
+    crc = crc32(head)
+    for length in range(len(head), len(block)):
+        if stored(crc) == sum_:
+            return length
+        crc = crc32(b"\0", crc)
+    return len(block)
+
+
 def parts(at: int, length: int) -> Iterator[tuple[int, int, int]]:
     """Cut a byte range into parts of blocks.
 

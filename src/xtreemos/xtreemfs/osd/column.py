@@ -93,6 +93,20 @@ class Column:
             if taken > end or (taken > HEADER_BYTES and taken % 4):
                 self.sums.truncate(min(end, taken // 4 * 4))  # a crash may have kept sums of blocks that it did not keep, or a part of one
 
+    def drop_lost_append(self) -> None:
+        """After a crash, cut off the zeros that stand for a lost append.
+
+        ext4 can commit the length of an append within a disk block before its bytes. The last checksum then still describes
+        the shorter block. A sync covers the checksums, so no synced byte is cut off.
+        """
+        if not self.length:
+            return
+        block = (self.length - 1) // SUM_BYTES
+        there = self.data.pread(SUM_BYTES, block * SUM_BYTES) or b""
+        if (summed := blocks.summed_length(there, self._load_now(block, 1)[0])) < len(there):
+            self.data.truncate(block * SUM_BYTES + summed)
+            self.refresh()
+
     def counted_as(self, taken_bytes: int) -> None:
         """This much of it is in the count of what all columns take."""
         self.counted_bytes = taken_bytes

@@ -101,6 +101,11 @@ class Shelf:
                 raise FsError(
                     errno.EIO, f"column {key.column} of file {key.ino:x} has {column.length} bytes, not {mark.length}"
                 )
+            if not trusted and not lent:
+                try:
+                    column.drop_lost_append()
+                except OSError as error:  # a read-only disk, or the other blocks of a failing one, are served on
+                    log.warning("the end of column %d of file %x was not checked after a crash: %s", key.column, key.ino, error)
             opened.pop_all()
         return column
 

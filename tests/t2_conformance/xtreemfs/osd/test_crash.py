@@ -222,6 +222,17 @@ def test_one_flipped_bit_of_a_clean_column_is_found_and_only_there(where):
             assert column.read(block * SUM_BYTES, SUM_BYTES)[0] == data[block * SUM_BYTES : (block + 1) * SUM_BYTES]
 
 
+@pytest.mark.parametrize("synced_zeros", [0, 7])
+def test_an_append_of_which_only_the_length_reached_the_disk_is_cut_off(synced_zeros):
+    run, data = one_column()
+    run.changing(KEYS[0]).truncate(len(data) + synced_zeros)
+    run.sync(KEYS[0], run.told[KEYS[0]])
+    disk = run.disk.after_power_cut(Power(1))
+    disk.open(data_name(KEYS[0]), create=False).truncate(len(data) + 20)
+    column = Shelf(disk, run.shelf.marks).open(KEYS[0])
+    assert column.read(0, 4 * SUM_BYTES)[0] == data + bytes(synced_zeros)
+
+
 def test_a_damaged_block_gets_no_fresh_sum_by_a_write_into_a_part_of_it():
     run, _data = one_column()
     disk = run.disk.after_power_cut(Power(1))
