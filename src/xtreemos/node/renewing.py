@@ -61,7 +61,7 @@ async def _is_old_and_idle(paths: NodePaths) -> bool:
     try:
         peer = await rpc.connect_unix(paths.jobd_socket)
         try:
-            return not (await peer.call("hello", timeout_s=END_S)).get("suspends") and not await peer.call("list", timeout_s=END_S)
+            return not (await peer.call("hello", timeout_s=END_S)).get("fences") and not await peer.call("list", timeout_s=END_S)
         finally:
             peer.close()
     except XosError:  # the supervisor is starting a new one

@@ -36,6 +36,7 @@ from xtreemos.foundation.jobd.model import (
     StartRequest,
     State,
     Stdio,
+    SuspendedFor,
     TaskRequest,
     check_name,
     checked,
@@ -154,7 +155,7 @@ class Jobd:
 
     def _hello(self, connection: Connection, frame: Frame, _params: Any) -> None:
         answer = {"pid": os.getpid(), "version": __version__, "started_at": self._started_at, "saves": True, "restores": True, "spares": True, "carries": True, "nests": True, "suspends": True}
-        connection.send(Kind.RESULT, frame.channel, answer)
+        connection.send(Kind.RESULT, frame.channel, answer | {"fences": True})
 
     def _spare(self, connection: Connection, frame: Frame, params: Any) -> None:
         request = StartRequest.from_params(params)
@@ -296,8 +297,10 @@ class Jobd:
         job = self._find(params)
         if isinstance(job, Task) or not isinstance(params.get("on"), bool):
             raise BadRequest("suspend: `on` must be true or false, and a task is suspended only with its container")
+        if (reason := params.get("reason", SuspendedFor.OWNER)) not in list(SuspendedFor):
+            raise BadRequest(f"suspend: `reason` must be {' or '.join(SuspendedFor)}")
         if isinstance(job, Job):
-            job.suspend(on=params["on"])
+            job.suspend(SuspendedFor(reason), on=params["on"])
         connection.send(Kind.RESULT, frame.channel, job.describe())
 
     def _hold(self, connection: Connection, frame: Frame, params: Any) -> None:
@@ -319,10 +322,11 @@ class Jobd:
         connection.send(Kind.RESULT, frame.channel, [job.describe() for job in self._jobs.values()])
 
     def _watch(self, connection: Connection, frame: Frame, params: Any) -> None:
-        if not (isinstance(params, dict) and params.get("suspends")):  # after a downgrade, xosd would never thaw a job
-            for job in self._jobs.values():
-                if isinstance(job, Job):
-                    job.suspend(on=False)
+        for ability, reason in (("suspends", SuspendedFor.OWNER), ("fences", SuspendedFor.LEASE)):
+            if not (isinstance(params, dict) and params.get(ability)):  # after a downgrade, xosd would never thaw a job
+                for job in self._jobs.values():
+                    if isinstance(job, Job):
+                        job.suspend(reason, on=False)
         watch = Watch(self, connection, frame.channel)
         connection.channels[frame.channel] = watch
         self.watches.add(watch)

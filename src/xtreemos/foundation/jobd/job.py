@@ -75,6 +75,7 @@ from xtreemos.foundation.jobd.model import (
     StartRequest,
     State,
     Stdio,
+    SuspendedFor,
     TakenOver,
     parse_init_line,
     window_size,
@@ -353,11 +354,11 @@ class Job:
 
     # --- suspension --------------------------------------------------------------------------------------------------------
 
-    def suspend(self, *, on: bool) -> None:
-        """Freeze the job, with its tasks, until further notice; or thaw it."""
-        self._apply(Suspended() if on else Resumed())
+    def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
+        """Freeze the job, with its tasks, until further notice; or withdraw that reason."""
+        self._apply(Suspended(reason) if on else Resumed(reason))
         for task in self.tasks.running() if self.tasks else ():
-            task.suspend(on=self.machine.suspension.since_at is not None)
+            task.suspend(reason, on=self.machine.suspension.is_for(reason))
 
     def notice_signal(self, number: int) -> None:
         """Let a suspended job act on a signal that it or one of its tasks gets."""

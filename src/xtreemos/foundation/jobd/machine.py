@@ -15,6 +15,7 @@ is carried out afterwards.
 
 A job that is `Suspended` stays frozen until it is `Resumed`, also after it was saved, and its wall time stands still. A frozen process cannot
 act on a signal, and a frozen init cannot report an end. So a signal that asks the job to end thaws it for a moment (`Signalled`).
+A job whose lease has expired must not run even for a moment: signals stay pending, and KILL thaws it only after its processes are killed.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from xtreemos.foundation.jobd.model import (
     SaidStopped,
     SaidUnwell,
     State,
+    SuspendedFor,
     Suspension,
 )
 from xtreemos.foundation.jobd.reach import Reach
@@ -133,12 +135,16 @@ class Moved:
 
 @dataclass(frozen=True, slots=True)
 class Suspended:
-    """The machine's owner wants the job frozen."""
+    """The job is to be frozen."""
+
+    reason: SuspendedFor = SuspendedFor.OWNER
 
 
 @dataclass(frozen=True, slots=True)
 class Resumed:
-    """The machine is lent again."""
+    """One reason to keep the job frozen has ended."""
+
+    reason: SuspendedFor = SuspendedFor.OWNER
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +274,13 @@ class JobMachine:
     @property
     def stands_still(self) -> bool:
         """Whether the container is to be frozen, apart from any saving."""
-        return self.suspension.since_at is not None and not (self._reprieves_running or self._is_killed)
+        is_reprieved = self._reprieves_running and not self.is_fenced
+        return self.suspension.since_at is not None and not (is_reprieved or self._is_killed)
+
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the job is suspended because its lease has expired."""
+        return self.suspension.is_for(SuspendedFor.LEASE)
 
     @property
     def has_moved(self) -> bool:
@@ -324,17 +336,22 @@ class JobMachine:
         waiting, self._put_off = self._put_off or [], None
         return tuple(effect for event in waiting for effect in self.on(event, now_s))
 
-    def _on_suspended(self, _event: Suspended, now_s: float) -> Effects:
-        if self.suspension.since_at is not None or self._out_of_time:
+    def _on_suspended(self, event: Suspended, now_s: float) -> Effects:
+        if self.suspension.is_for(event.reason) or self._out_of_time:
             return ()
-        self.suspension = msgspec.structs.replace(self.suspension, since_at=now_s)
-        self._suspensions += 1
-        self._reprieves_left = REPRIEVES_MAX
+        if self.suspension.since_at is None:
+            self.suspension = msgspec.structs.replace(self.suspension, since_at=now_s)
+            self._suspensions += 1
+            self._reprieves_left = REPRIEVES_MAX
+        self.suspension = msgspec.structs.replace(self.suspension, reasons=self.suspension.reasons | {event.reason})
         return (*self._set_freezer(), Announce())
 
-    def _on_resumed(self, _event: Resumed, now_s: float) -> Effects:
-        if self.suspension.since_at is None:
+    def _on_resumed(self, event: Resumed, now_s: float) -> Effects:
+        if not self.suspension.is_for(event.reason):
             return ()
+        self.suspension = msgspec.structs.replace(self.suspension, reasons=self.suspension.reasons - {event.reason})
+        if self.suspension.reasons:
+            return (*self._set_freezer(), Announce())
         self.suspension = msgspec.structs.replace(self.suspension, since_at=None, ended_s=self.suspension.here_s(now_s))
         left_s = None if self._wall_s is None else max(0.0, self._wall_s - self._ran_s(now_s))
         arm = () if left_s is None else (Arm(left_s, WallTimeOver(self._suspensions)),)
@@ -403,6 +420,8 @@ class JobMachine:
     def _on_ordered(self, event: Ordered, now_s: float) -> Effects:
         number = event.signal
         self._is_killed |= number == SIGKILL
+        if number == SIGKILL and self.is_fenced:
+            return (SignalTree(SIGKILL), *self._set_freezer())
         if self.program_is_over:
             return self._on_ordered_to_the_rest(number, now_s)
         self._is_to_end |= number in ENDING
@@ -474,6 +493,7 @@ class JobMachine:
         (State.STARTING, StartRefused): _on_refused,
         (State.STARTING, Restored): _on_restored,
         (State.HELD, Started): _on_started,
+        (State.HELD, Suspended): _on_suspended,
         (State.HELD, ContainerEnded): _on_ended,
         (State.RUNNING, Frozen): _on_frozen,
         (State.STOPPED, Frozen): _on_frozen,

@@ -422,8 +422,17 @@ class Past(msgspec.Struct, frozen=True):
     suspended_s: _Seconds = 0.0
 
 
+class SuspendedFor(StrEnum):
+    """A reason to keep a job frozen. The job continues when no reason is left."""
+
+    OWNER = "owner"
+    """The machine is not lent."""
+    LEASE = "lease"
+    """The job's lease has expired. Another attempt may run, so no signal thaws this one."""
+
+
 class Suspension(msgspec.Struct, frozen=True):
-    """For how long the owners of machines have kept a job frozen."""
+    """Why a job is frozen, and for how long it has been."""
 
     since_at: float | None = None
     """When the present suspension began; None if there is none."""
@@ -431,6 +440,11 @@ class Suspension(msgspec.Struct, frozen=True):
     """The sum of this attempt's suspensions that are over."""
     earlier_s: float = 0.0
     """The same for the attempts from which it was restored."""
+    reasons: frozenset[SuspendedFor] = frozenset()
+
+    def is_for(self, reason: SuspendedFor) -> bool:
+        """Tell whether a reason holds. A jobd of release 0.3 names none, and freezes only for the owner."""
+        return self.since_at is not None and reason in (self.reasons or {SuspendedFor.OWNER})
 
     def here_s(self, now_at: float) -> float:
         """Return the time for which this attempt has been suspended."""

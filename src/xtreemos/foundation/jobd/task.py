@@ -44,11 +44,13 @@ from xtreemos.foundation.jobd.model import (
     SaidStarted,
     StartFailed,
     State,
+    SuspendedFor,
     TaskRequest,
     parse_init_line,
 )
-from xtreemos.foundation.jobd.reach import Reach, signal_program
+from xtreemos.foundation.jobd.reach import Reach, each, signal_program
 from xtreemos.foundation.jobd.spool import Reader, SpoolStream
+from xtreemos.foundation.proctree import pids_below
 
 JOURNAL = "tasks.log"
 PACKET_BYTES_MAX = 65_000
@@ -344,9 +346,9 @@ class Task:
         """The name of the job in whose container it runs."""
         return self._tasks.name
 
-    def suspend(self, *, on: bool) -> None:
+    def suspend(self, reason: SuspendedFor, *, on: bool) -> None:
         """Stop or continue its wall time, because its container is frozen or thawed."""
-        self._apply(Suspended() if on else Resumed())
+        self._apply(Suspended(reason) if on else Resumed(reason))
 
     def _signal_program(self, number: int, *, group: bool) -> None:
         def is_over() -> bool:
@@ -358,6 +360,8 @@ class Task:
 
     def _signal_tree(self, number: int) -> None:
         """Send a signal to all processes of the task; one that is gone does not mind."""
+        if number == SIGKILL and self.machine.is_fenced and self.keeper:  # init is frozen, and the task would thaw with it
+            each(lambda: pids_below(self.keeper), lambda pid: os.kill(pid, number), spared=None)
         try:
             self._tasks.send(b"signal %d %d" % (self._number, number))
         except StartFailed:

@@ -36,7 +36,7 @@ from xtreemos.foundation.accounts import Accounts
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.foundation.cgroups import Cgroups, Group, Stats
 from xtreemos.foundation.grouppaths import Account, cgroup_path
-from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved
+from xtreemos.foundation.jobd.model import ORDER_BYTES_MAX, SAVED_NAME, NoSpare, Restore, Saved, SuspendedFor
 from xtreemos.foundation.jobd.reasons import REASON_JOBD, REASON_NOT_FOUND
 from xtreemos.foundation.jobranges import DEFAULTS, Ranges
 from xtreemos.foundation.paths import NodePaths
@@ -116,6 +116,7 @@ class LocalJobs:
         self.jobd_restores = False
         """Whether it restores them without root."""
         self.jobd_suspends = False
+        self.jobd_fences = False
         self._jobd_has_spares = False
         self.nests_groups = False
         self.spares = Spares(paths, self._cgroup_path, take_net, give_net)
@@ -157,7 +158,7 @@ class LocalJobs:
             try:
                 peer = await self.jobd()
                 await self._recover(peer)
-                call = peer.open("watch", {"suspends": True})
+                call = peer.open("watch", {"suspends": True, "fences": True})
                 while True:
                     frame = await call.receive()
                     if isinstance(frame.body, dict):
@@ -175,6 +176,7 @@ class LocalJobs:
         known = {split_key(row["job"]): row for row in rows}
         self.life, self.jobd_saves, self._jobd_has_spares = life, bool(hello.get("saves")), bool(hello.get("spares"))
         self.jobd_restores, self.jobd_suspends = bool(hello.get("restores")), bool(hello.get("suspends"))
+        self.jobd_fences = bool(hello.get("fences"))
         self.nests_groups = bool(hello.get("nests")) and self.paths.nested_groups.exists()
         for key, row in known.items():
             known_here = self.live.get(row["job"])
@@ -685,9 +687,10 @@ class LocalJobs:
         await running.started.wait()
         await (await self.jobd()).call("signal", {"job": running.key, "signal": number, "tree": tree}, timeout_s=10)
 
-    async def suspend(self, running: Running, *, on: bool) -> None:
-        """Have jobd freeze a job until further notice, or thaw it. The sandbox of an array stands for its tasks."""
-        running.take_suspension(await (await self.jobd()).call("suspend", {"job": running.key, "on": on}, timeout_s=10))
+    async def suspend(self, running: Running, *, on: bool, reason: SuspendedFor = SuspendedFor.OWNER) -> None:
+        """Have jobd freeze a job until further notice, or withdraw that reason. The sandbox of an array stands for its tasks."""
+        params = {"job": running.key, "on": on, "reason": reason}
+        running.take_suspension(await (await self.jobd()).call("suspend", params, timeout_s=10))
 
     async def break_off_restore(self, running: Running) -> None:
         """Make a restore fail that jobd is working on: it can wait for a file without end. A job that merely starts is not affected."""
@@ -814,8 +817,10 @@ class LocalJobs:
             stats: Usage | Stats = usage_below(keeper) if keeper else self.cgroups.stats(self.group_of(running))
             status = status.having(cpu_s=max(0.0, stats.cpu_s - running.cpu_before_s), memory_bytes=stats.memory_bytes, pids=stats.pids)
         if running.is_frozen:  # agents of earlier versions know no other state for a job that stands still
-            withheld = self.facts(running.vo).get(WITHHELD) or "is lent again"
-            return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {withheld}")
+            why = self.facts(running.vo).get(WITHHELD) or "is lent again"
+            if running.is_frozen_for(SuspendedFor.LEASE):
+                why = "has no contact with the " + ("job manager" if running.detached else "job's agent")
+            return status.having(state="stopped", frozen=True, reason=f"frozen: node {self.node} {why}")
         return status.having(reason=f"left: {running.left}") if running.left else status
 
 

@@ -16,7 +16,7 @@ from xtreemos.aem.scheduling.holds import Use
 from xtreemos.aem.scheduling.model import NOTHING, Resources
 from xtreemos.foundation.clocks import boot_clock_s, span
 from xtreemos.foundation.filescope import Scope
-from xtreemos.foundation.jobd.model import Suspension
+from xtreemos.foundation.jobd.model import SuspendedFor, Suspension
 from xtreemos.foundation.jobd.reasons import REASON_FENCED
 
 if TYPE_CHECKING:
@@ -122,8 +122,12 @@ class Running:
 
     @property
     def is_frozen(self) -> bool:
-        """Whether jobd keeps it frozen, because the machine is not lent."""
+        """Whether jobd keeps it frozen, for any reason."""
         return self.suspension.since_at is not None and self.exit is None
+
+    def is_frozen_for(self, reason: SuspendedFor) -> bool:
+        """Tell whether jobd keeps it frozen for this reason."""
+        return self.suspension.is_for(reason) and self.exit is None
 
     def take_suspension(self, row: dict[str, Any]) -> None:
         """Take from a row of jobd whether it is frozen. A jobd of an earlier version does not say."""

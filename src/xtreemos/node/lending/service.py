@@ -16,6 +16,7 @@ from typing import Any
 from xtreemos.aem.scheduling.model import WITHHELD
 from xtreemos.errors import XosError
 from xtreemos.foundation.clocks import span
+from xtreemos.foundation.jobd.model import SuspendedFor
 from xtreemos.node.component import Component
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import SANDBOX, Running
@@ -141,9 +142,9 @@ class Lending(Component):
         ]
         wanted = [(one, await self._is_to_freeze(machine, one)) for one in here]
         for running, is_to_freeze in wanted:
-            if is_to_freeze != running.is_frozen and running.exit is None:
+            if is_to_freeze != running.is_frozen_for(SuspendedFor.OWNER) and running.exit is None:
                 await self._jobs.suspend(running, on=is_to_freeze)
-                if running.is_frozen != is_to_freeze:  # jobd lets a job end whose time is over
+                if running.is_frozen != is_to_freeze:  # jobd lets a job end whose time is over, or its lease has expired
                     continue
                 told = f"is frozen: node {self._jobs.node} {machine.withheld}" if is_to_freeze else "continues"
                 for one in self._members(running):

@@ -92,3 +92,29 @@ def test_a_job_whose_leftovers_are_killed_after_its_reprieve_is_thawed_to_report
     machine.on(m.ReprieveOver(), 45.0)
     assert machine.on(m.GraceOver(), 45.1) == (m.SignalTree(signal.SIGKILL), m.SetFreezer())
     assert not machine.stands_still
+
+
+def fenced():
+    machine = m.JobMachine(100.0, 0.0)
+    machine.on(m.Started(), 0.0)
+    machine.on(m.Suspended(m.SuspendedFor.LEASE), 30.0)
+    return machine
+
+
+def test_a_job_continues_with_its_remaining_time_when_the_last_reason_has_ended():
+    machine = fenced()
+    assert machine.on(m.Resumed(m.SuspendedFor.OWNER), 40.0) == ()
+    machine.on(m.Suspended(m.SuspendedFor.OWNER), 50.0)
+    machine.on(m.Resumed(m.SuspendedFor.LEASE), 60.0)
+    assert machine.stands_still
+    assert m.Arm(70.0, m.WallTimeOver(1)) in machine.on(m.Resumed(m.SuspendedFor.OWNER), 900.0)
+    assert not machine.stands_still
+
+
+def test_no_signal_lets_a_job_without_a_lease_run():
+    machine = fenced()
+    for number in (m.SIGTERM, m.SIGKILL):
+        machine.on(m.Signalled(number), 40.0)
+        assert machine.stands_still
+    assert machine.on(m.Ordered(m.SIGKILL, m.Reach.TREE), 40.0) == (m.SignalTree(m.SIGKILL), m.SetFreezer())
+    assert not machine.stands_still
