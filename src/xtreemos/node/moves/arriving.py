@@ -27,7 +27,7 @@ from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.orphans import KEEP_ENDED_S
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import members, software
+from xtreemos.node.moves import members, software, threads
 from xtreemos.node.moves.consent import Consent, Consents, NoConsent
 from xtreemos.node.moves.model import Image, OtherSoftware, Software, read_image
 from xtreemos.node.moves.saving import Saver
@@ -159,7 +159,7 @@ class Arriving:
     async def _receive(self, running: Running, call: ServerCall) -> Image:
         said = (await _next_frame(call, SAVING_S_MAX)).body
         image = read_image(said if isinstance(said, bytes) else b"")
-        unpacker = await asyncio.to_thread(members.Unpacker, self._saver.folder(running), image)
+        unpacker = await threads.locally(members.Unpacker, self._saver.folder(running), image)
         left = image.size_bytes
         while left > 0:
             parts: list[bytes] = []
@@ -170,7 +170,7 @@ class Arriving:
                     raise BadImage("the saved job breaks off")
                 parts.append(frame.body)
                 left -= len(frame.body)
-            await asyncio.to_thread(unpacker.put, *parts)
+            await threads.locally(unpacker.put, *parts)
         return image
 
     def _spec_path(self, running: Running) -> Path:

@@ -24,7 +24,7 @@ from xtreemos.images import stamps
 from xtreemos.images.model import DIGEST, volume_of
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import volume
+from xtreemos.node.moves import threads, volume
 from xtreemos.node.moves.fingerprint import Fingerprint
 from xtreemos.node.moves.model import Software
 from xtreemos.node.moves.volume import Whose
@@ -77,7 +77,7 @@ class Captures:
 
     async def refresh(self) -> str:
         """Return the fingerprint that this node's software has now."""
-        return await asyncio.to_thread(self.fingerprint.refresh)
+        return await threads.locally(self.fingerprint.refresh)
 
     async def run(self) -> None:
         """Notice updates of the software, and end the captures of users who have no job here any more; for ever."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import collections
 import contextlib
 import functools
@@ -27,7 +26,7 @@ from xtreemos.node.jobs.hooks import Start
 from xtreemos.node.jobs.origin import Origin
 from xtreemos.node.jobs.refusals import CannotRestore, NeverRestored
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import progress, shelf, software, volume
+from xtreemos.node.moves import progress, shelf, software, threads, volume
 from xtreemos.node.moves.captures import AGAIN_S, FOR_CHECKPOINTS_S, NotCaptured, Tell
 from xtreemos.node.moves.model import CannotMove, Image
 from xtreemos.node.moves.saving import Saver
@@ -86,9 +85,9 @@ def rows_of(labels: Sequence[Label]) -> list[dict[str, Any]]:
     return rows
 
 
-async def _blocking(work: Callable[..., T], *args: Any) -> T:
+async def _blocking(whose: Whose, work: Callable[..., T], *args: Any) -> T:
     try:
-        return await asyncio.to_thread(work, *args)
+        return await threads.for_user(whose.uid, work, *args)
     except OSError as error:
         raise ShelfAway(f"the volume of your checkpoints cannot be used: {error.strerror}", "see `xos fs osds`") from error
 
@@ -118,7 +117,7 @@ class Checkpoints:
     async def _find(self, whose: Whose, name: str) -> tuple[Shelf, bytes] | None:
         """Return where a checkpoint is and its signed label."""
         folder = await volume.folder_of(self._jobs.paths, whose, make=False)
-        record = await _blocking(Shelf(folder, whose).record, name) if folder else None
+        record = await _blocking(whose, Shelf(folder, whose).record, name) if folder else None
         return (Shelf(folder, whose), record) if folder and record else None
 
     async def _find_own(self, whose: Whose, spec: JobSpec) -> tuple[Shelf, bytes] | None:
@@ -126,7 +125,7 @@ class Checkpoints:
         found = await self._find(whose, spec.job)
         if found is None or spec.course is None or not spec.course.replaces:
             return found
-        saved = await _blocking(found[0].describe, spec.job)
+        saved = await _blocking(whose, found[0].describe, spec.job)
         return found if saved.spec.submitted_at == spec.submitted_at else None
 
     async def _need(self, whose: Whose, name: str) -> tuple[Shelf, bytes]:
@@ -171,6 +170,7 @@ class Checkpoints:
         whose = self._saver.whose_job(running)
         async with self._saver.saving_turn(running, drop=spec.drop_connections):
             place = await self.shelf(whose)
+            await self._saver.moments.presync(whose)
             self._jobs.spares.discard(lambda spare: spare.name == running.spare)  # the changes of a next job in it would be noted as this one's
             async with self._saver.held(running, self._saver.describe(running, spec)) as held:
                 image = await self._saver.with_originals(held)
@@ -187,14 +187,14 @@ class Checkpoints:
             software=image.software,
         )  # fmt: skip
         self._saver.note_moment(running, image.moment)
-        before = await _blocking(place.record, name)
+        before = await _blocking(whose, place.record, name)
         try:
             await _blocking(
-                place.put, label, image, self._saver.folder(running),
+                whose, place.put, label, image, self._saver.folder(running),
                 lambda body: sign_statement(shelf.DOMAIN, body, issued.credentials.x509, issued.keys.x509),
             )  # fmt: skip
         except XosError:
-            if await _blocking(place.record, name) == before:
+            if await _blocking(whose, place.record, name) == before:
                 await self._saver.moments.drop(whose, image.moment)
             raise
         if name == running.job and image.members:  # at once: the checkpoint is listed now, and the job may end during the next step
@@ -229,7 +229,7 @@ class Checkpoints:
             except XosError as error:
                 if error.code == TryLater.code:
                     raise
-                if (await _blocking(found[0].describe, label.id)).machine.os != fitness.this_machine().os:
+                if (await _blocking(whose, found[0].describe, label.id)).machine.os != fitness.this_machine().os:
                     raise CannotRestore(f"it has other software, and {error.message}", is_lasting=True) from error
                 running.notes.append(f"it goes on with the software of node {self._jobs.node}, since {error.message}")
 
@@ -271,7 +271,7 @@ class Checkpoints:
         found, index = await self._locate(whose, running, spec), spec.part.index if spec.part else 0
         async with self._saver.turn(running):
             if found is None:  # should its node die before it was saved, it starts anew with the files of now
-                began = await self._saver.moments.take(whose, running.container, (), name=spec.job)
+                began = await self._saver.moments.take(whose, running.container, None, name=spec.job)
                 await self.store(await self.shelf(whose), running, spec.job, replace(self._saver.describe(running, spec), moment=began))
                 self._begins(running, "")
                 yield None
@@ -279,12 +279,12 @@ class Checkpoints:
             label = self._verify(found[1], whose)
             if not label.size_bytes and label.id != spec.job:  # its description would simply start, and any node may sign such a label
                 raise NoCheckpoint(f"{label.id} is no checkpoint: its job had not been saved", "see `xos checkpoint`")
-            image = await _blocking(found[0].get, label, self._saver.folder(running))
+            image = await _blocking(whose, found[0].get, label, self._saver.folder(running))
             if image.members:
                 _check_same_job(image.spec, spec)
                 self._saver.check_fit(running, image)
                 if label.id != spec.job:
-                    await asyncio.to_thread(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
+                    await threads.locally(_reset_time_used, self._saver.folder(running) / SAVED_NAME)
             if not index:  # part 0 comes first, and takes the files of all back
                 running.notes.extend([_goes_on(label), *await self._saver.moments.go_back(whose, image.moment, running.container)])
             self._saver.note_moment(running, image.moment)
@@ -318,21 +318,21 @@ class Checkpoints:
         labels: list[Label] = []
         for one in await volume.shelves_of(self._jobs.paths, whose):
             folder = await volume.folder_of(self._jobs.paths, one, make=False)
-            labels += await _blocking(Shelf(folder, one).labels) if folder else []
+            labels += await _blocking(whose, Shelf(folder, one).labels) if folder else []
         return rows_of(sorted(labels, key=lambda label: label.made_at))
 
     async def locate(self, whose: Whose, name: str) -> Whose:
         """Return `whose` with the volume that holds a checkpoint; as it is if none does."""
         for one in await volume.shelves_of(self._jobs.paths, whose):
             folder = await volume.folder_of(self._jobs.paths, one, make=False)
-            if folder and name in map(shelf.checkpoint_of, await _blocking(Shelf(folder, one).names)):
+            if folder and name in map(shelf.checkpoint_of, await _blocking(whose, Shelf(folder, one).names)):
                 return one
         return whose
 
     async def describe(self, whose: Whose, name: str) -> Image:
         """Return what a checkpoint, or a part of one, says of its job."""
         place, _record = await self._need(whose, name)
-        image = await _blocking(place.describe, name)
+        image = await _blocking(whose, place.describe, name)
         if whose.shelf != filescope.checkpoints_of(whose.user, image.spec.volumes, image.spec.within):  # its node has written it, and the user will sign it
             raise BadImage(f"checkpoint {name} names other --files than its job had")
         return image
@@ -340,12 +340,12 @@ class Checkpoints:
     async def remove(self, whose: Whose, name: str, *, up_to: int | None = None, only_empty: bool = False) -> None:
         """Remove a checkpoint; with `up_to` only if no later attempt has made it, with `only_empty` only if it has no image. Raises NoCheckpoint."""
         folder = await volume.folder_of(self._jobs.paths, whose, make=False)
-        names = sorted(one for one in await _blocking(Shelf(folder, whose).names) if shelf.checkpoint_of(one) == name) if folder else []
+        names = sorted(one for one in await _blocking(whose, Shelf(folder, whose).names) if shelf.checkpoint_of(one) == name) if folder else []
         place, record = await self._need(whose, names[0] if names else name)
         label = shelf.label_of(record)[0]
         if (up_to is None or label.attempt <= up_to) and not (only_empty and label.size_bytes):
             for one in names:
-                await _blocking(place.remove, one)
+                await _blocking(whose, place.remove, one)
             await self._saver.moments.drop(whose, label.moment)
 
 

@@ -21,7 +21,7 @@ from xtreemos.errors import XosError
 from xtreemos.foundation.cancelling import Tasks
 from xtreemos.node.jobs import queries
 from xtreemos.node.jobs.running import SANDBOX, Running
-from xtreemos.node.moves import wishes
+from xtreemos.node.moves import threads, wishes
 from xtreemos.node.moves.leaving import Leaving
 from xtreemos.node.moves.policies import Policy, Site, Stay, Work
 from xtreemos.node.moves.saving import LOOKED_AT_MAX, Saver
@@ -108,7 +108,7 @@ class Handing:
 
     async def _measure(self) -> None:
         groups = {one.key: self._jobs.group_of(one).v2 for one in self._here() if not one.array}
-        counts = await asyncio.to_thread(lambda: {key: runnable(group) for key, group in groups.items()}) if groups else {}
+        counts = await threads.locally(lambda: {key: runnable(group) for key, group in groups.items()}) if groups else {}
         self._busy = {key: NEW_PART * count + (1 - NEW_PART) * self._busy.get(key, count) for key, count in counts.items()}
         self._since_s = {key: self._since_s.get(key, time.monotonic()) for key in counts}
 

@@ -29,7 +29,7 @@ from xtreemos.foundation.frames import CHUNK_BYTES
 from xtreemos.images import model as images
 from xtreemos.node.files.placed import files_at
 from xtreemos.node.jobs.running import Running
-from xtreemos.node.moves import fingerprint, members, originals, trust
+from xtreemos.node.moves import fingerprint, members, originals, threads, trust
 from xtreemos.node.moves.arriving import WAITS_S
 from xtreemos.node.moves.captures import AGAIN_S, NotCaptured, Tell
 from xtreemos.node.moves.model import Image, NotMoved, OtherSoftware, Software
@@ -248,7 +248,7 @@ async def _send(call: ClientCall, folder: Path, image: Image) -> None:
     """Send an image. Nothing is acknowledged: the connection is the move's own, and holds us up while the other side writes."""
     call.send_event(msgspec.msgpack.encode(image))
     pieces, offset = members.pieces(folder, image), 0
-    while not call.peer.is_lost and (piece := await asyncio.to_thread(next, pieces, b"")):
+    while not call.peer.is_lost and (piece := await threads.locally(next, pieces, b"")):
         for at in range(0, len(piece), CHUNK_BYTES):
             call.send_data(0, offset + at, piece[at : at + CHUNK_BYTES])
         offset += len(piece)

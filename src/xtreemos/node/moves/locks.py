@@ -6,7 +6,6 @@ takes them again. Meanwhile the saved job, the lender, still has them, and the m
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import fcntl
 import os
@@ -20,6 +19,7 @@ import msgspec
 from xtreemos.foundation import portable
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.names import check_vo
+from xtreemos.node.moves import threads
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.volume import Whose, ask_mount, control_of
 from xtreemos.xtreemfs.client.jobs.heirs import WHOSE_AT, LocksStay, tag
@@ -64,7 +64,7 @@ class Locks:
         Raises:
             LocksStay: one cannot be handed on. Unreachable.
         """
-        opened = await asyncio.to_thread(opened_by, pids)
+        opened = await threads.locally(opened_by, pids)
         lent: dict[str, Lent] = {}
         for vo in {one.vo for one in opened}:
             held = await self._held(vo, [one for one in opened if one.vo == vo], set(pids))
@@ -75,12 +75,12 @@ class Locks:
                     pids=tuple({one.row.pid for one in held}),
                 )
                 await ask_mount(self._paths, vo, "fs.inherit", inos=lent[vo].inos)
-                await asyncio.to_thread(_add, images / IMAGE, held)
+                await threads.locally(_add, images / IMAGE, held)
         return msgspec.msgpack.encode(lent) if lent else b""
 
     async def has_any(self, pids: Sequence[int]) -> bool:
         """Tell whether one of these processes holds a lock on a file of the grid. Raises as `lend`."""
-        opened = await asyncio.to_thread(opened_by, pids)
+        opened = await threads.locally(opened_by, pids)
         held = [await self._held(vo, [one for one in opened if one.vo == vo], set(pids)) for vo in {one.vo for one in opened}]
         return any(held)
 
@@ -92,7 +92,7 @@ class Locks:
                     f"a lock on {one.shown} was lost while its metadata server was away", "the program has to close that file"
                 )
         rows = msgspec.convert(said["rows"], list[LockRow])
-        return await asyncio.to_thread(_of_job, rows, opened, pids) if rows else []
+        return await threads.locally(_of_job, rows, opened, pids) if rows else []
 
     async def inherit(self, whose: Whose, record: bytes, job: str, attempt: int) -> None:  # noqa: ARG002  # as in `lend`
         """Until `settle`, let a job take the locks of its lender, and wait for no others. The lender is frozen, or gone.

@@ -22,7 +22,7 @@ from xtreemos.errors import InternalError, RemoteError, Unreachable
 from xtreemos.fabric import rpc
 from xtreemos.foundation.paths import NodePaths
 from xtreemos.foundation.tools import modules
-from xtreemos.node.moves import segments
+from xtreemos.node.moves import segments, threads
 from xtreemos.node.moves.opened import MAPPED, Opened, opened_by
 from xtreemos.node.moves.segments import Done, Task, numbers
 from xtreemos.node.moves.undoing import FilesCannotGoBack
@@ -52,20 +52,28 @@ class Moments:
     def __init__(self, paths: NodePaths) -> None:
         self._paths = paths
 
-    async def take(self, whose: Whose, group: str, pids: Sequence[int], *, name: str = "") -> bytes:
-        """Return the record of this moment, at which a job is frozen or (no `pids`) has not started. All that it has written is on the disks then.
+    async def presync(self, whose: Whose) -> None:
+        """Sync a user's files while the job still runs, so that `take` has little to do. Raises as `take`."""
+        try:
+            await ask_mount(self._paths, whose.vo, "fs.presync", timeout_s=None, uid=whose.uid)
+        except RemoteError as error:
+            if error.code != rpc.NoSuchMethod.code:  # the mount process may still be of an earlier release
+                raise
+
+    async def take(self, whose: Whose, group: str, pids: Sequence[int] | None, *, name: str = "") -> bytes:
+        """Return the record of this moment, at which a job is frozen or (`pids` is None) has not started. All that it has written is on the disks then.
 
         `name`: of the checkpoint that it is for. Going back to a moment ends the others of that name: a node has died before it could `drop` them.
 
         Raises:
             FilesNotKept (also as RemoteError): there is no such moment; earlier ones are as good as they were.
         """
-        written = await asyncio.to_thread(_written, whose, pids)
+        written = await threads.for_user(whose.uid, _written, whose, pids or ())
         before = self._followed(whose, group)
         followed = await self._begin(whose, before.line if before is not None else secrets.token_hex(6), mark=f"{name}.moment")
         record = msgspec.msgpack.encode(Moment(followed.line, followed.number, name))
         try:
-            await self._tell(whose, group, followed, moment=True, **written)
+            await self._tell(whose, group, followed, moment=pids is not None, **written)
         except RemoteError:
             await self.drop(whose, record)
             raise
@@ -77,7 +85,7 @@ class Moments:
             at = _moment(moment)
         except msgspec.DecodeError as error:
             raise FilesNotKept("that is no moment of files") from error
-        written, followed = await asyncio.to_thread(_written, whose, pids), await self._share(whose, at.line)
+        written, followed = await threads.for_user(whose.uid, _written, whose, pids), await self._share(whose, at.line)
         if followed is None or followed.number != at.number:
             raise FilesNotKept("the notes of the job's other parts are gone, or a restart of it writes them, too")
         await self._tell(whose, group, followed, moment=True, **written)
@@ -90,7 +98,7 @@ class Moments:
     async def _share(self, whose: Whose, line: str, own: Followed | None = None) -> Followed | None:
         folder = await folder_of(self._paths, whose, make=False)
         try:
-            return await asyncio.to_thread(_share_segment, whose, folder, line, own) if folder is not None else None
+            return await threads.for_user(whose.uid, _share_segment, whose, folder, line, own) if folder is not None else None
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -109,7 +117,7 @@ class Moments:
             FilesCannotGoBack: the job must not be restored.
         """
         at, folder = _moment(moment), await folder_of(self._paths, whose, make=False)
-        moments = await asyncio.to_thread(_moments_beside, whose, folder, at) if folder is not None else []
+        moments = await threads.for_user(whose.uid, _moments_beside, whose, folder, at) if folder is not None else []
         if folder is None or at.number not in moments:
             raise FilesCannotGoBack("the notes of what the job has changed since its checkpoint are gone", "run the job anew")
         await self._tell(whose, group, await self._begin(whose, at.line))
@@ -159,7 +167,7 @@ class Moments:
         folder = await folder_of(self._paths, whose, make=True)
         assert folder is not None, "it is made"
         try:
-            return await asyncio.to_thread(_make_segment, whose, folder, line, mark)
+            return await threads.for_user(whose.uid, _make_segment, whose, folder, line, mark)
         except OSError as error:
             raise FilesNotKept(f"nothing can be noted in {folder / LINES}: {error.strerror}") from error
 

@@ -31,7 +31,7 @@ from xtreemos.node.jobs import notices, scratch
 from xtreemos.node.jobs.local import LocalJobs
 from xtreemos.node.jobs.refusals import CannotRestore
 from xtreemos.node.jobs.running import IMAGE_FILE, Running
-from xtreemos.node.moves import originals, progress, software, tmpfiles
+from xtreemos.node.moves import originals, progress, software, threads, tmpfiles
 from xtreemos.node.moves.captures import Captures
 from xtreemos.node.moves.locks import Locks
 from xtreemos.node.moves.model import CannotMove, Image
@@ -94,7 +94,7 @@ class Saver:
 
     async def look_at_tools(self, *, has_files: bool) -> None:
         """Find out whether this machine can save jobs."""
-        self._trouble = await asyncio.to_thread(fitness.trouble) if has_files else "it has no files of the grid"
+        self._trouble = await threads.locally(fitness.trouble) if has_files else "it has no files of the grid"
         await self.captures.refresh()
 
     def disable(self, reason: str) -> None:
@@ -148,7 +148,7 @@ class Saver:
     async def obstacles(self, attempts: Sequence[Running]) -> list[str]:
         """Say for each why it cannot move, "" if nothing is known."""
         looked_at = {one.key for one in attempts[:LOOKED_AT_MAX]} - self._busy.keys()  # CRIU traces the processes that it saves
-        found = await asyncio.to_thread(
+        found = await threads.locally(
             lambda: [self._obstacle(one, drop=one.drop_connections, look=one.key in looked_at) for one in attempts]
         )
         return [one.text if one is not None else "" for one in found]
@@ -192,7 +192,7 @@ class Saver:
 
     async def check(self, running: Running, *, drop: bool) -> None:
         """Raise CannotMove or Unsettled if something is known to be in the way."""
-        if (found := await asyncio.to_thread(self._obstacle, running, drop=drop)) is None:
+        if (found := await threads.locally(self._obstacle, running, drop=drop)) is None:
             return
         if found.kind is Kind.UNSETTLED:
             raise Unsettled(found.text, "try again")
@@ -226,7 +226,7 @@ class Saver:
             yield
         finally:
             try:
-                await asyncio.to_thread(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone
+                await threads.locally(shutil.rmtree, self.folder(running), ignore_errors=True)  # the job's folder may be gone
             finally:
                 self._busy.pop(running.key).set()
 
@@ -269,7 +269,7 @@ class Saver:
             CannotMove, or what jobd and the grid's files say: it goes on.
         """
         folder = self.folder(running)
-        await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
+        await threads.locally(shutil.rmtree, folder, ignore_errors=True)  # of a daemon that died
         folder.mkdir(mode=0o700)
         async with self._cut_off(running), self._held(running, replace(about, roster=self.roster(running)), folder) as held:
             yield held
@@ -289,7 +289,7 @@ class Saver:
             await self.check(running, drop=about.spec.drop_connections)
             pids = self.pids(running)
             locks = await self._locks.lend(self.whose_job(running), pids, folder)
-            members = await asyncio.to_thread(self._add_files, running, about.uid, pids)
+            members = await threads.for_user(about.uid, self._add_files, running, about.uid, pids)
             yield Held(running, replace(about, members=members, locks=locks, moment=self.moment_of(running)), pids, stdin, call)
         finally:
             peer.close()
@@ -311,8 +311,8 @@ class Saver:
     async def with_originals(self, held: Held) -> Image:
         """Return the image of a held job with copies of its programs and libraries, which may change before a checkpoint is restored."""
         running, folder = held.running, self.folder(held.running)
-        await asyncio.to_thread(originals.add, folder, self.whose_job(running), held.pids)
-        return replace(held.image, members=await asyncio.to_thread(_members, folder))
+        await threads.for_user(held.image.uid, originals.add, folder, self.whose_job(running), held.pids)
+        return replace(held.image, members=await threads.locally(_members, folder))
 
     def moment_of(self, running: Running) -> bytes:
         """Return the job's last moment, b"" if it has none."""
@@ -342,7 +342,7 @@ class Saver:
         """Make all ready for jobd to restore an image whose files are in `folder`. Raises CannotRestore, also for jobd's refusal in the block."""
         whose = self.whose_job(running)
         others = [pid for one in self.jobs.live.values() if (one.user, one.vo) == (running.user, running.vo) for pid in self.pids(one)]
-        await asyncio.to_thread(self._lay_out, running, image, whose, others)
+        await threads.for_user(whose.uid, self._lay_out, running, image, whose, others)
         if image.moment:
             self.note_moment(running, image.moment)
             await (self.moments.follow_others if running.part else self.moments.follow)(whose, image.moment, running.container)

@@ -65,6 +65,7 @@ class PartSaving:
             raise CannotMove("was added to the job", "end it first")
         async with saver.saving_turn(running, drop=False):
             place = await self._checkpoints.shelf(self._whose)
+            await saver.moments.presync(self._whose)
             await self._step(type="ready")
             async with saver.held(running, saver.describe(running, saver.jobs.spec_of(running))) as held:
                 image = await self._with_moment(held)

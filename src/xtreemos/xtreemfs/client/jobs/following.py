@@ -4,7 +4,7 @@ A change waits for its note, and fails if that cannot be written. Each name and 
 programs none. A file that is opened for reading and writing is noted whole, for stores into a mapping of it are told to nobody in time.
 The mtimes that the job's changes produce are recorded too, which tells its writes from those of others (`xtreemfs.authorship`).
 
-Methods of the control socket: `fs.follow {job, followed, moment, open, mapped}`; `fs.undoing {job, pid, bytes}`.
+Methods of the control socket: `fs.presync {uid}`; `fs.follow {job, followed, moment, open, mapped}`; `fs.undoing {job, pid, bytes}`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ import msgspec
 from xtreemos.errors import XosError
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation.filescope import is_checkpoints_of
-from xtreemos.xtreemfs.client.cache.attributes import Changed
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.jobs.roll import Roll, job_of
 from xtreemos.xtreemfs.client.jobs.segment import Followed, Segment
+from xtreemos.xtreemfs.client.jobs.syncing import Syncing, unless_stalled
 from xtreemos.xtreemfs.client.jobs.within import Within
 from xtreemos.xtreemfs.client.operations.files import locked_by, place_of
 from xtreemos.xtreemfs.client.operations.names import EXCHANGE
@@ -35,7 +35,7 @@ from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.fuse import constants as c
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.errors import FuseError
-from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, volume_of
+from xtreemos.xtreemfs.model import volume_of
 from xtreemos.xtreemfs.notes import Depth, Name
 
 log = logging.getLogger(__name__)
@@ -59,6 +59,7 @@ class Following:
         self._operations, self._client, self._handles = operations, operations.client, operations.handles
         self._roll = Roll(folder, ".followed", Followed)
         self._segments: dict[str, Segment] = {}
+        self._syncing = Syncing()
         self._uids: set[int] = set()
         self._undoing: dict[int, tuple[str, Depth]] = {}
         """Process that brings a job's files back -> the job, and how much is noted at most of what it changes."""
@@ -72,7 +73,7 @@ class Following:
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""
-        return {"fs.follow": self._follow, "fs.undoing": self._undo}
+        return {"fs.presync": self._presync, "fs.follow": self._follow, "fs.undoing": self._undo}
 
     def sweep(self) -> None:
         """Follow those that are on the roll, and no others."""
@@ -233,6 +234,11 @@ class Following:
 
     # -------------------------------------------------------------------------------------------------------------- xosd
 
+    async def _presync(self, call: ServerCall) -> None:
+        """Sync a user's files before one of that user's jobs is frozen."""
+        within = Within(self._operations, int(call.params["uid"]))
+        await _for_checkpoint(self._syncing.ahead(within), within)
+
     async def _follow(self, call: ServerCall) -> None:
         """Note a job's changes in a new segment from now on.
 
@@ -242,10 +248,7 @@ class Following:
         job, followed = call.params["job"], msgspec.convert(call.params["followed"], Followed)
         segment = Segment(followed, Within(self._operations, followed.uid))
         if call.params.get("moment"):
-            try:
-                await self._begin(segment, dict(call.params["open"]), call.params["mapped"])
-            except FuseError as error:
-                raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error
+            await _for_checkpoint(self._begin(segment, dict(call.params["open"]), call.params["mapped"]), segment.within)
         self._roll.put(job, followed)
         self._segments[job] = segment
         self._inherited.discard(job)
@@ -254,9 +257,7 @@ class Following:
     async def _begin(self, segment: Segment, opened: dict[int, bool], mapped: list[int]) -> None:
         for ino in mapped:
             await segment.within.fetch_stored(await segment.within.inode(ino))
-        await _all(session.outbox.settled() for session in self._client.sessions.values())
-        user = self._client.identities.name_of("u", segment.followed.uid) or ""
-        await _all(segment.within.sync(inode) for inode in self._client.inodes if self._may_be_its(inode, user))
+        await self._syncing.sync(segment.within)
         for ino, whole in opened.items():
             inode = await segment.within.inode(ino)
             if inode.data is not None and inode.data.errors > inode.data.told:
@@ -266,17 +267,6 @@ class Following:
                 segment.recording.appends_to(ino)
             elif self._is_passed(ino):
                 await segment.recording.loses_sight_of(ino)
-
-    def _may_be_its(self, inode: Inode, user: str) -> bool:
-        """Whether a file is not on the disks as it is, and a job of a user may have written it. Which one did is not known."""
-        if inode.data is None or not inode.attr.nlink or not (inode.data.is_unsynced or inode.changed & ~Changed.ATIME):
-            return False
-        record = self._client.directory.state.volume_by_id(volume_of(inode.ino))
-        return (
-            record is not None
-            and not record.name.startswith(CHECKPOINTS_PREFIX)
-            and (record.kind != "home" or record.owner == user)
-        )
 
     async def _undo(self, call: ServerCall) -> None:
         """Take a process for one of a job as long as this call is open; one EVENT says that it is. `bytes` false: only its names are noted."""
@@ -301,8 +291,8 @@ def _may_set_mtime(q: m.Request) -> bool:
     return isinstance(q, m.Fallocate | m.CopyFileRange) or (isinstance(q, m.Open) and bool(q.flags & os.O_TRUNC))
 
 
-async def _all(work: Iterator[Awaitable[None]]) -> None:
-    """Do all at once, to their ends; then raise what the first has raised."""
-    for result in await asyncio.gather(*work, return_exceptions=True):
-        if isinstance(result, BaseException):
-            raise result
+async def _for_checkpoint(work: Awaitable[None], within: Within) -> None:
+    try:
+        await unless_stalled(work, within)
+    except FuseError as error:
+        raise FilesNotKept(f"the job's files cannot be saved: {os.strerror(error.errno)}") from error

@@ -27,6 +27,8 @@ class Within:
         self._leases, self._files = operations.opening.leases, operations.files
         self._readlink, self._setxattr = operations.readlink, operations.setxattr
         self.asker = m.Request(0, 0, uid, uid, 0)
+        self.step_count = 0
+        """Counts syncs and appends: a measure of progress."""
 
     # ------------------------------------------------------------------------------------------------------------- names
 
@@ -134,6 +136,9 @@ class Within:
 
     async def sync(self, inode: Inode) -> None:
         """Bring what programs have written to the disks, unless the file is gone, or out of the user's reach."""
+        self.step_count += 1
+        if inode.data is None or self.client.inodes.get(inode.ino) is not inode:  # it was synced and forgotten meanwhile
+            return
         data, fh = self.client.data_of(inode), self._handles.next_handle()
         self._ask_for(inode, fh)
         try:
@@ -164,6 +169,7 @@ class Within:
 
     async def append(self, inode: Inode, data: bytes) -> int:
         """Add bytes to a file, in one piece also if others do; return where they are."""
+        self.step_count += 1
         session = self.client.session_of(inode.ino)
 
         async def work(_go: h.Go) -> int:

@@ -1,0 +1,77 @@
+"""A checkpoint takes only a bounded share of the mount and of xosd's threads."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import threading
+from types import SimpleNamespace as Fake
+
+import pytest
+
+from xtreemos.node.moves import threads
+from xtreemos.xtreemfs.client.jobs.syncing import AT_ONCE_MAX, Syncing, unless_stalled
+from xtreemos.xtreemfs.fuse.errors import FuseError
+
+
+class Files:
+    """Stands for `Within`, with unsynced files in alice's home."""
+
+    def __init__(self, count):
+        home = Fake(name="home-alice", kind="home", owner="alice")
+        self.client = Fake(
+            sessions={},
+            identities=Fake(name_of=lambda _kind, _uid: "alice"),
+            directory=Fake(state=Fake(volume_by_id=lambda _id: home)),
+            inodes=[Fake(ino=ino, data=Fake(is_unsynced=True), attr=Fake(nlink=1), changed=0) for ino in range(count)],
+        )
+        self.asker = Fake(uid=7001)
+        self.step_count = self.under_way = self.most = 0
+
+    async def sync(self, inode):
+        self.under_way += 1
+        self.most = max(self.most, self.under_way)
+        await asyncio.sleep(0)
+        inode.data.is_unsynced = False
+        self.under_way -= 1
+
+
+def test_the_checkpoints_of_a_user_sync_few_files_at_a_time_and_leave_none_for_the_pause():
+    async def scene():
+        files, syncing = Files(1000), Syncing()
+        await asyncio.gather(syncing.ahead(files), syncing.ahead(files))
+        assert files.most == AT_ONCE_MAX
+        assert await syncing.sync(files) == 0
+
+    asyncio.run(scene())
+
+
+def test_only_a_sync_without_progress_is_given_up():
+    async def scene():
+        files = Files(0)
+
+        async def work():
+            while files.step_count < 50:
+                files.step_count += 1
+                await asyncio.sleep(0)
+            await asyncio.Event().wait()
+
+        with pytest.raises(FuseError) as raised:
+            await unless_stalled(work(), files, 0.2)
+        assert (raised.value.errno, files.step_count) == (errno.ETIMEDOUT, 50)
+
+    asyncio.run(scene())
+
+
+def test_a_volume_that_does_not_answer_holds_only_the_threads_of_its_user():
+    async def scene():
+        answers = threading.Event()
+        stuck = asyncio.gather(*(threads.for_user(7001, answers.wait) for _ in range(40)))
+        try:
+            others = asyncio.gather(asyncio.to_thread(int), threads.locally(int), threads.for_user(7002, int))
+            assert await asyncio.wait_for(others, 30) == [0, 0, 0]
+        finally:
+            answers.set()
+            await stuck
+
+    asyncio.run(scene())
