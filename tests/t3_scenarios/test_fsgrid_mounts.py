@@ -948,12 +948,15 @@ def test_a_server_that_is_away_costs_a_bounded_time_and_an_error_and_what_was_lo
         )
         assert int(program(reader, path / "f").stdout) in {errno.ETIMEDOUT, errno.EIO}
         assert writer.communicate(timeout=60)[0] in {f"{errno.EIO}\n", f"{errno.ETIMEDOUT}\n"}
-        assert time.monotonic() - started < 40  # 21 s at most, and what a busy machine adds
+        assert time.monotonic() - started < 40  # 16 s at most, and what a busy machine adds
         assert "the OSD on n1" in grid.mounts[0].text()
+        assert grid.mounts[0].ask("fs.sync") == {"failed": 1, "names": ["g"]}
+        grid.osds[0].resume()
+        wait_for(lambda: not grid.mounts[0].ask("fs.sync")["failed"], "the bytes have waited for the OSD")
         grid.osds[0].kill()
         (grid.folder / "disk-n1" / "locked").touch()  # from now on it takes no new bytes
         grid.osds[0].start()
-        assert (path / "g").read_bytes() == b"old"
+        assert (path / "g").read_bytes() == b"new"
         fd = os.open(path / "holes", os.O_RDWR)
         os.ftruncate(fd, 1 << 20)
         os.fsync(fd)

@@ -3,7 +3,8 @@
 Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` {} -> {"failed", "names"}: everything written so far is at the
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
-`fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back.
+`fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {} -> {"jobs"}: see
+`Waiting.jobs`. No method waits for an absent server for longer than a program outside jobs does.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
 from xtreemos.xtreemfs.client.session.session import part
+from xtreemos.xtreemfs.client.waiting import Waiting
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.mounting import Mount
 from xtreemos.xtreemfs.housekeeping import Housekeeping
@@ -34,7 +36,12 @@ class Control:
     """The socket of one mount."""
 
     def __init__(
-        self, client: Client, operations: Operations, mounted: Mount, housekeeping: Housekeeping, stop: asyncio.Event
+        self,
+        client: Client,
+        operations: Operations,
+        mounted: Mount,
+        housekeeping: Housekeeping,
+        stop: asyncio.Event,
     ) -> None:
         self._client = client
         self._operations = operations
@@ -49,9 +56,11 @@ class Control:
         """Listen; only root is served. `more` methods beside our own."""
         table: dict[str, Handler] = {**more,
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
-            "fs.unmount": self._unmount, "fs.part": self._part,
+            "fs.unmount": self._unmount, "fs.part": self._part, "fs.waiting": self._waiting,
         }  # fmt: skip
-        self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
+        self._server = await rpc.serve_unix(
+            path, table, mode=0o600, allowed_uid=os.geteuid()
+        )
 
     async def close(self) -> None:
         """Listen no more."""
@@ -60,6 +69,9 @@ class Control:
 
     async def _status(self, _call: ServerCall) -> dict[str, Any]:
         return self.status()
+
+    async def _waiting(self, _call: ServerCall) -> dict[str, Any]:
+        return {"jobs": Waiting(self._client).jobs()}
 
     def status(self) -> dict[str, Any]:
         """What the mount does, as numbers."""
@@ -93,7 +105,9 @@ class Control:
                 "mapped": len(client.passthrough.mapped),
                 "refused": client.passthrough.refused,
             },
-            "mrcs": {name: _session_row(session) for name, session in client.sessions.items()},
+            "mrcs": {
+                name: _session_row(session) for name, session in client.sessions.items()
+            },
             "osds": {
                 node: {
                     "up": link.peer is not None,
@@ -106,8 +120,10 @@ class Control:
         }
 
     async def _flush(self, _call: ServerCall) -> dict[str, Any]:
-        await self._client.flush_all()
-        return self._answer([inode for inode in self._files() if _has_lost(inode)])
+        late = set(await self._client.flush_all())
+        return self._answer(
+            [inode for inode in self._files() if _has_lost(inode) or inode.data in late]
+        )
 
     async def _sync(self, _call: ServerCall) -> dict[str, Any]:
         return await self.sync()
@@ -119,14 +135,19 @@ class Control:
         With `is_parting`, a file that may no longer be synced, because its writer has logged out, counts only if the object servers lack bytes of it.
         """
         await self._client.flush_all()
-        failed = []
+        failed, outages = [], self._client.outages
         for inode in self._files():
             if inode.data is not None and inode.data.is_unsynced:
                 try:
-                    await inode.data.sync()
-                    await self._client.updates.surely(inode)
+                    outages.check_reachable(inode.ino)
+                    await outages.bounded(inode.ino, inode.data.sync())
+                    await outages.bounded(inode.ino, self._client.updates.surely(inode))
                 except FuseError as error:
-                    is_delivered = is_parting and error.errno == errno.EACCES and not inode.data.at_stake
+                    is_delivered = (
+                        is_parting
+                        and error.errno == errno.EACCES
+                        and not inode.data.at_stake
+                    )
                     if (
                         error.errno != errno.ESTALE and not is_delivered
                     ):  # ESTALE: it was moved, and its new copies were synced by their makers
@@ -140,22 +161,40 @@ class Control:
         try:
             return await self.sync(is_parting=True)
         finally:
-            await asyncio.gather(*(part(session, self._client.recall) for session in self._client.sessions.values()))
+            await asyncio.gather(
+                *(
+                    part(session, self._client.recall)
+                    for session in self._client.sessions.values()
+                )
+            )
 
     def _files(self) -> list[Inode]:
         """What can still be found by a name: nobody misses the bytes of the others."""
         volumes = self._client.directory.state
         return [
-            inode for inode in self._client.inodes if inode.attr.nlink and volumes.volume_by_id(volume_of(inode.ino)) is not None
+            inode
+            for inode in self._client.inodes
+            if inode.attr.nlink
+            and volumes.volume_by_id(volume_of(inode.ino)) is not None
         ]
 
     def _answer(self, failed: list[Inode]) -> dict[str, Any]:
-        return {"failed": len(failed), "names": [self._path_of(inode) for inode in failed[:NAMES_MAX]]}
+        return {
+            "failed": len(failed),
+            "names": [self._path_of(inode) for inode in failed[:NAMES_MAX]],
+        }
 
     def _path_of(self, inode: Inode) -> str:
         """Return an inode's path below the mount, as far as the kernel has asked for it."""
-        names = [one.kernel.known_as[1] for one in self._client.inodes.path_to(inode) if one.kernel.known_as is not None]
-        return b"/".join(reversed(names)).decode(errors="replace") or f"inode {inode.ino:x}"
+        names = [
+            one.kernel.known_as[1]
+            for one in self._client.inodes.path_to(inode)
+            if one.kernel.known_as is not None
+        ]
+        return (
+            b"/".join(reversed(names)).decode(errors="replace")
+            or f"inode {inode.ino:x}"
+        )
 
     async def _forget(self, call: ServerCall) -> None:
         uid = call.params.get("uid")
@@ -207,5 +246,8 @@ def _session_row(session: Any) -> dict[str, Any]:
         "recalls": session.recalls,
         "suspensions": session.suspensions,
         "waiting": sum(map(len, session.waiting.values())),
-        "names_ahead": {"made": len(session.outbox.ahead), "sent": session.outbox.ahead.sent_count},
+        "names_ahead": {
+            "made": len(session.outbox.ahead),
+            "sent": session.outbox.ahead.sent_count,
+        },
     }

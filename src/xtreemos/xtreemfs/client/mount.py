@@ -18,11 +18,13 @@ from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.pages import Pages
 from xtreemos.xtreemfs.client.cache.probe import Probe
 from xtreemos.xtreemfs.client.core import Core
-from xtreemos.xtreemfs.client.data.file import FileData
+from xtreemos.xtreemfs.client.data.file import RELOCATE_S, FileData
 from xtreemos.xtreemfs.client.data.osds import Dialer
 from xtreemos.xtreemfs.client.data.passthrough import SMALLEST_BYTES, Passthrough
 from xtreemos.xtreemfs.client.identity import Identities
+from xtreemos.xtreemfs.client.outages import Outages
 from xtreemos.xtreemfs.client.session.ahead_rules import AheadRules
+from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, within
 from xtreemos.xtreemfs.client.session.recall import Recall
 from xtreemos.xtreemfs.client.session.session import Session, part
 from xtreemos.xtreemfs.directory import Directory
@@ -32,6 +34,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError, SessionEnded
 log = logging.getLogger(__name__)
 
 WATCH_S = 2.5  # twice this and the 2 s of a silence are less than the 7.5 s that a dead machine's lease lasts at least
+STALLED_S = 0.5  # between looks at the files with unwritten bytes
 TIDY_S = 5.0
 TIDY_LOOKS = 10  # within TIDY_S; a round begins early if LOOKED_AT inodes were taken since the last one
 LOOKED_AT = 1000  # at a time, between requests
@@ -62,6 +65,7 @@ class Client(Core):
         self.answers = Answers(self, self.kernel_names, stable_numbers=stable_numbers)
         self.passthrough = Passthrough(self, passthrough_bytes)
         self.probe = Probe()
+        self.outages = Outages(self)
         self._ahead: dict[Session, AheadRules] = {}
 
     def ahead_of(self, session: Session) -> AheadRules:
@@ -71,23 +75,56 @@ class Client(Core):
             rules = self._ahead[session] = AheadRules(self, session)
         return rules
 
-    async def flush_all(self) -> None:
-        """Write everything back and tell it all; what fails was logged, and programs that have the file open will hear of it."""
-        dirty = list(self.limits.dirty_files)
-        await asyncio.gather(
-            *(data.write_back() for data in dirty), *(session.outbox.settled() for session in self.sessions.values())
-        )
-        await self.updates.all(inode for inode in self.inodes if inode.changed)
+    def unwritten(self) -> list[FileData]:
+        """Return the files that have unwritten bytes."""
+        return [data for data in self.limits.dirty_files if isinstance(data, FileData)]
+
+    async def flush_all(self) -> list[FileData]:
+        """Write everything back and tell it all. Return the files whose servers did not answer in time; their bytes wait on.
+
+        What fails was logged, and programs that have the file open will hear of it. FuseError(ETIMEDOUT): an MRC lacks new names.
+        """
+        late: list[FileData] = []
+
+        async def write_back(data: FileData) -> None:
+            try:
+                await self.outages.bounded(data.inode.ino, data.write_back())
+            except FuseError:
+                late.append(data)
+
+        settled = [
+            within(DEADLINE_S, session.outbox.settled())
+            for session in self.sessions.values()
+        ]
+        await asyncio.gather(*map(write_back, self.unwritten()), *settled)
+        waiting = set(
+            late
+        )  # their sizes must not reach the MRC before their bytes reach the OSDs
+        with contextlib.suppress(FuseError):  # the sizes go with the leases then
+            await within(
+                DEADLINE_S,
+                self.updates.all(
+                    inode
+                    for inode in self.inodes
+                    if inode.changed and inode.data not in waiting
+                ),
+            )
+        return late
 
     async def close(self) -> None:
         """Write everything back, end the sessions, end all tasks."""
         try:
-            async with asyncio.timeout(30):
-                await self.flush_all()
-        except (TimeoutError, XosError) as error:
+            await within(2 * DEADLINE_S, self.flush_all())
+        except XosError as error:
             log.error("not everything could be written back: %s", error)  # noqa: TRY400  # the text says all
+        unwritten = [data.inode.ino for data in self.unwritten()]
+        if unwritten:
+            log.error("the unwritten bytes of %d files are lost", len(unwritten))
         for session in self.sessions.values():
-            await part(session, self.recall)
+            if not any(
+                map(session.holder.epoch, unwritten)
+            ):  # else it expires, and the MRC fences the writes that are in flight
+                await part(session, self.recall)
         await cancel_all([*self._session_tasks, *self._tasks])
         for session in self.sessions.values():
             await session.close()
@@ -104,16 +141,49 @@ async def watch_osds(client: Client) -> None:
     before = frozenset[int]()
     while True:
         await asyncio.sleep(WATCH_S)
-        waiting = client.kernel.unanswered() if client.kernel is not None else frozenset()
+        waiting = (
+            client.kernel.unanswered() if client.kernel is not None else frozenset()
+        )
         if not waiting.isdisjoint(before):
-            client.limits.pulses.doubt([node for node, link in client.osds.links().items() if link.peer is not None])
+            client.limits.pulses.doubt(
+                [
+                    node
+                    for node, link in client.osds.links().items()
+                    if link.peer is not None
+                ]
+            )
         before = waiting
+
+
+async def watch_unwritten(client: Client) -> None:
+    """Move empty files away from silent OSDs, and drop the bytes of volumes that were removed for good; for ever."""
+    loop = asyncio.get_running_loop()
+    removed_since: dict[FileData, float] = {}
+    while True:
+        await asyncio.sleep(STALLED_S)
+        outages = {
+            data: client.outages.of(data.inode.ino) for data in client.unwritten()
+        }
+        removed_since = {
+            data: removed_since.get(data, loop.time())
+            for data, outage in outages.items()
+            if outage.is_final
+        }
+        for data, outage in outages.items():
+            if outage.is_final and loop.time() - removed_since[data] >= DEADLINE_S:
+                client.recall.fail_dirty(data.inode.ino)
+            elif outage.kind == "osd" and client.outages.stalled_osd(
+                data.inode.ino, RELOCATE_S
+            ):
+                data.note_stalled()
 
 
 async def tidy(client: Client) -> None:
     """Give up inodes and names that nobody uses while there are too many, for ever."""
     async with asyncio.TaskGroup() as tasks:
-        syncing: asyncio.Task[None] | None = None  # by itself, for it may wait for an OSD
+        syncing: asyncio.Task[None] | None = (
+            None  # by itself, for it may wait for an OSD
+        )
         taken = 0
         while True:
             for _ in range(TIDY_LOOKS):
@@ -135,9 +205,15 @@ async def tidy(client: Client) -> None:
 
 async def _give_up(client: Client, inodes: list[Inode]) -> None:
     """Have the kernel forget the unused ones, and give back their leases. `give_later` leaves out those that the kernel keeps."""
-    inodes = [inode for inode in inodes if client.node_of(inode.ino) != ROOT_ID]  # the kernel has the root without a look-up
+    inodes = [
+        inode for inode in inodes if client.node_of(inode.ino) != ROOT_ID
+    ]  # the kernel has the root without a look-up
     idle = [inode for inode in inodes if inode.is_idle]
-    remembered = [inode for inode in inodes if (inode.is_prunable if client.can_prune else inode.is_only_remembered)]
+    remembered = [
+        inode
+        for inode in inodes
+        if (inode.is_prunable if client.can_prune else inode.is_only_remembered)
+    ]
     if remembered:
         await _have_forgotten(client, remembered)
     for inode in (*idle, *(inode for inode in remembered if inode.attr.nlink)):
@@ -149,8 +225,14 @@ async def _sync(client: Client, inodes: list[Inode]) -> None:
     silent: set[str] = set()  # OSDs whose other files are left for the next round
     for start in range(0, len(inodes), SYNCED_AT_ONCE):
         some = inodes[start : start + SYNCED_AT_ONCE]
-        files = [inode.data for inode in some if inode.data is not None and silent.isdisjoint(inode.data.striped.osds)]
-        for data, is_answered in zip(files, await asyncio.gather(*map(_is_answered, files)), strict=True):
+        files = [
+            inode.data
+            for inode in some
+            if inode.data is not None and silent.isdisjoint(inode.data.striped.osds)
+        ]
+        for data, is_answered in zip(
+            files, await asyncio.gather(*map(_is_answered, files)), strict=True
+        ):
             if not is_answered:
                 silent.update(data.striped.osds)
         await _give_up(client, some)
@@ -159,8 +241,10 @@ async def _sync(client: Client, inodes: list[Inode]) -> None:
 async def _is_answered(data: FileData) -> bool:
     """Sync a file; return whether its OSDs are there."""
     try:
-        await data.sync()
-    except FuseError as failure:  # its data knows what is lost, stays, and tells the next opener
+        await within(DEADLINE_S, data.sync())
+    except (
+        FuseError
+    ) as failure:  # its data knows what is lost, stays, and tells the next opener
         return failure.errno != errno.ETIMEDOUT
     return True
 

@@ -35,6 +35,7 @@ from xtreemos.xtreemfs.client.data.passthrough import Lent
 from xtreemos.xtreemfs.client.ledger import LEDGER_BYTES, Ledger
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.client.session.connection import within
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse import syscalls
@@ -211,9 +212,8 @@ async def hand_over(client: Client, kernel: Kernel) -> None:
     """End, for a newer process to take over: nothing is lost if the servers answer in time. Never returns."""
     write_back = client.flush_all, WRITE_BACK_S
     for step, limit_s in (write_back, (kernel.finish, ANSWER_S), write_back):  # most of it while programs go on
-        with contextlib.suppress(XosError, TimeoutError):  # was logged, and programs that have the file open hear of it
-            async with asyncio.timeout(limit_s):
-                await step()
+        with contextlib.suppress(XosError):  # was logged, and programs that have the file open hear of it
+            await within(limit_s, step())
     log.info("the next process goes on with the mount")
     os._exit(0)
 

@@ -15,7 +15,8 @@ import os
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Any, NamedTuple, Protocol
+from dataclasses import dataclass
+from typing import Any, Protocol
 
 from xtreemos.xtreemfs.fuse import constants as c
 from xtreemos.xtreemfs.fuse import device, replies, wire
@@ -28,6 +29,7 @@ from xtreemos.xtreemfs.fuse.notifications import Notifications
 from xtreemos.xtreemfs.fuse.notify import Notifier
 from xtreemos.xtreemfs.fuse.options import MountOptions, Negotiated
 from xtreemos.xtreemfs.fuse.slots import Slots
+from xtreemos.xtreemfs.fuse.slow import OVERDUE, SlowRequest, Verdict
 from xtreemos.xtreemfs.fuse.statistics import Statistics, operation_name
 
 log = logging.getLogger(__name__)
@@ -36,8 +38,12 @@ DRAIN_MAX = 16  # requests answered before the event loop gets a turn
 FULL_BYTES = 1 << 62  # more than ever wait
 STANDSTILL_S = 0.1  # without all answers as the session finishes; then it reads on until they are there
 LOOK_AGAIN_S = 0.5  # after a signal that did not end the caller: another may
+SWEEP_S = 0.1  # a request is slow after so long
+JUDGE_AGAIN_S = 1.0  # between two verdicts on one request
+CANCEL_AGAIN_S = 2.0  # at the end of the session, a cancelled handler has so long to clean up
 IOV_MAX = 1000  # parts of one writev; the system's limit is 1024
 ERRNO_END = 512  # the kernel takes smaller ones only
+_WITHOUT_CALLER = frozenset({Op.RELEASE, Op.RELEASEDIR, Op.FORGET})
 
 
 class FileSystem(Protocol):
@@ -53,7 +59,8 @@ class FileSystem(Protocol):
         """The kernel gives lookup counts back."""
 
 
-class _Waiting(NamedTuple):
+@dataclass(slots=True)
+class _Waiting:
     """A request whose handler has not answered. Without `encode` nothing is sent."""
 
     task: asyncio.Future[Any]
@@ -62,6 +69,22 @@ class _Waiting(NamedTuple):
     encode: replies.Encoder | None
     request: m.Request | None
     payload_bytes: int
+    nodeid: int
+    has_caller: bool
+    since_s: float
+    judge_s: float
+    """Loop time of the next verdict."""
+    failure: int = 0
+    """The errno for which its handler was cancelled."""
+
+    def as_slow(self, now_s: float) -> SlowRequest:
+        name = self.request.name if isinstance(self.request, m.Lookup) else b""
+        return SlowRequest(self.opcode, self.pid, self.nodeid, name, self.has_caller, now_s - self.since_s)
+
+    def cancel(self, number: int, now_s: float, message: str | None = None) -> None:
+        """Cancel the handler. Its time begins anew, because it may wait again while it cleans up."""
+        self.failure, self.since_s = number, now_s
+        self.task.cancel(message)
 
 
 class Session(Notifications):
@@ -83,7 +106,9 @@ class Session(Notifications):
         self._decoders: dict[int, wire.Decoder] = dict(wire.DECODERS)
         self._routes: dict[int, tuple[Callable[[Any], Any], replies.Encoder]] = {}
         self._waiting: dict[int, _Waiting] = {}  # by unique
-        self._interrupted: set[int] = set()  # uniques of cancelled tasks
+        self._stalled: set[int] = set()  # uniques, a part of _waiting that leaves room for requests about other files
+        self._stalled_bytes = 0
+        self._sweeping: asyncio.TimerHandle | None = None
         self._lock_waits: set[int] = set()  # uniques, a part of _waiting
         self._payload_bytes = 0
         self._paused = False
@@ -148,10 +173,10 @@ class Session(Notifications):
         If it was the last one and the file system is still mounted, its users see ENOTCONN from then on.
         """
         self._stop()
-        for waiting in list(self._waiting.values()):
-            waiting.task.cancel()
         while self._waiting:
-            await asyncio.wait([waiting.task for waiting in self._waiting.values()])
+            for waiting in list(self._waiting.values()):
+                waiting.task.cancel()
+            await asyncio.wait([waiting.task for waiting in self._waiting.values()], timeout=CANCEL_AGAIN_S)
             await asyncio.sleep(0)  # their callbacks run in the next turn
         self._destroy()
         self.slots.close()
@@ -290,8 +315,7 @@ class Session(Notifications):
         if waiting.opcode != Op.SETLKW and not self.options.gives_up(waiting.pid):
             self._loop.call_later(LOOK_AGAIN_S, self.interrupt, unique)  # the kernel tells of the first signal only
             return True
-        self._interrupted.add(unique)
-        waiting.task.cancel()
+        waiting.cancel(errno.EINTR, self._loop.time())
         return True
 
     # handlers that take their time
@@ -300,18 +324,39 @@ class Session(Notifications):
         task = asyncio.ensure_future(Contained(answer) if asyncio.iscoroutine(answer) else answer, loop=self._loop)
         self._deferred[opcode] += 1
         payload = len(request.data) if isinstance(request, m.Write) else 0
-        # A write's request is not kept, for it holds its slot. Its encoder does not look at it.
-        self._waiting[request.unique] = _Waiting(task, opcode, request.pid, encode, None if payload else request, payload)
+        is_write_back = isinstance(request, m.Write) and request.write_flags & c.WRITE_CACHE
+        has_caller, now_s = not is_write_back and opcode not in _WITHOUT_CALLER, self._loop.time()
+        kept = None if payload else request  # a write's request holds its slot, and its encoder does not look at it
+        self._waiting[request.unique] = _Waiting(
+            task, opcode, request.pid, encode, kept, payload, request.nodeid, has_caller, now_s, now_s + SWEEP_S
+        )
+        if self._sweeping is None and self.options.verdict is not None:
+            self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, self.options.verdict)
         if opcode == Op.SETLKW:
             self._lock_waits.add(request.unique)
         task.add_done_callback(functools.partial(self._on_done, request.unique))
         self._count(payload)
 
+    def _sweep(self, verdict: Verdict) -> None:
+        """End the slow requests that the file system gives up, and keep the others from filling the bounds."""
+        self._sweeping = self._loop.call_later(SWEEP_S, self._sweep, verdict) if self._waiting else None
+        now_s = self._loop.time()
+        for unique, waiting in [row for row in self._waiting.items() if row[1].judge_s <= now_s]:
+            waiting.judge_s = now_s + JUDGE_AGAIN_S
+            if number := verdict(waiting.as_slow(now_s)):
+                waiting.cancel(number, now_s, OVERDUE)
+            elif now_s - waiting.since_s >= JUDGE_AGAIN_S and waiting.opcode != Op.SETLKW and unique not in self._stalled:
+                self._stalled.add(unique)
+                self._stalled_bytes += waiting.payload_bytes
+        self._count(0)
+
     def _count(self, payload_bytes: int) -> None:
         """Requests wait, or no longer, with so many bytes more: read as long as there is room."""
         self._payload_bytes += payload_bytes
-        outstanding = len(self._waiting) - len(self._lock_waits)
-        is_full = outstanding >= self.options.outstanding_max or self._payload_bytes >= self.options.payload_bytes_max
+        options = self.options
+        outstanding = len(self._waiting) - len(self._lock_waits) - min(len(self._stalled), options.stalled_max)
+        counted_bytes = self._payload_bytes - min(self._stalled_bytes, options.stalled_bytes_max)
+        is_full = outstanding >= options.outstanding_max or counted_bytes >= options.payload_bytes_max
         if is_full != self._paused and not self._ended.is_set():
             self._paused = is_full
             if is_full:
@@ -322,19 +367,20 @@ class Session(Notifications):
     def _on_done(self, unique: int, task: asyncio.Future[Any]) -> None:
         waiting = self._waiting.pop(unique)
         self._lock_waits.discard(unique)
-        interrupted = unique in self._interrupted
-        self._interrupted.discard(unique)
-        self._answer(unique, waiting, task, interrupted=interrupted)  # after the end it only looks at the result
+        if unique in self._stalled:
+            self._stalled.remove(unique)
+            self._stalled_bytes -= waiting.payload_bytes
+        self._answer(unique, waiting, task)  # after the end it only looks at the result
         self._count(-waiting.payload_bytes)
 
-    def _answer(self, unique: int, waiting: _Waiting, task: asyncio.Future[Any], *, interrupted: bool) -> None:
+    def _answer(self, unique: int, waiting: _Waiting, task: asyncio.Future[Any]) -> None:
         try:
             answer = task.result()
             body = waiting.encode(answer, waiting.request) if waiting.encode is not None else None
         except asyncio.CancelledError:
-            if not interrupted and not self._ended.is_set():
+            if not waiting.failure and not self._ended.is_set():
                 log.error("%s (unique %d): its handler was cancelled by somebody else", operation_name(waiting.opcode), unique)  # noqa: TRY400  # no stack tells more
-            self._send_error(unique, errno.EINTR if interrupted else errno.EIO, reply=waiting.encode is not None)
+            self._send_error(unique, waiting.failure or errno.EIO, reply=waiting.encode is not None)
         except FuseError as error:
             self._send_error(unique, error.errno, reply=waiting.encode is not None)
         except BaseException:  # noqa: BLE001  # a file system's bug must not end the mount; _bug logs it
@@ -401,6 +447,11 @@ class Session(Notifications):
     def unanswered(self) -> frozenset[int]:
         """Return the uniques of the requests that wait for their handlers."""
         return frozenset(self._waiting)
+
+    def slow_requests(self) -> list[SlowRequest]:
+        """Return the requests that wait for their handlers, with their ages."""
+        now_s = self._loop.time()
+        return [waiting.as_slow(now_s) for waiting in self._waiting.values()]
 
     def statistics(self) -> Statistics:
         """Return what happened so far."""

@@ -9,26 +9,34 @@ import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.fabric import rpc
-from xtreemos.xtreemfs.client.session.connection import GRACE_S, NONE, Link, asked, in_time, patient
+from xtreemos.xtreemfs.client.session.connection import (
+    NONE,
+    Link,
+    asked,
+    patient,
+    within,
+)
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.mrc.errors import Replaced, StoreBroken
 from xtreemos.xtreemfs.protocol import Forget
 
 
-def test_who_has_waited_long_for_a_lease_waits_less_for_the_bytes():
+def test_a_time_limit_also_ends_the_wait_of_a_clean_up():
     async def scenario():
-        loop = asyncio.get_running_loop()
-        never = loop.create_future()
-        begun = loop.time()
-        with pytest.raises(FuseError) as refused:
-            await in_time(begun + 0.05, patient(lambda: asyncio.shield(never), begun + 15))
-        assert refused.value.errno == errno.ETIMEDOUT
-        assert loop.time() - begun < GRACE_S + 1
-        assert asyncio.current_task().cancelling() == 0
+        never = asyncio.Event()
 
-        soon = asyncio.ensure_future(asyncio.sleep(0.1, "bytes"))
-        assert await in_time(loop.time() + 0.05, patient(lambda: asyncio.shield(soon), loop.time() + 15)) == "bytes"
+        async def work():
+            try:
+                await patient(never.wait)
+            finally:
+                await patient(never.wait)
+
+        with pytest.raises(FuseError) as refused:
+            await within(15, work())
+        assert refused.value.errno == errno.ETIMEDOUT
+        assert asyncio.current_task().cancelling() == 0
+        assert await within(15, asyncio.sleep(14, "bytes")) == "bytes"
 
     run_virtual(scenario())
 
@@ -38,7 +46,11 @@ def test_each_call_has_its_own_deadline_though_they_share_a_timer(tmp_path):
     async def scenario():
         held = []
         server = await rpc.serve_unix(
-            tmp_path / "s", {"hold": rpc.Prompt(held.append), "free": rpc.Prompt(lambda _call: held[0].answer(None))}
+            tmp_path / "s",
+            {
+                "hold": rpc.Prompt(held.append),
+                "free": rpc.Prompt(lambda _call: held[0].answer(None)),
+            },
         )
         link = Link("the server", lambda: rpc.connect_unix(tmp_path / "s"))
         patiently = asyncio.ensure_future(link.call("hold", Forget(()), NONE))
@@ -58,53 +70,31 @@ def test_each_call_has_its_own_deadline_though_they_share_a_timer(tmp_path):
     asyncio.run(scenario())
 
 
-@pytest.mark.log_warnings("did not answer|cannot be reached")
-def test_a_server_that_says_nothing_is_waited_for_once(tmp_path, monkeypatch, caplog):
-    """Its process is frozen, say, or its disk: connections stand, and new ones are made. Who asked before that was known waits on."""
-    for name, seconds in (("DEADLINE_S", 0.5), ("DOUBT_S", 0.1), ("AGAIN_S", 0.01), ("SETTLE_S", 0.2)):
-        monkeypatch.setattr(f"xtreemos.xtreemfs.client.session.connection.{name}", seconds)
-    frozen = asyncio.Event()
+@pytest.mark.log_warnings("does not answer")
+def test_a_call_on_a_connection_that_has_fallen_silent_is_repeated_on_a_new_one(
+    tmp_path, monkeypatch
+):
+    for name, seconds in (("DEADLINE_S", 0.2), ("DOUBT_S", 0.05)):
+        monkeypatch.setattr(
+            f"xtreemos.xtreemfs.client.session.connection.{name}", seconds
+        )
+    peers = []
 
-    async def work(_call):
-        while frozen.is_set():
-            await asyncio.sleep(0.01)
+    async def work(call):
+        peers.append(call.peer)
+        if call.peer is peers[0]:
+            await asyncio.Event().wait()
+        return 7
 
     async def scenario():
-        loop = asyncio.get_running_loop()
         server = await rpc.serve_unix(tmp_path / "s", {"work": work})
-        ask = lambda peer: peer.call("work")  # noqa: E731
-        link = Link("the server", lambda: rpc.connect_unix(tmp_path / "s"), greet=ask, probe=ask)
-
-        async def refused():
-            with pytest.raises(FuseError) as failure:
-                await link.call("work", Forget(()), NONE, deadline_s=0.5)
-            assert failure.value.errno == errno.ETIMEDOUT
-
-        await link.call("work", Forget(()), NONE)
-        frozen.set()
-        begun = loop.time()
-        first = asyncio.ensure_future(refused())
-        await asyncio.sleep(0.3)
-        await asyncio.gather(first, refused())
-        for _another in range(4):
-            await refused()
-        assert loop.time() - begun < 2, "they waited one after the other"
-        assert len(caplog.messages) == len(set(caplog.messages)) < link.failures, "one line for all whom it has not answered"
-        frozen.clear()
-        await link.wait_up()
-        await link.call("work", Forget(()), NONE)
-
-        frozen.set()
-        first = asyncio.ensure_future(refused())
-        await asyncio.sleep(0.3)
-        patient = asyncio.ensure_future(link.call("work", Forget(()), NONE, deadline_s=5))
-        await first
-        await refused()
-        frozen.clear()
-        await patient
-        frozen.set()
-        asyncio.get_running_loop().call_later(0.3, frozen.clear)
-        await link.call("work", Forget(()), NONE)  # it was well meanwhile: it has the time of any other again
+        link = Link(
+            "the server",
+            lambda: rpc.connect_unix(tmp_path / "s"),
+            probe=lambda peer: peer.call("work"),
+        )
+        assert await link.call("work", Forget(()), int) == 7
+        assert link.silent_s == link.stalled_s == 0
         await link.close()
         await server.close()
 
@@ -129,7 +119,9 @@ def test_who_had_a_signal_still_hears_an_answer_that_comes_soon(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(tmp_path, monkeypatch):
+def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr("xtreemos.xtreemfs.client.session.connection.AGAIN_S", 0.001)
     answers = []
 
@@ -150,8 +142,14 @@ def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(t
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize("ending", [Replaced("n3"), StoreBroken("the disk has failed")], ids=lambda error: error.code)
-def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_asked(tmp_path, ending):
+@pytest.mark.parametrize(
+    "ending",
+    [Replaced("n3"), StoreBroken("the disk has failed")],
+    ids=lambda error: error.code,
+)
+def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_asked(
+    tmp_path, ending
+):
     async def fail(_call):
         raise ending
 
@@ -171,7 +169,9 @@ def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_ask
         assert refused.value.errno == errno.EEXIST
         first = link.peer
         assert await link.call("work", Forget(()), int) == 7
-        assert first.is_lost, "leases, releases and locks on that connection are repeated too"
+        assert first.is_lost, (
+            "leases, releases and locks on that connection are repeated too"
+        )
         await link.close()
         await old.close()
         await new.close()

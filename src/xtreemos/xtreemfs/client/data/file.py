@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Literal
@@ -21,11 +22,13 @@ from xtreemos.foundation.clocks import boot_clock_s as now_s
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.cache.kernel import KernelView
 from xtreemos.xtreemfs.client.data.copies import FAULTS, CopiedFile, follow
-from xtreemos.xtreemfs.client.data.dirty import BUCKET_BYTES, Buffer, DirtyFile, Extent, Span
+from xtreemos.xtreemfs.client.data.dirty import BUCKET_BYTES, Buffer, DirtyFile, Extent
 from xtreemos.xtreemfs.client.data.limits import FileLeases, Limits
 from xtreemos.xtreemfs.client.data.osds import PARTS_MAX, SMALL_BYTES, Outcome, Parcel, Part
+from xtreemos.xtreemfs.client.session.connection import unless
 from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.slow import OVERDUE
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, Layout, volume_of
 from xtreemos.xtreemfs.osd.blocks import sums_of
 from xtreemos.xtreemfs.protocol import OsdWritten, Rights
@@ -40,7 +43,7 @@ STREAM_READS = 2  # so many reads that go on make a stream
 log = logging.getLogger(__name__)
 KEPT_BYTES = 128 << 10  # files up to this length are kept when they were written
 FLYING_BYTES_MAX = 16 << 20  # of one file on their way at the same time
-FLYING_COUNT_MAX = 256  # pieces of one file; more would only queue at the OSDs until their deadlines have passed
+FLYING_COUNT_MAX = 256  # pieces of one file; more would only queue at the OSDs
 WAITING_COUNT_MAX = 256  # scattered pieces of one file are sent when they are so many
 REFUSALS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EINVAL, errno.EOPNOTSUPP, errno.ESTALE, errno.EACCES, LOST})
 """What an OSD says if it has done nothing, and will not; after any other failure nobody knows."""
@@ -49,6 +52,9 @@ LOSSES = frozenset({errno.EIO, errno.ENOSPC, errno.EROFS, LOST})
 MOVED = frozenset({errno.ESTALE, errno.ETIMEDOUT, errno.EHOSTUNREACH})
 """What comes of asking where a file's copies are no more."""
 """What a sync says if bytes that an OSD had taken may be lost: its machine or a disk failed. After any other failure they are still there, to be synced later."""
+RELOCATE_S: Final = 10.0  # an empty file whose OSD leaves a call unanswered for so long is placed on others
+MOVED_S: Final = 5.0  # a sync that waits asks so often whether the file has other replicas by now
+RENEWED_S: Final = 10.0  # rights that were renewed so long ago may have expired again during an outage
 NO_ROOM: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
@@ -101,8 +107,6 @@ class FileReader:
     def __init__(self, inode: Attributes, kernel: KernelView, store: Limits) -> None:
         self.inode, self._kernel = inode, kernel
         self.dirty = DirtyFile()
-        self.missed: tuple[float, Span] | None = None
-        """When a read had no answer in time, by the loop's clock, and which bytes it was for."""
         self._store = store
         self._striped: StripedFile | CopiedFile | None = None
         self._blocks: dict[int, Buffer | asyncio.Task[int]] = {}
@@ -129,10 +133,6 @@ class FileReader:
         """Where its bytes lie."""
         return self.striped.osds
 
-    def note_missed(self, span: Span) -> None:
-        """A read of these bytes had no answer in time."""
-        self.missed = (asyncio.get_running_loop().time(), span)
-
     def read_nowait(self, planner: Planner | None, offset: int, length: int) -> Buffer | None:
         """Return bytes that need no OSD, None if they do. `length` >= 1 and within the file."""
         if self.dirty and self.dirty.covers(offset, length):
@@ -152,7 +152,7 @@ class FileReader:
         return self._laid_over(bytearray(view), offset) if self.dirty else view
 
     async def read(self, planner: Planner | None, offset: int, length: int) -> Buffer:
-        """Return the bytes of a range (`length` >= 1, within the file); fewer if the file was truncated meanwhile. FuseError: damage, or an OSD that does not answer."""
+        """Return the bytes of a range (`length` >= 1, within the file); fewer if the file was truncated meanwhile. FuseError: damage, or an OSD that was removed."""
         while True:
             async with self._truncating:
                 truncations, length = self.truncations, min(length, self.inode.size - offset)
@@ -305,6 +305,7 @@ class Renewal:
         self._store = store
         self._begun: dict[int, asyncio.Task[None]] = {}
         """By the errno that was the reason."""
+        self._renewed_s = math.inf
 
     @property
     def is_under_way(self) -> bool:
@@ -313,9 +314,12 @@ class Renewal:
 
     def begin(self, number: int, striped: StripedFile | CopiedFile, sent: Iterable[asyncio.Future[None]]) -> asyncio.Task[None] | None:
         """Return what bytes that were refused have to wait for. None: they are lost. `sent`: pieces that are with the OSDs."""
+        if now_s() > self._renewed_s + RENEWED_S:
+            self._renewed_s = math.inf
+            self.end()
         if number not in self._begun and number in {errno.EACCES, LOST}:
             self._begun[number] = asyncio.ensure_future(
-                self._stand() if number == errno.EACCES else self._outdate(striped, list(sent))
+                self._stand(list(sent)) if number == errno.EACCES else self._outdate(striped, list(sent))
             )
         task = self._begun.get(number)
         return None if task is None or task.done() else task
@@ -328,10 +332,12 @@ class Renewal:
         """The next refusal is another matter."""
         self._begun = {number: task for number, task in self._begun.items() if not task.done()}
 
-    async def _stand(self) -> None:
+    async def _stand(self, sent: list[asyncio.Future[None]]) -> None:
+        await asyncio.wait(sent)  # they have shown the same rights
         # Perhaps this process or its machine was stopped, and what we showed is too old. If nobody wanted the file meanwhile it is still ours.
         with contextlib.suppress(FuseError):
             await self._store.leases.stand(self._inode, refused=True)
+        self._renewed_s = now_s()
 
     async def _outdate(self, striped: StripedFile | CopiedFile, sent: list[asyncio.Future[None]]) -> None:
         await asyncio.wait(sent)  # they have shown the same rights
@@ -405,18 +411,24 @@ class Relocation:
     def __init__(self) -> None:
         self._task: asyncio.Task[None] | None = None
 
+    def is_possible(self, data: FileData, store: Limits) -> bool:
+        """Whether the file may still be placed on other OSDs."""
+        return self._task is None and not data.on_osds_bytes and store.leases.is_alone(data.inode) and store.rooms.has_others(data.osds)
+
     def begin(self, data: FileData, store: Limits, number: int) -> asyncio.Task[None] | None:
         """Return what has to end before bytes that were refused with this errno are tried again. None: they are not."""
         if number not in FAULTS or number == errno.EFBIG:
             return None
-        if self._task is None and not data.on_osds_bytes and store.leases.is_alone(data.inode) and store.rooms.has_others(data.osds):
-            self._task = asyncio.ensure_future(self._run(data, store))
+        if self.is_possible(data, store):
+            self._task = asyncio.ensure_future(self._run(data, store, is_silent=number == errno.ETIMEDOUT))
         return None if self._task is None or self._task.done() else self._task
 
     @staticmethod
-    async def _run(data: FileData, store: Limits) -> None:
+    async def _run(data: FileData, store: Limits, *, is_silent: bool) -> None:
         async with data.nothing_sent() as flying:
             if flying:
+                await asyncio.wait(flying, timeout=0 if is_silent else RELOCATE_S)
+                data.recall_pieces()
                 await asyncio.wait(flying)
             if data.on_osds_bytes:  # another piece has arrived after all
                 return
@@ -439,6 +451,10 @@ class FileData(FileReader):
         self.on_osds_bytes = inode.size  # how long the file may be there
         self._sending: set[asyncio.Future[None]] = set()
         """What has to end before all is sent: pieces on their way, and what holds up the others."""
+        self._pieces: set[asyncio.Future[None]] = set()
+        """The pieces among `_sending`."""
+        self.progress_s = -math.inf
+        """Loop time at which an OSD last took bytes of the file."""
         self._draining = False  # all that waited was to be sent, and the bounds left some
         self.renewal = Renewal(inode, store)
         self.shortening = Shortening(inode.size)
@@ -450,6 +466,11 @@ class FileData(FileReader):
     def at_stake(self) -> bool:
         """Whether programs must hear of it if this process dies now: only we have some of its bytes, or know that some are lost."""
         return bool(self.dirty or self._late or self.errors > self.told)
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """See `limits.File`."""
+        return self.dirty.cost_bytes
 
     @property
     def busy(self) -> bool:
@@ -498,13 +519,13 @@ class FileData(FileReader):
         for extent in taken:
             piece = striped.piece(extent.start, len(extent.data))
             if piece is None or not (most := PARTS_MAX if sync else self._parts_max(striped, piece.osd, extent.data)):
-                self._expect(asyncio.ensure_future(self._send(extent)))
+                self._expect_piece(asyncio.ensure_future(self._send(extent)))
             else:
                 posted.setdefault((piece.osd, piece.column, most), []).append((piece.at, extent))
         for (osd, column, most), rows in posted.items():
             for at in range(0, len(rows), most):
                 if isinstance(striped, CopiedFile):
-                    self._expect(asyncio.ensure_future(self._send_together(striped, column, rows[at : at + most], sync=sync)))
+                    self._expect_piece(asyncio.ensure_future(self._send_together(striped, column, rows[at : at + most], sync=sync)))
                 else:
                     self._post(striped, osd, column, rows[at : at + most], sync=sync)
 
@@ -517,7 +538,26 @@ class FileData(FileReader):
         self._sending.add(sent)
         sent.add_done_callback(self._sent)
 
+    def _expect_piece(self, sent: asyncio.Future[None]) -> None:
+        self._pieces.add(sent)
+        self._expect(sent)
+
+    def _abandon(self) -> None:
+        """Stop waiting for the pieces in flight, which `dirty` no longer counts as flying. An OSD may still write them."""
+        for piece in self._pieces:
+            asyncio.get_running_loop().call_soon(piece.cancel, OVERDUE)  # the caller may be one of them
+
+    def recall_pieces(self) -> None:
+        """Have the pieces in flight wait again, to be sent to other OSDs."""
+        self._take_back(list(self.dirty.flying))
+        self._abandon()
+
+    def note_stalled(self) -> None:
+        """No replica has answered for `RELOCATE_S`. A file that is still empty there moves to other OSDs."""
+        self._relocation.begin(self, self._store, errno.ETIMEDOUT)
+
     def _sent(self, task: asyncio.Future[None]) -> None:
+        self._pieces.discard(task)
         self._sending.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             log.error("sending to the OSDs failed inside", exc_info=error)
@@ -547,6 +587,8 @@ class FileData(FileReader):
         landed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
         def done(outcome: Outcome) -> None:
+            if landed.cancelled():
+                return
             try:
                 if isinstance(outcome, OsdWritten):
                     striped.took(column, outcome)
@@ -559,12 +601,12 @@ class FileData(FileReader):
             finally:
                 self._land(extents, written=isinstance(outcome, OsdWritten))
 
-        self._expect(landed)
+        self._expect_piece(landed)
         parts = tuple(Part(at, extent.data, sums_of(extent.data, at)) for at, extent in rows)
         self._store.parcels.send(osd, volume_of(self.inode.ino), Parcel(column, parts, partial(self._rights_for, extents[0]), done, sync))
 
     async def _send(self, extent: Extent) -> None:
-        async with self._store.flying:
+        async with self._store.flying[frozenset(self.osds)]:
             await self._landing([extent], self.striped.write(extent.start, extent.data, partial(self._rights_for, extent)))
 
     async def _send_together(self, striped: CopiedFile, column: int, rows: list[tuple[int, Extent]], *, sync: bool) -> None:
@@ -587,7 +629,7 @@ class FileData(FileReader):
             self._land(extents, written=written)
 
     def _arrived(self, end: int) -> None:
-        self._logged = 0
+        self._logged, self.progress_s = 0, asyncio.get_running_loop().time()
         self.renewal.has_worked()
         self._store.rooms.told(self.striped)
         self.on_osds_bytes = max(self.on_osds_bytes, end)
@@ -684,6 +726,7 @@ class FileData(FileReader):
             self._failed(number)
         self._store.count(-self.dirty.cost_bytes)
         self.dirty.clear()
+        self._abandon()
         self._note_stake()
 
     def known_errors(self, *, cut: bool) -> tuple[int, int]:
@@ -748,20 +791,35 @@ class FileData(FileReader):
             return
         refused = False
         while True:
-            layout = self.inode.layout
+            layout, began_s = self.inode.layout, now_s()
             try:
                 await self._store.leases.stand(self.inode, refused=refused)
                 striped = self._striped if self.inode.layout is None and self._striped is not None else self.striped
-                await striped.sync(reach=self.inode.size if self.others_wrote else 0)
+                await self._unless_moved(layout, striped.sync(reach=self.inode.size if self.others_wrote else 0))
                 self.others_wrote = False
                 return
             except (FuseError, FsError) as failure:
                 if failure.errno in LOSSES:
                     self._failed(failure.errno)
-                if failure.errno == errno.EACCES and not refused:
+                if failure.errno == errno.EACCES and (not refused or now_s() > began_s + RENEWED_S):
                     refused = True
                 elif failure.errno not in MOVED or not await self._has_moved(layout):
                     raise FuseError(failure.errno) from failure
+
+    async def _unless_moved(self, known: Layout | None, work: Awaitable[None]) -> None:
+        """Await work at the replicas of a layout. FuseError(ETIMEDOUT): it takes long, and the file has other replicas by now."""
+
+        async def watch() -> None:
+            while True:
+                await asyncio.sleep(MOVED_S)
+                if await self._has_moved(known):
+                    return
+
+        watching = asyncio.ensure_future(watch())
+        try:
+            await unless(lambda _waited_s: watching.done(), work)
+        finally:
+            watching.cancel(OVERDUE)
 
     async def _has_moved(self, known: Layout | None) -> bool:
         """Whether the file has other copies than we knew: a sync needs no lease, so nobody has told us. New ones were synced when they were made."""
@@ -857,13 +915,16 @@ class FileData(FileReader):
         return fitting
 
     async def _set_aside(self, offset: int, length: int) -> int:
+        def should_move(waited_s: float) -> bool:
+            return waited_s >= RELOCATE_S and self._relocation.is_possible(self, self._store)
+
         try:
-            return await self._store.rooms.set_aside(self.striped, offset, length)
+            return await unless(should_move, self._store.rooms.set_aside(self.striped, offset, length))
         except (FuseError, FsError) as refusal:
             layout, relocating = self.inode.layout, self._relocation.begin(self, self._store, refusal.errno)
             if relocating is not None:
                 await asyncio.wait({relocating})
-            if self.inode.layout == layout:
+            if self.inode.layout == layout and refusal.errno != errno.ETIMEDOUT:
                 raise
         return await self._store.rooms.set_aside(self.striped, offset, length)
 

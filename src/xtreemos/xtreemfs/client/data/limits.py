@@ -6,10 +6,13 @@ What one file has is in `file`.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
-from collections import OrderedDict
+import math
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection
-from typing import Final, Protocol
+from functools import partial
+from typing import Any, Final, Protocol
 
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.data.copies import CopiedFile
@@ -17,6 +20,7 @@ from xtreemos.xtreemfs.client.data.osds import Parcels
 from xtreemos.xtreemfs.client.data.pulses import Pulses
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.pace import Pace
+from xtreemos.xtreemfs.client.session.connection import unless
 from xtreemos.xtreemfs.directory import State
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
@@ -26,17 +30,25 @@ from xtreemos.xtreemfs.protocol import Rights
 from xtreemos.xtreemfs.striping import OsdConnections, StripedFile
 
 DIRTY_BYTES_MAX = 64 << 20  # over all files of a mount; writers wait beyond
-FLYING_COUNT_MAX = 256  # writes of all files that are with the OSDs at the same time; the others wait here, where no deadline runs
+FLYING_COUNT_MAX = 256  # large writes that are with one set of OSDs at the same time
+STUCK_S = 1.0  # a mount that has been full for so long holds bytes for a server that does not answer
+SPARE_BYTES = (
+    4 << 20
+)  # each file may then have so many unwritten bytes, until the mount has twice its bound
 AGE_S = 5.0  # unwritten bytes are sent when they are so old
 SOON_S = 0.2  # bytes of a file whose close did not wait for them are sent so soon, with those of other files
 SINGLE_S = 0.05  # the same, unless files are closed in a stream: see `Pace`
 SOON_MAX = 64  # or when they are of so many files
-REFUSED_S = 60.0  # after bytes could not be written each close waits for the OSDs, so long
+REFUSED_S = (
+    60.0  # after bytes could not be written each close waits for the OSDs, so long
+)
 AHEAD_BYTES_MAX = 64 << 20  # read ahead and not yet asked for, over all files
 
 
 SHARERS: Final = 8  # so many clients may fill a disk at the same time, and none takes bytes that are refused later
-LITTLE_BYTES: Final = 1 << 30  # with more left nothing is remembered: no client has an eighth of that unwritten
+LITTLE_BYTES: Final = (
+    1 << 30
+)  # with more left nothing is remembered: no client has an eighth of that unwritten
 
 
 class Blocks(Protocol):
@@ -52,6 +64,10 @@ class File(Protocol):
     @property
     def osds(self) -> Collection[str]:
         """Where its bytes go."""
+
+    @property
+    def unwritten_bytes(self) -> int:
+        """Its share of `Limits.dirty_bytes`."""
 
     def pump(self, *, full_only: bool) -> None:
         """Send what is unwritten."""
@@ -90,7 +106,9 @@ class FileLeases(Protocol):
     async def tell(self, inode: Attributes) -> None:
         """Have the MRC hear what has changed of a file, if it can be reached."""
 
-    async def strike(self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False) -> Layout:
+    async def strike(
+        self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False
+    ) -> Layout:
         """Have the file's copies on these OSDs struck out; return the layout that is left when that is durable. FuseError."""
 
     async def relocate(self, inode: Attributes) -> None:
@@ -114,7 +132,11 @@ class FreeSpace:
 
     def hear(self, state: State) -> None:
         """Take what the directory says, where that is less: it may be older than what the OSD has told us."""
-        self._usable = {record.node for record in state.osds.values() if record.state == "online" and record.has_room}
+        self._usable = {
+            record.node
+            for record in state.osds.values()
+            if record.state == "online" and record.has_room
+        }
         for record in state.osds.values():
             room = 0 if record.state in {"full", "locked"} else record.free_bytes
             if room < self._little.get(record.node, LITTLE_BYTES):
@@ -141,10 +163,14 @@ class FreeSpace:
         """Whether the OSDs of a file will take so many bytes, whatever others write meanwhile."""
         room = min(file.rooms.values(), default=FILE_BYTES_MAX)
         if self._little:
-            room = min(room, *(self._little.get(osd, FILE_BYTES_MAX) for osd in file.osds))
+            room = min(
+                room, *(self._little.get(osd, FILE_BYTES_MAX) for osd in file.osds)
+            )
         return unwritten_bytes <= room // SHARERS
 
-    async def set_aside(self, file: StripedFile | CopiedFile, offset: int, length: int) -> int:
+    async def set_aside(
+        self, file: StripedFile | CopiedFile, offset: int, length: int
+    ) -> int:
         """Have room kept for bytes that will be written; return for how many of them there is. FuseError(ENOSPC): for none."""
         while True:
             try:
@@ -187,7 +213,10 @@ class Limits:
         self.leases = leases
         self.dirty_bytes = 0
         """What unwritten bytes cost to hold (`DirtyFile.cost_bytes`)."""
-        self.flying = asyncio.Semaphore(FLYING_COUNT_MAX)
+        self.flying = defaultdict[frozenset[str], asyncio.Semaphore](
+            lambda: asyncio.Semaphore(FLYING_COUNT_MAX)
+        )
+        """By the OSDs of a file, so that an absent OSD holds up only its own files."""
         self.parcels = Parcels(osds)
         self._closed: dict[File, None] = {}
         """Their bytes are sent soon."""
@@ -201,6 +230,7 @@ class Limits:
         """With their bytes."""
         self._room = asyncio.Event()
         self._room.set()
+        self._full_since_s = math.inf
 
     def count(self, delta_bytes: int) -> None:
         """Count unwritten bytes."""
@@ -209,6 +239,7 @@ class Limits:
             self._room.clear()
         else:
             self._room.set()
+            self._full_since_s = math.inf
 
     def note_dirty(self, data: File, ino: int) -> None:
         """Something of a file is unwritten since now, if it was not before."""
@@ -216,7 +247,9 @@ class Limits:
             self.dirty_files[data] = asyncio.get_running_loop().time()
             self._ledger.note_dirty(ino)
 
-    def note_stake(self, data: File, ino: int, *, is_dirty: bool, at_stake: bool, is_heard: bool) -> None:
+    def note_stake(
+        self, data: File, ino: int, *, is_dirty: bool, at_stake: bool, is_heard: bool
+    ) -> None:
         """Something of a file was written, lost or told: have the next process know whether there is more."""
         if not is_dirty:
             self.dirty_files.pop(data, None)
@@ -252,23 +285,52 @@ class Limits:
 
     async def send_to(self, osds: Collection[str]) -> None:
         """Have all that is unwritten of files on these OSDs written."""
-        there = [data for data in self.dirty_files if not set(osds).isdisjoint(data.osds)]
+        there = [
+            data for data in self.dirty_files if not set(osds).isdisjoint(data.osds)
+        ]
         for data in there:
             data.pump(full_only=False)
         for data in there:
-            await data.flush()
+            with contextlib.suppress(
+                FuseError
+            ):  # that file waits for an OSD that the caller does not need
+                await unless(
+                    partial(self._are_silent, set(data.osds).difference(osds)),
+                    data.flush(),
+                )
+
+    def _are_silent(self, osds: Collection[str], _waited_s: float) -> bool:
+        self.pulses.doubt(osds)
+        return self.pulses.are_silent(osds)
 
     @property
     def is_full(self) -> bool:
         """Whether a writer should wait (`wait_room`)."""
         return self.dirty_bytes > DIRTY_BYTES_MAX
 
-    async def wait_room(self) -> None:
-        """Wait until fewer bytes are unwritten; the oldest are sent."""
-        while self.dirty_bytes > DIRTY_BYTES_MAX:
-            for data in list(self.dirty_files):
-                data.pump(full_only=False)
-            await self._room.wait()
+    async def wait_room(self, own: File) -> None:
+        """Wait until the mount has room, or the writer's `own` file is written: the other bytes may be for an absent server."""
+        now_s = asyncio.get_running_loop().time()
+        if not self.is_full:
+            return
+        self._full_since_s = min(self._full_since_s, now_s)
+        if (
+            now_s - self._full_since_s >= STUCK_S
+            and own.unwritten_bytes < SPARE_BYTES
+            and self.dirty_bytes < 2 * DIRTY_BYTES_MAX
+        ):
+            return
+        for data in list(self.dirty_files):
+            data.pump(full_only=False)
+        waits: list[asyncio.Future[Any]] = [
+            asyncio.ensure_future(self._room.wait()),
+            asyncio.ensure_future(own.flush()),
+        ]
+        try:
+            await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for wait in waits:
+                wait.cancel()
 
     async def run(self) -> None:
         """Send what has become old, for ever."""

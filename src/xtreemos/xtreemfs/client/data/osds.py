@@ -1,4 +1,4 @@
-"""Requests to the object servers as a mount makes them: patient with servers that are away for a moment, and many small writes in one message.
+"""Requests to the object servers as a mount makes them: patient with servers that are away, and many small writes in one message.
 
 What they say of striped files is in `striping`.
 """
@@ -17,7 +17,7 @@ from xtreemos.errors import RemoteError, XosError
 from xtreemos.fabric.rpc import NoSuchMethod, Peer
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.calls import answer_of, params
-from xtreemos.xtreemfs.client.session.connection import Link
+from xtreemos.xtreemfs.client.session.connection import DEADLINE_S, Link
 from xtreemos.xtreemfs.directory import Directory
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
@@ -38,8 +38,6 @@ MESSAGE_BYTES: Final = 1 << 20  # nothing is added to a message that has so many
 MESSAGE_PARTS: Final = 64  # so many parts
 Outcome = OsdWritten | int
 """What an OSD answered, or an errno."""
-WRITES = {"osd.write", "osd.writes", "osd.sync"}
-"""On these depends whether bytes are lost."""
 Dialer = Callable[[MrcRecord | OsdRecord], Awaitable[Peer]]
 
 
@@ -147,7 +145,7 @@ class Parcels:
     """Sends small writes: what many files, or many places of one, have for an OSD travels in one message.
 
     A message costs both sides more than the few KiB of a small write. So little is under way to an OSD at a time, and what comes meanwhile goes together.
-    No deadline runs for what waits here. `data.file` knows what an answer means for the file.
+    `data.file` knows what an answer means for the file.
     """
 
     def __init__(self, osds: OsdConnections) -> None:
@@ -275,6 +273,7 @@ class Osds(OsdConnections):
         self._dialer = dialer
         self._showing = SharedWrites(slots)
         self._links: dict[str, Link] = {}
+        self._missing_since: dict[str, float] = {}
         self.read_bytes = 0
         self.written_bytes = 0
 
@@ -285,11 +284,22 @@ class Osds(OsdConnections):
             async def dial() -> Peer:
                 record = self._directory.state.osds.get(node)
                 if record is None:
+                    self._missing_since.setdefault(node, asyncio.get_running_loop().time())
                     raise FuseError(errno.EHOSTUNREACH)
+                self._missing_since.pop(node, None)
                 return await self._dialer(record)
 
-            self._links[node] = Link(f"the OSD on {node}", dial, greet=_probe, probe=_probe)
+            self._links[node] = Link(f"the OSD on {node}", dial, greet=_probe, probe=_probe, is_removed=lambda: self._is_removed(node))
         return self._links[node]
+
+    def _is_removed(self, node: str) -> bool:
+        """Whether the directory has lacked an OSD for a while. A new OSD may be in a layout before its record has arrived."""
+        now_s = asyncio.get_running_loop().time()
+        return node not in self._directory.state.osds and now_s - self._missing_since.get(node, now_s) >= DEADLINE_S
+
+    def stalled_s(self, node: str) -> float:
+        """Return `Link.stalled_s` of an OSD; 0 if it was never called."""
+        return self._links[node].stalled_s if node in self._links else 0.0
 
     def links(self) -> dict[str, Link]:
         """All links by node."""
@@ -314,12 +324,12 @@ class Osds(OsdConnections):
         want_tail: bool = False,
         shown: Sequence[Buffer] = (),
     ) -> Answer:
-        """See `OsdConnections`. `shown`: what the message says the place of. FuseError: the OSD's errno, or ETIMEDOUT."""
+        """See `OsdConnections`. `shown`: what the message says the place of. FuseError: the OSD's errno; EHOSTUNREACH, it was removed."""
         link = self.link(node)
         try:
-            call = await link.raw(method, message, tail=tail, want_tail=want_tail, shown=shown, waits=method in WRITES)
-        except FuseError as failure:
-            if shown and failure.errno == errno.ETIMEDOUT and self._showing.gave_up(len(shown)):
+            call = await link.raw(method, message, tail=tail, want_tail=want_tail, shown=shown)
+        except asyncio.CancelledError:
+            if shown and self._showing.gave_up(len(shown)):
                 link.drop()  # what else is under way is asked again
             raise
         self.read_bytes += len(call.tail)

@@ -63,14 +63,15 @@ class Pulses:
                 ticks += 1
                 if ticks == SILENT_TICKS:
                     log.warning(
-                        "the OSD on %s is silent: what it has of files with other copies is given up when they are written", node
+                        "the OSD on %s is silent: what it has of files with other copies is given up when they are written",
+                        node,
                     )
                     self._silent.add(node)
                     self.silences += 1
             if node in self._silent:
                 log.info("the OSD on %s is there again", node)
         finally:
-            if not asked.done():  # else it would hold up the end of the process until its deadline
+            if not asked.done():  # else it would hold up the end of the process
                 self.leave(asked)
             self._silent.discard(node)
             del self._feeling[node]

@@ -25,7 +25,7 @@ from xtreemos.xtreemfs.client.cache.probe import LOOKS
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.handles import TRIES, Handler, Handles, Leases, as_removed
 from xtreemos.xtreemfs.client.session import updates
-from xtreemos.xtreemfs.client.session.connection import AGAIN_S, DEADLINE_S
+from xtreemos.xtreemfs.client.session.connection import AGAIN_S
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.acl import ACCESS, DEFAULT, plain_mode
@@ -174,10 +174,7 @@ class Attrs:
             return q.fh is None or not inode.is_unsure(asked_at_s, answers)
 
         inode, has_end = await self._shown_inode(session, ino, q, is_sure)
-        end_s = now_s() + DEADLINE_S
         while not (has_end or is_sure(inode)):  # a kernel that drops this answer would end a read at the old length, without an error
-            if now_s() >= end_s:
-                raise FuseError(errno.ETIMEDOUT)
             await asyncio.sleep(AGAIN_S)
             inode, has_end = await self._shown_inode(session, ino, q, is_sure)
         return self._tell(session, inode, q)

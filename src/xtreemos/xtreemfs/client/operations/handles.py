@@ -137,7 +137,7 @@ class Handles:
     async def keeps_locks(self, session: Session, handle: FileHandle) -> None:
         """Return when it is certain that a file has lost no lock so far: to be awaited before success is told of what may have taken longer than a lease.
 
-        FuseError: EIO, it has; ETIMEDOUT.
+        FuseError: EIO, it has.
         """
         if any(self.client.locks.has(session.mrc, handle.inode.ino, kind, owner) for kind, owner in handle.lock_owners):
             await session.stand()
@@ -148,10 +148,22 @@ class Handles:
         book = self.client.locks
         gone = set(owners)
         book.forgive(inode.ino, gone)
+        unlocking = []
         for kind, owner in gone:
             if book.has(session.mrc, inode.ino, kind, owner):
                 book.remove(session.mrc, inode.ino, kind, owner)
-                await session.call(None, inode.ino, "mrc.unlock", partial(_unlock, inode.ino, kind, owner), NONE, again=True)
+                unlocking.append(partial(_unlock, inode.ino, kind, owner))
+
+        async def unlock() -> None:
+            for message in unlocking:
+                await session.call(None, inode.ino, "mrc.unlock", message, NONE, again=True)
+
+        try:
+            await unlock()
+        except asyncio.CancelledError:
+            if session.link.peer is not None:  # else the next connection claims only the locks in the book
+                self.client.start(unlock())
+            raise
 
     async def fresh_inode(self, session: Session, ino: int, request: m.Request | None) -> Inode:
         """Return an inode whose attributes are true now."""
@@ -372,7 +384,7 @@ class Leases:
                 try:
                     return await work(go)
                 except FuseError as error:
-                    if error.errno not in {errno.EACCES, errno.ESTALE, LOST}:
+                    if error.errno not in {errno.EACCES, errno.ESTALE, errno.EHOSTUNREACH, LOST}:
                         raise
                     if outdated if error.errno == LOST else version in refused or len(refused) >= TRIES:
                         raise FuseError(errno.EIO) from None
@@ -447,4 +459,4 @@ class Leases:
 
 def of_bytes(error: FuseError) -> FuseError:
     """Return what a program hears if its bytes are refused: EACCES is not about the asker, an OSD refuses this node, whose clock may differ."""
-    return FuseError(errno.EIO if error.errno in {errno.ESTALE, errno.EACCES, LOST} else error.errno)
+    return FuseError(errno.EIO if error.errno in {errno.ESTALE, errno.EACCES, errno.EHOSTUNREACH, LOST} else error.errno)

@@ -1,11 +1,10 @@
-"""A connection to one server that comes back by itself. Calls on it are bounded, and patient with signals.
+"""A connection to one server that comes back by itself. Calls on it wait until the server answers, unless they bring a deadline.
 
 The end of a program does not tear a file operation in two: if the caller is killed its call gets `GRACE_S` more for the answer, which is what a
-local file system would have needed, too, and only then is given up. A server that cannot be reached is tried again until the
-call's deadline, then the call fails with ETIMEDOUT. One log line names the server when it goes away and one when it is back.
+local file system would have needed, too, and only then is given up. `client.waiting` decides which callers wait for how long.
+One log line names the server when it goes away and one when it is back.
 
-A server that has not answered for a whole deadline, though the connection stands, is asked whether it is there. Until it says so, new calls do not wait as
-long again; older ones go on waiting.
+A server that answers nothing though the connection stands is probed. If the probe has no answer either, a new connection is made.
 """
 
 from __future__ import annotations
@@ -22,12 +21,19 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from xtreemos.errors import RemoteError, Unreachable, XosError
-from xtreemos.fabric.rpc import ClientCall, NoConnection, NoSuchMethod, Peer, TooManyCalls
+from xtreemos.fabric.rpc import (
+    ClientCall,
+    NoConnection,
+    NoSuchMethod,
+    Peer,
+    TooManyCalls,
+)
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs import calls
 from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
 from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.fuse.slow import OVERDUE
 from xtreemos.xtreemfs.protocol import Once
 
 log = logging.getLogger(__name__)
@@ -37,12 +43,14 @@ Make = Callable[[Peer], msgspec.Struct | Awaitable[msgspec.Struct]]
 NONE = type(None)
 Buffer = bytes | bytearray | memoryview
 Dial = Callable[[], Awaitable[Peer]]
-DEADLINE_S = 15.0  # a call that had no answer so long fails; longer than an MRC waits for a dead client (10 s)
+DEADLINE_S = 15.0  # of callers that do not wait for ever; longer than an MRC waits for a dead client (10 s)
 GRACE_S = 1.0  # for the answer of a call whose caller is killed
-AGAIN_S = 0.25  # between tries to connect, or to ask an MRC that has too much of ours waiting
+AGAIN_S = (
+    0.25  # between tries to connect, or to ask an MRC that has too much of ours waiting
+)
 GONE_S = 1.0  # so long after ESTALE the kernel may try once more
-AWAY_S = 0.05  # a call waits only so long for a server that has been away for DEADLINE_S: one read of a program is many calls
-DOUBT_S = 1.0  # a server that was silent for DEADLINE_S has so long to say that it is there, then new calls fail
+AWAY_S = 0.05  # a call with a deadline waits only so long for a server that has been away for DEADLINE_S
+DOUBT_S = 5.0  # a server that has answered nothing for so long is probed
 SETTLE_S = 5.0  # one try to connect, with its greeting
 SERVER_ENDING = frozenset({"mrc-replaced", "mrc-store-broken"})
 """Errors of a metadata server that is about to exit. They refuse nothing: the call is repeated at its successor, as after a crash."""
@@ -69,7 +77,10 @@ class Deadlines:
 
     def _arm(self, end: float) -> None:
         self.close()
-        self._due, self._timer = end, asyncio.get_running_loop().call_at(end, self._look)
+        self._due, self._timer = (
+            end,
+            asyncio.get_running_loop().call_at(end, self._look),
+        )
 
     def _look(self) -> None:
         """The earliest end that there was has come; most of its time's calls were answered long ago."""
@@ -149,7 +160,9 @@ class Changes:
 class Send(Protocol):
     """Sends a message on a connection; `uncertain`: it was sent before, and what became of that is not known."""
 
-    def __call__(self, peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall: ...
+    def __call__(
+        self, peer: Peer, message: msgspec.Struct, *, uncertain: bool
+    ) -> ClientCall: ...
 
 
 class Done(NamedTuple):
@@ -168,6 +181,7 @@ class Link:
     `forget_actors` makes callers show their tickets anew; a call of an actor that is unknown is made again then, once.
     `check` raises FsError for an answer that this server may not give.
     `on_use` is called before each call.
+    `is_removed` tells whether the server has left the VO for good: calls then fail with EHOSTUNREACH.
     """
 
     def __init__(
@@ -181,7 +195,9 @@ class Link:
         forget_actors: Callable[[], None] | None = None,
         check: Callable[[object], None] | None = None,
         on_use: Callable[[], None] = lambda: None,
+        is_removed: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._is_removed = is_removed
         self._check = check
         self.label = label
         self._dial = dial
@@ -194,16 +210,23 @@ class Link:
         self._settling: asyncio.Task[Peer] | None = None
         self._settle_limit: asyncio.Timeout | None = None
         self._away, self._away_since = False, 0.0
-        self._silent_since: float | None = None  # when the first call was made since which nothing was heard
+        self._under_way: dict[object, float] = {}
+        """When each unanswered call began, the oldest first."""
+        self._heard_s = self._gone_s = -math.inf
         self._doubt: asyncio.Task[None] | None = None
-        self._doubted_at, self._gone_s = 0.0, float("-inf")
+        self._doubted_since = math.inf
+        self._watching: asyncio.TimerHandle | None = None
+        self.postponed = Counter[int]()
+        """The inodes about which calls are being repeated, because the server itself has timed out waiting for another node."""
         self._deadlines = Deadlines()
         self.calls = Counter[str]()
         """By method."""
         self.unknown: set[str] = set()
         """Methods that the server on this connection does not have, because it is of an earlier version."""
         self.failures = 0
-        self._said = Repeats(again_s=60.0, most=100)  # what failed, in words; many files may wait for one server
+        self._said = Repeats(
+            again_s=60.0, most=100
+        )  # what failed, in words; many files may wait for one server
 
     @property
     def peer(self) -> Peer | None:
@@ -216,9 +239,10 @@ class Link:
         message: msgspec.Struct | Make,
         kind: type[M],
         *,
-        deadline_s: float = DEADLINE_S,
+        deadline_s: float = math.inf,
         again: bool = True,
         change: Change | None = None,
+        ino: int = 0,
     ) -> M:
         """Make one call.
 
@@ -229,15 +253,24 @@ class Link:
             deadline_s: seconds until it fails with ETIMEDOUT.
             again: ask again if the connection breaks before the answer; only right for what may be done twice, or
             change: whose number lets the server do it once.
+            ino: the inode that the call is about; see `postponed`.
 
         Raises:
             FuseError: the server's errno; ETIMEDOUT, no answer in time; EIO, the connection broke and it is not known what happened.
         """
 
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:
-            return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
+            return peer.open(
+                method,
+                calls.params(
+                    message,
+                    change.once(uncertain=uncertain) if change is not None else None,
+                ),
+            )
 
-        done = await self._made(method, message, send, deadline_s=deadline_s, again=again)
+        done = await self._made(
+            method, message, send, deadline_s=deadline_s, again=again, ino=ino
+        )
         return self.checked(calls.answer_of(done.body, kind))
 
     def checked(self, answer: M) -> M:
@@ -249,7 +282,23 @@ class Link:
     @property
     def away_s(self) -> float:
         """For how long attempts to connect have failed; 0 unless the last one did."""
-        return asyncio.get_running_loop().time() - self._away_since if self._away else 0.0
+        return (
+            asyncio.get_running_loop().time() - self._away_since if self._away else 0.0
+        )
+
+    @property
+    def stalled_s(self) -> float:
+        """For how long the server has been unreachable, or has left a call unanswered while it may answer others."""
+        now = asyncio.get_running_loop().time()
+        return max(
+            self.away_s,
+            now - min(next(iter(self._under_way.values()), now), self._doubted_since),
+        )
+
+    @property
+    def silent_s(self) -> float:
+        """For how long the server has answered nothing at all, though it was asked."""
+        return min(self.stalled_s, asyncio.get_running_loop().time() - self._heard_s)
 
     async def raw(
         self,
@@ -259,12 +308,8 @@ class Link:
         tail: Buffer = b"",
         want_tail: bool = False,
         shown: Sequence[Buffer] = (),
-        waits: bool = False,
     ) -> Done:
-        """Make one call that may be made twice, with bytes beside message or answer; `message` is made when it is sent. `shown` as for `Peer.open`. Raises as `call`.
-
-        `waits`: as long as any other also for a server that has just been silent, else somebody's bytes are lost.
-        """
+        """Make one call that may be made twice, with bytes beside message or answer; `message` is made when it is sent. `shown` as for `Peer.open`. Raises as `call`."""
 
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:  # noqa: ARG001  # it may be done twice
             params = calls.params(message)
@@ -272,25 +317,47 @@ class Link:
                 params["tail"] = True
             return peer.open(method, params, tail=tail, shown=shown)
 
-        return await self._made(method, lambda _peer: message(), send, deadline_s=DEADLINE_S, again=True, waits=waits)
+        return await self._made(
+            method,
+            lambda _peer: message(),
+            send,
+            deadline_s=math.inf,
+            again=True,
+            ino=0,
+        )
 
     async def _made(
-        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, waits: bool = False
+        self,
+        method: str,
+        message: msgspec.Struct | Make,
+        send: Send,
+        *,
+        deadline_s: float,
+        again: bool,
+        ino: int,
     ) -> Done:
         self._on_use()
-        began = asyncio.get_running_loop().time()
-        if self._silent_since is None:
-            self._silent_since = began
+        loop, key = asyncio.get_running_loop(), object()
+        self._under_way[key] = loop.time()
+        if self._watching is None and self._probe is not None:
+            self._watching = loop.call_later(DOUBT_S, self._watch, self._probe)
         try:
-            if self._doubt is not None and not waits:
-                await self._certain(self._doubt)
-            return await self._make(method, message, send, deadline_s=deadline_s, again=again)
-        except asyncio.CancelledError:
-            if self._silent_since == began:
-                self._silent_since = None  # nobody waited for long
-            raise
+            return await self._make(
+                method, message, send, deadline_s=deadline_s, again=again, ino=ino
+            )
+        finally:
+            del self._under_way[key]
 
-    async def _make(self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool) -> Done:
+    async def _make(
+        self,
+        method: str,
+        message: msgspec.Struct | Make,
+        send: Send,
+        *,
+        deadline_s: float,
+        again: bool,
+        ino: int,
+    ) -> Done:
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline_s
         self.calls[method] += 1
@@ -301,7 +368,7 @@ class Link:
             try:
                 made = message if isinstance(message, msgspec.Struct) else message(peer)
                 if not isinstance(made, msgspec.Struct):
-                    async with asyncio.timeout_at(end):  # it may have to show a ticket first
+                    async with _timeout_at(end):  # it may have to show a ticket first
                         made = await made
                 call = send(peer, made, uncertain=uncertain)
                 result = await self._result(call, end)
@@ -309,41 +376,57 @@ class Link:
                 return Done(result, call.tail, call.fds)
             except RemoteError as error:
                 self.heard()
-                if error.code == ActorUnknown.code and self._forget_actors is not None and not shown:
+                if (
+                    error.code == ActorUnknown.code
+                    and self._forget_actors is not None
+                    and not shown
+                ):
                     shown = True
                     self._forget_actors()
                     continue
                 if error.code == NoSuchMethod.code:
                     self.unknown.add(method)
-                if is_busy(error):
-                    await asyncio.sleep(min(AGAIN_S, max(0.0, end - loop.time())))
+                if is_busy(error) or is_postponed(error):
+                    await self.back_off(error, ino)
                     continue
                 if self._ungreeted is None or not self._ungreeted(error):
                     raise FuseError(self.refusal(error)) from error
                 if peer is self._peer:
                     self.drop()
             except TimeoutError:
-                self._failed(f"{self.label} did not answer {method} within {deadline_s:g} s")
-                if deadline_s >= DEADLINE_S and self._probe is not None and self._doubt is None and peer is self._peer:
-                    self._doubt, self._doubted_at = asyncio.create_task(self._ask(self._probe, peer)), loop.time()
+                self._failed(
+                    f"{self.label} did not answer {method} within {deadline_s:g} s"
+                )
                 raise FuseError(errno.ETIMEDOUT) from None
             except Unreachable as error:
-                uncertain |= not isinstance(error, NoConnection)
-                if (again or isinstance(error, NoConnection)) and loop.time() < end:
+                was_sent = call is not None and not isinstance(error, NoConnection)
+                uncertain |= was_sent
+                if (again or not was_sent) and loop.time() < end:
                     continue
-                self._failed(f"{self.label} went away during {method}; it is not known whether it was done")
+                self._failed(
+                    f"{self.label} went away during {method}; it is not known whether it was done"
+                )
                 raise FuseError(errno.EIO) from None
             finally:
                 if call is not None:
                     call.close()
+
+    async def back_off(self, refusal: RemoteError, ino: int) -> None:
+        """Pause before a call about an inode is repeated that the server has not carried out."""
+        noted = Counter([ino] if is_postponed(refusal) else [])
+        self.postponed += noted
+        try:
+            await asyncio.sleep(AGAIN_S)
+        finally:
+            self.postponed -= noted
 
     async def _result(self, call: ClientCall, end: float) -> Any:
         """As `patient` of the call's result."""
         self._deadlines.add(call, end)
         try:
             return await call.result()
-        except asyncio.CancelledError:
-            return await _graced(call.result, end)
+        except asyncio.CancelledError as cancelled:
+            return await _graced(call.result, end, cancelled)
         finally:
             self._deadlines.remove(call)
 
@@ -361,20 +444,25 @@ class Link:
 
     def heard(self) -> None:
         """The server has answered something."""
-        self._silent_since = None
+        self._heard_s = asyncio.get_running_loop().time()
         if self._doubt is not None:
             self._doubt.cancel()
+            self._doubt, self._doubted_since = None, math.inf
 
     def prolong_greeting(self, more_s: float = 0.0) -> None:
         """For `greet`, when the server has answered a step of it: the next step has `SETTLE_S`, and so much more."""
         assert self._settle_limit is not None, "a greeting runs"
         if not self._settle_limit.expired():
-            self._settle_limit.reschedule(asyncio.get_running_loop().time() + SETTLE_S + more_s)
+            self._settle_limit.reschedule(
+                asyncio.get_running_loop().time() + SETTLE_S + more_s
+            )
 
     async def wait_peer(self) -> Peer:
         """Return the connection, made if need be. FuseError(ETIMEDOUT)."""
         self._on_use()
-        return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
+        return self.peer or await self._connected(
+            asyncio.get_running_loop().time() + DEADLINE_S
+        )
 
     async def wait_up(self) -> None:
         """Wait, as long as it takes, until the server was reached and greeted."""
@@ -394,29 +482,37 @@ class Link:
             self._settling = None
             self._connect()
 
+    def _watch(self, probe: Callable[[Peer], Awaitable[None]]) -> None:
+        """Probe a server that has fallen silent. This repeats while calls are under way."""
+        loop = asyncio.get_running_loop()
+        self._watching = (
+            loop.call_later(DOUBT_S, self._watch, probe) if self._under_way else None
+        )
+        if self._doubt is None and self.peer is not None and self.silent_s >= DOUBT_S:
+            self._doubted_since = loop.time() - self.silent_s
+            self._doubt = asyncio.create_task(self._ask(probe, self.peer))
+
     async def _ask(self, probe: Callable[[Peer], Awaitable[None]], peer: Peer) -> None:
-        """Find out whether the server is there. Earlier calls wait on meanwhile."""
+        """Find out whether the server is there. Calls wait on meanwhile."""
         try:
             async with asyncio.timeout(DEADLINE_S):
                 await probe(peer)
-            self._silent_since = None
+            self._heard_s = asyncio.get_running_loop().time()
         except (XosError, TimeoutError) as error:
-            log.debug("%s is not there: %r", self.label, error)
             if peer is self._peer:
-                self._away, self._away_since = True, self._doubted_at - DEADLINE_S
+                self._note_away(error)
                 self.drop()
                 self._connect()
-        finally:
-            self._doubt = None
+        self._doubt, self._doubted_since = None, math.inf
 
-    async def _certain(self, doubt: asyncio.Task[None]) -> None:
-        """Wait, but not for long, until it is known whether the server is there. FuseError(ETIMEDOUT)."""
-        end = max(self._doubted_at + DOUBT_S, asyncio.get_running_loop().time() + AWAY_S)
-        try:
-            await patient(lambda: asyncio.wait({doubt}), end)
-        except TimeoutError:
-            self._failed(f"{self.label} still did not answer")
-            raise FuseError(errno.ETIMEDOUT) from None
+    def _note_away(self, error: Exception) -> None:
+        if not self._away:
+            self._away, self._away_since = (
+                True,
+                asyncio.get_running_loop().time() - self.silent_s,
+            )
+            self.failures += 1
+            log.warning("%s does not answer: %s", self.label, str(error) or "timeout")
 
     async def close(self) -> None:
         """End the connection and all tries to make one."""
@@ -426,23 +522,35 @@ class Link:
         await asyncio.gather(*tasks, return_exceptions=True)
         self.drop()
         self._deadlines.close()
+        if self._watching is not None:
+            self._watching.cancel()
 
     async def _connected(self, end: float) -> Peer:
         while True:
             if self.peer is not None:
                 return self.peer
             if self._away and end != float("inf"):
-                end = min(end, max(self._away_since + DEADLINE_S, asyncio.get_running_loop().time() + AWAY_S))
+                end = min(
+                    end,
+                    max(
+                        self._away_since + DEADLINE_S,
+                        asyncio.get_running_loop().time() + AWAY_S,
+                    ),
+                )
             settling = self._connect()
+            if self._is_removed():
+                raise FuseError(errno.EHOSTUNREACH)
             try:
-                await patient(lambda: asyncio.wait({settling}), end)  # noqa: B023  # called before the loop goes on
+                await patient(lambda: asyncio.wait({settling}, timeout=DOUBT_S), end)  # noqa: B023  # called before the loop goes on
             except TimeoutError:
                 self._failed(f"{self.label} cannot be reached")
                 raise FuseError(errno.ETIMEDOUT) from None
 
     def _connect(self) -> asyncio.Task[Peer]:
         if self._settling is None or self._settling.done():
-            self._settling = asyncio.create_task(self._settle(), name=f"connect to {self.label}")
+            self._settling = asyncio.create_task(
+                self._settle(), name=f"connect to {self.label}"
+            )
         return self._settling
 
     async def _settle(self) -> Peer:
@@ -458,10 +566,7 @@ class Link:
             except (XosError, OSError, TimeoutError) as error:
                 if peer is not None:
                     peer.close()
-                if not self._away:
-                    self._away = True
-                    self._away_since = self._silent_since or asyncio.get_running_loop().time()
-                    log.warning("%s does not answer: %s", self.label, error)
+                self._note_away(error)
                 await asyncio.sleep(AGAIN_S)
                 continue
             except BaseException:
@@ -487,6 +592,11 @@ def is_busy(error: RemoteError) -> bool:
     return error.code in {"EAGAIN", TooManyCalls.code}
 
 
+def is_postponed(error: RemoteError) -> bool:
+    """Tell whether a server has done nothing because another node has not answered it in time: ask again after `AGAIN_S`."""
+    return errno_of(error) == errno.ETIMEDOUT
+
+
 def is_session_over(error: RemoteError) -> bool:
     """Whether the MRC says that it does not know our session any more."""
     return error.code == "fs-session-over"
@@ -503,45 +613,71 @@ async def asked(peer: Peer, method: str, message: msgspec.Struct) -> Any:
         await asyncio.sleep(AGAIN_S)
 
 
-async def patient(wait: Callable[[], Awaitable[Any]], end: float) -> Any:
+def _timeout_at(end: float) -> asyncio.Timeout:
+    return asyncio.timeout_at(None if end == math.inf else end)
+
+
+async def patient(wait: Callable[[], Awaitable[Any]], end: float = math.inf) -> Any:
     """Await `wait()` until loop time `end`; on cancellation go on for `GRACE_S` and answer as if nothing had been, or else be cancelled.
 
     `wait` may be called twice: cancelling what it returns must lose nothing.
     """
     try:
-        async with asyncio.timeout_at(end if end != float("inf") else None):
+        async with _timeout_at(end):
             return await wait()
-    except asyncio.CancelledError:
-        return await _graced(wait, end)
+    except asyncio.CancelledError as cancelled:
+        return await _graced(wait, end, cancelled)
 
 
-async def _graced(wait: Callable[[], Awaitable[Any]], end: float) -> Any:
-    """Go on after a cancellation, for `GRACE_S`."""
+async def _graced(
+    wait: Callable[[], Awaitable[Any]], end: float, cancelled: asyncio.CancelledError
+) -> Any:
+    """Go on after a cancellation for `GRACE_S`, unless the caller's time is over."""
+    if OVERDUE in cancelled.args:
+        raise cancelled
     task = asyncio.current_task()
     if task is not None:
         task.uncancel()
     try:
-        async with asyncio.timeout_at(min(end, asyncio.get_running_loop().time() + GRACE_S)):
+        async with asyncio.timeout_at(
+            min(end, asyncio.get_running_loop().time() + GRACE_S)
+        ):
             return await wait()
     except TimeoutError:
         raise asyncio.CancelledError from None
 
 
-async def waited(wait: Callable[[], Awaitable[Any]], end: float) -> None:
-    """As `patient`, for what a request waits for. FuseError(ETIMEDOUT)."""
+async def unless(is_over: Callable[[float], bool], work: Awaitable[M]) -> M:
+    """Await `work`, and cancel it as soon as `is_over(seconds waited)`, which is asked every `AGAIN_S`. FuseError(ETIMEDOUT).
+
+    `asyncio.timeout` would not do: `patient` may swallow its one cancellation, and the next wait would have no end.
+    """
+    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    began_s, cancellations = loop.time(), 0
+
+    def look() -> None:
+        nonlocal timer, cancellations
+        timer = loop.call_later(AGAIN_S, look)
+        if is_over(loop.time() - began_s):
+            cancellations += task.cancel(OVERDUE)
+
+    timer = loop.call_later(AGAIN_S, look)
     try:
-        await patient(wait, end)
-    except TimeoutError:
+        return await work
+    except asyncio.CancelledError:
+        if not cancellations:
+            raise
         raise FuseError(errno.ETIMEDOUT) from None
+    finally:
+        timer.cancel()
+        for _ in range(cancellations):
+            task.uncancel()
 
 
-async def in_time(end: float, work: Awaitable[M]) -> M:
-    """Await the last part of a call that has waited for other things before, until loop time `end`. FuseError(ETIMEDOUT)."""
-    try:
-        async with asyncio.timeout_at(end):
-            return await work
-    except TimeoutError:
-        raise FuseError(errno.ETIMEDOUT) from None
+async def within(limit_s: float, work: Awaitable[M]) -> M:
+    """Await `work` for at most `limit_s`. FuseError(ETIMEDOUT)."""
+    return await unless(lambda waited_s: waited_s >= limit_s, work)
 
 
 async def events(call: ClientCall) -> Any:

@@ -29,16 +29,15 @@ from xtreemos.xtreemfs.client.identity import Actors, Identities, Principals
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.session.claims import receive_welcome, send_ahead
 from xtreemos.xtreemfs.client.session.connection import (
-    DEADLINE_S,
     NONE,
     Changes,
     Link,
     Make,
     events,
     is_busy,
+    is_postponed,
     is_session_over,
     patient,
-    waited,
 )
 from xtreemos.xtreemfs.client.session.dormancy import Dormancy
 from xtreemos.xtreemfs.client.session.outbox import Executed, Outbox
@@ -295,11 +294,10 @@ class Session:
         await identity.learn(self, {number for attr in attrs for number in self.principals.missing(attr.uid, attr.gid)})
 
     async def stand(self) -> None:
-        """Wait until it is certain again what is ours: leases and locks. FuseError(ETIMEDOUT)."""
-        end = asyncio.get_running_loop().time() + DEADLINE_S
+        """Wait until it is certain again what is ours: leases and locks."""
         self._use()
         while not self.valid_ns():
-            await waited(self.heard.wait, end)
+            await patient(self.heard.wait)
 
     def begin(
         self,
@@ -320,17 +318,13 @@ class Session:
         self.feed(h.Begin(op.number, ino, level, writeback, cuts))
         return op
 
-    async def ready(self, op: Op, *, deadline_s: float = DEADLINE_S) -> h.Go:
-        """Wait for an operation's lease. FuseError: refused, or not to be had in time; the operation is over then."""
+    async def ready(self, op: Op) -> h.Go:
+        """Wait for an operation's lease. FuseError: refused; the operation is over then."""
         if op.is_waiting:
             op.waiter = asyncio.get_running_loop().create_future()
             waiter = op.waiter
             try:
-                await patient(lambda: asyncio.shield(waiter), asyncio.get_running_loop().time() + deadline_s)
-            except TimeoutError:
-                log.warning("the lease of inode %x was not to be had from %s within %g s", op.ino, self.link.label, deadline_s)
-                self._give_up(op)
-                raise FuseError(errno.ETIMEDOUT) from None
+                await patient(lambda: asyncio.shield(waiter))
             except BaseException:
                 self._give_up(op)
                 raise
@@ -382,7 +376,6 @@ class Session:
         kind: type[M],
         *,
         again: bool = False,
-        deadline_s: float = DEADLINE_S,
     ) -> M:
         """Make a call on behalf of the user who made a request of the kernel (None: of the local root). FuseError as `Link.call`.
 
@@ -390,7 +383,7 @@ class Session:
         """
         if self.outbox.ahead.concerns(ino):
             await self.outbox.settled()
-        return await self.link.call(method, self._message(request, ino, make), kind, again=again, deadline_s=deadline_s)
+        return await self.link.call(method, self._message(request, ino, make), kind, again=again, ino=ino)
 
     async def tell(self, method: str, message: Make, kind: type[M]) -> M:
         """Make a call about files that this client writes; it may be made twice. Raises as `Link.call`."""
@@ -408,14 +401,14 @@ class Session:
     ) -> M:
         """As `call`, for what must be done once: sent again, with its number, until it is answered. `others`: inodes that are changed beside `ino`.
 
-        FuseError: the errno of the refusal; ETIMEDOUT, no answer in time; EIO, our session ended meanwhile. After both it may have been done.
+        FuseError: the errno of the refusal; EIO, our session ended meanwhile. After that, or a cancellation, it may have been done.
         """
         await self.outbox.settled()
         try:
             return await self._change(request, ino, method, make, kind)
         except (FuseError, asyncio.CancelledError) as error:
-            if not isinstance(error, FuseError) or error.errno in {errno.EIO, errno.ETIMEDOUT}:
-                await self._caches.doubt({ino, *others})
+            if not isinstance(error, FuseError) or error.errno == errno.EIO:
+                await asyncio.shield(self._start(self._caches.doubt({ino, *others})))  # a second cancellation must not skip it
             raise
 
     async def _change(
@@ -426,7 +419,7 @@ class Session:
             await asyncio.shield(self._change_over)
         change = self._changes.begin()
         try:
-            return await self.link.call(method, self._message(request, ino, make), kind, change=change)
+            return await self.link.call(method, self._message(request, ino, make), kind, change=change, ino=ino)
         finally:
             self._changes.end(change)
             if self._change_over is not None:
@@ -611,13 +604,26 @@ class Session:
             if is_session_over(error):
                 self.feed(h.SessionOver())
                 return
+            if is_busy(error) or is_postponed(error):
+                await self.link.back_off(error, effect.ino)
+                self._ask_again(peer, effect)
+                return
             self._refused[effect.ino] = self.link.refusal(error)
             self.feed(h.AskFailed(effect.ino))
             self._refused.pop(effect.ino, None)
         except Unreachable:
-            return
+            self._ask_again(peer, effect)
         else:
             self.feed(granted(grant, asked=True))
+
+    def _ask_again(self, peer: Peer, effect: h.Ask) -> None:
+        """Repeat a request for a lease while operations wait for it. On a new connection the holder does that itself."""
+        if peer is not self.link.peer:
+            return
+        if effect.ino in self.waiting:
+            self._do(effect)
+        else:
+            self.feed(h.AskFailed(effect.ino))
 
     async def _flush(self, ino: int) -> None:
         await self.outbox.flush(ino)

@@ -1,0 +1,129 @@
+"""Decides how long a program waits for a server: a job until the server is back, any other program until a timeout.
+
+The layers below have no deadlines. The FUSE driver shows each slow request to `Waiting.verdict`, and cancels the handler if that
+returns an errno. A handler is never started again, because an append or a rename would then be done twice.
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+from enum import Enum, auto
+from typing import Any, Final
+
+from xtreemos.foundation.clocks import boot_clock_s
+from xtreemos.foundation.reaping import is_ending, is_exiting
+from xtreemos.foundation.repeats import Repeats
+from xtreemos.xtreemfs.client.jobs.roll import job_of
+from xtreemos.xtreemfs.client.mount import Client
+from xtreemos.xtreemfs.client.outages import SILENT_S, Outage
+from xtreemos.xtreemfs.client.session.connection import DEADLINE_S
+from xtreemos.xtreemfs.fuse.constants import ROOT_ID, Op
+from xtreemos.xtreemfs.fuse.slow import SlowRequest
+from xtreemos.xtreemfs.model import make_ino
+
+log = logging.getLogger(__name__)
+
+REPORTED_S: Final = 3.0
+"""A job counts as waiting when one of its calls has made no progress for so long."""
+_WRITES: Final = frozenset({Op.WRITE, Op.FLUSH, Op.FSYNC, Op.COPY_FILE_RANGE})
+"""These get their whole timeout even if the server has been unreachable for long."""
+_NEED_OSDS: Final = _WRITES | {Op.OPEN, Op.READ, Op.SETATTR, Op.FALLOCATE, Op.LSEEK}
+
+
+class Caller(Enum):
+    """How the sender of a request waits."""
+
+    PATIENT = auto()
+    """A job, or the kernel's write-back."""
+    TIMED = auto()
+    """A program outside jobs, or a job that has asked for timeouts."""
+    DYING = auto()
+    """A killed or exiting process, which the kernel keeps until its request is answered."""
+
+
+def decide(caller: Caller, opcode: int, waited_s: float, outage: Outage) -> int:
+    """Return the errno with which a request ends now, or 0 if it waits on."""
+    if outage.is_final and waited_s >= DEADLINE_S:
+        return errno.EIO
+    if caller is Caller.DYING:
+        return (
+            errno.EINTR if outage.silent_s >= SILENT_S or waited_s >= DEADLINE_S else 0
+        )
+    if caller is Caller.PATIENT or opcode == Op.SETLKW:
+        return 0
+    is_hopeless = (
+        outage.silent_s >= DEADLINE_S and opcode not in _WRITES
+    )  # one command of a user makes many calls
+    return errno.ETIMEDOUT if is_hopeless or outage.is_overdue(waited_s) else 0
+
+
+class Waiting:
+    """The slow requests of one mount."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._logged = Repeats(again_s=60.0, most=100)
+
+    def verdict(self, request: SlowRequest) -> int:
+        """See `fuse.slow.Verdict`."""
+        outage, waited_s = self._examine(request)
+        if (
+            outage.silent_s < SILENT_S and waited_s < DEADLINE_S
+        ):  # nobody gives up yet, so /proc need not be read
+            return 0
+        number = decide(self._caller_of(request), request.opcode, waited_s, outage)
+        server = f"the {outage.kind.upper()} on {outage.node or 'another node'}"
+        if number == errno.ETIMEDOUT and not self._logged.is_repeat(
+            server, boot_clock_s()
+        ):
+            log.warning(
+                "%s did not answer in time; calls of programs with timeouts fail",
+                server,
+            )
+        return number
+
+    def jobs(self) -> dict[str, dict[str, Any]]:
+        """Return the waiting jobs by control group, each with its longest wait: {for_s, kind, node}."""
+        found: dict[str, dict[str, Any]] = {}
+        for request in (
+            self._client.kernel.slow_requests()
+            if self._client.kernel is not None
+            else ()
+        ):
+            outage, waited_s = self._examine(request)
+            if (
+                request.opcode == Op.SETLKW
+            ):  # while the MRC answers, it waits for another program
+                waited_s = min(waited_s, outage.silent_s)
+            if (
+                waited_s >= REPORTED_S
+                and (job := job_of(request.pid))
+                and waited_s > found.get(job, {}).get("for_s", 0.0)
+            ):
+                found[job] = {
+                    "for_s": waited_s,
+                    "kind": outage.kind,
+                    "node": outage.node,
+                }
+        return found
+
+    def _examine(self, request: SlowRequest) -> tuple[Outage, float]:
+        """Return what a request waits for, and for how long it has made no progress."""
+        outages, ino = self._client.outages, request.nodeid
+        if ino == ROOT_ID:
+            volume = self._client.directory.state.volumes.get(
+                self._client.volume or request.name.decode(errors="replace")
+            )
+            ino = ino if volume is None else make_ino(volume.id, 1)
+        needs_osds = request.opcode in _NEED_OSDS
+        return outages.of(ino, needs_osds=needs_osds), outages.idle_s(
+            ino, request.age_s
+        ) if needs_osds else request.age_s
+
+    def _caller_of(self, request: SlowRequest) -> Caller:
+        if not request.has_caller:
+            return Caller.PATIENT
+        if request.pid and (is_ending(request.pid) or is_exiting(request.pid)):
+            return Caller.DYING
+        return Caller.PATIENT if job_of(request.pid) else Caller.TIMED

@@ -1,0 +1,157 @@
+"""File calls of jobs wait for an absent server, on real servers and mounts whose timeouts are shortened."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import sys
+
+import pytest
+
+from instruments.fsgrid import FsGrid, wait_for
+from kits.fsgrid import on_mounts
+from kits.membermounts import Groups
+from xtreemos.xtreemfs.model import VolumePolicy
+
+pytestmark = [*on_mounts(timeout_s=180), pytest.mark.log_warnings(".")]
+
+SHORT_MOUNT = f"""#!{sys.executable}
+import sys
+from xtreemos.xtreemfs.client.session import connection
+connection.DEADLINE_S, connection.DOUBT_S = 4.0, 1.0
+from xtreemos.xtreemfs.client.data import file
+file.RELOCATE_S = 2.0
+from xtreemos.xtreemfs.client.__main__ import main
+sys.exit(main(sys.argv[sys.argv.index("-m") + 2 :]))
+"""
+MANY_READERS = """
+import os, threading
+fd = os.open("old", os.O_RDONLY | os.O_DIRECT)
+threading.stack_size(1 << 16)
+for _ in range(1100):
+    threading.Thread(target=os.pread, args=(fd, 1, 0)).start()
+"""
+MAPS = "import mmap, os; print(mmap.mmap(os.open('mapped', os.O_RDONLY), 0, prot=mmap.PROT_READ)[:3].decode())"
+
+
+@pytest.fixture
+def grid(tmp_path):
+    """New files of the first mount go to the OSD on n1, those of the second to n2."""
+    python = tmp_path / "python"
+    python.write_text(SHORT_MOUNT)
+    python.chmod(0o755)
+    made = FsGrid(
+        osds=2, mounts=2, together=True, policy=VolumePolicy(placement="near")
+    )
+    made.mounts[0].python = str(python)
+    with made:
+        made.folder.chmod(0o755)
+        made.paths[0].chmod(0o777)
+        for name in ("old", "mapped", "big", "log"):
+            (made.paths[1] / name).write_text("old\n" * 50_000)
+            (made.paths[1] / name).chmod(0o666)
+        made.mounts[1].ask("fs.sync")
+        yield made
+
+
+@pytest.fixture
+def jobs(grid):
+    with contextlib.closing(Groups()) as groups:
+        yield groups
+
+
+def waiting(grid):
+    """Return the server that each job waits for at the first mount."""
+    return {
+        job: (row["kind"], row["node"])
+        for job, row in grid.mounts[0].ask("fs.waiting")["jobs"].items()
+    }
+
+
+def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files_goes_on(
+    grid, jobs
+):
+    here, there = grid.paths
+    (there / "empty").touch()
+    grid.osds[1].pause()
+    writer = jobs.start(
+        here,
+        "dd",
+        "if=/dev/zero",
+        "of=big",
+        "bs=1M",
+        "count=80",
+        "conv=notrunc,fsync",
+        job="writer.1",
+    )
+    mapper = jobs.start(here, "python3", "-c", MAPS, job="mapper.1")
+    jobs.start(here, "python3", "-c", MANY_READERS, job="readers.1")
+    wait_for(
+        lambda: (
+            waiting(grid)
+            == dict.fromkeys(("writer.1", "mapper.1", "readers.1"), ("osd", "n2"))
+        ),
+        "all wait",
+        60,
+    )
+    wait_for(
+        lambda: grid.mounts[0].ask("fs.status")["outstanding"] > 1100,
+        "more requests wait than the bound allows",
+        60,
+    )
+    with pytest.raises(TimeoutError):
+        (here / "log").read_text()
+    jobs.sh(
+        here, "dd if=/dev/zero of=healthy bs=1M count=10 conv=fsync", job="bystander.1"
+    )
+    jobs.sh(here, "echo moved >> empty && sync empty", job="bystander.1")
+    assert (there / "empty").read_text() == "moved\n"
+    jobs.kill("readers.1")
+    grid.osds[1].resume()
+    assert (writer.wait(), mapper.communicate()[0]) == (0, "old\n")
+    assert (there / "big").read_bytes() == bytes(80 << 20)
+    assert waiting(grid) == {}
+
+
+def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs):
+    here, there = grid.paths
+    grid.mrc.kill()
+    worker = jobs.start(
+        here, "sh", "-ec", "echo new >> log; sync log; mv log renamed", job="worker.1"
+    )
+    jobs.start(here, "cat", "old", job="killed.1")
+    wait_for(
+        lambda: waiting(grid) == dict.fromkeys(("worker.1", "killed.1"), ("mrc", "n1")),
+        "both wait",
+    )
+    with pytest.raises(TimeoutError):
+        os.statvfs(here)
+    jobs.kill("killed.1")
+    grid.mrc.start()
+    assert worker.wait() == 0
+    assert (there / "renamed").read_text() == "old\n" * 50_000 + "new\n"
+
+
+@pytest.mark.parametrize("record", ["osd.n2", "mrc.n1"])
+def test_a_wait_ends_with_eio_when_the_server_is_removed_for_good(grid, jobs, record):
+    here = grid.paths[0]
+    grid.osds[1].kill()
+    scripts = {
+        "reader.1": "cat old",
+        "writer.1": "echo new | dd of=log conv=notrunc,fsync",
+    }
+    started = [
+        jobs.start(here, "sh", "-c", f"{script} 2>&1", job=job)
+        for job, script in scripts.items()
+    ]
+    wait_for(lambda: waiting(grid).keys() == scripts.keys(), "both wait")
+    if record == "mrc.n1":
+        grid.mrc.kill()
+    (grid.directory / f"{record}.json").unlink()
+    for process in started:
+        assert os.strerror(errno.EIO) in process.communicate()[0]
+    wait_for(
+        lambda: not grid.mounts[0].ask("fs.status")["dirty_bytes"],
+        "the unwritten bytes are dropped",
+    )
