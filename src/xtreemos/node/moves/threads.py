@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import functools
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,9 @@ def _pool(uid: int) -> ThreadPoolExecutor:
 
 async def for_user(uid: int, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
     """Run work that uses a user's files. A volume that does not answer then holds only that user's threads."""
-    return await asyncio.get_running_loop().run_in_executor(_pool(uid), functools.partial(work, *args, **kwargs))
+    return await asyncio.get_running_loop().run_in_executor(
+        _pool(uid), contextvars.copy_context().run, functools.partial(work, *args, **kwargs)
+    )
 
 
 async def locally(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
