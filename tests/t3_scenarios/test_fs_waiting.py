@@ -41,9 +41,7 @@ def grid(tmp_path):
     python = tmp_path / "python"
     python.write_text(SHORT_MOUNT)
     python.chmod(0o755)
-    made = FsGrid(
-        osds=2, mounts=2, together=True, policy=VolumePolicy(placement="near")
-    )
+    made = FsGrid(osds=2, mounts=2, together=True, policy=VolumePolicy(placement="near"))
     made.mounts[0].python = str(python)
     with made:
         made.folder.chmod(0o755)
@@ -63,48 +61,22 @@ def jobs(grid):
 
 def waiting(grid):
     """Return the server that each job waits for at the first mount."""
-    return {
-        job: (row["kind"], row["node"])
-        for job, row in grid.mounts[0].ask("fs.waiting")["jobs"].items()
-    }
+    return {job: (row["kind"], row["node"]) for job, row in grid.mounts[0].ask("fs.waiting")["jobs"].items()}
 
 
-def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files_goes_on(
-    grid, jobs
-):
+def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files_goes_on(grid, jobs):
     here, there = grid.paths
     (there / "empty").touch()
+    (there / "empty").chmod(0o666)
     grid.osds[1].pause()
-    writer = jobs.start(
-        here,
-        "dd",
-        "if=/dev/zero",
-        "of=big",
-        "bs=1M",
-        "count=80",
-        "conv=notrunc,fsync",
-        job="writer.1",
-    )
+    writer = jobs.start(here, "dd", "if=/dev/zero", "of=big", "bs=1M", "count=80", "conv=notrunc,fsync", job="writer.1")
     mapper = jobs.start(here, "python3", "-c", MAPS, job="mapper.1")
     jobs.start(here, "python3", "-c", MANY_READERS, job="readers.1")
-    wait_for(
-        lambda: (
-            waiting(grid)
-            == dict.fromkeys(("writer.1", "mapper.1", "readers.1"), ("osd", "n2"))
-        ),
-        "all wait",
-        60,
-    )
-    wait_for(
-        lambda: grid.mounts[0].ask("fs.status")["outstanding"] > 1100,
-        "more requests wait than the bound allows",
-        60,
-    )
+    wait_for(lambda: waiting(grid) == dict.fromkeys(("writer.1", "mapper.1", "readers.1"), ("osd", "n2")), "all wait", 60)
+    wait_for(lambda: grid.mounts[0].ask("fs.status")["outstanding"] > 1100, "more requests wait than the bound allows", 60)
     with pytest.raises(TimeoutError):
         (here / "log").read_text()
-    jobs.sh(
-        here, "dd if=/dev/zero of=healthy bs=1M count=10 conv=fsync", job="bystander.1"
-    )
+    jobs.sh(here, "dd if=/dev/zero of=healthy bs=1M count=10 conv=fsync", job="bystander.1")
     jobs.sh(here, "echo moved >> empty && sync empty", job="bystander.1")
     assert (there / "empty").read_text() == "moved\n"
     jobs.kill("readers.1")
@@ -117,14 +89,9 @@ def test_jobs_wait_for_an_absent_osd_and_can_be_killed_while_work_on_other_files
 def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs):
     here, there = grid.paths
     grid.mrc.kill()
-    worker = jobs.start(
-        here, "sh", "-ec", "echo new >> log; sync log; mv log renamed", job="worker.1"
-    )
+    worker = jobs.start(here, "sh", "-ec", "echo new >> log; sync log; mv log renamed", job="worker.1")
     jobs.start(here, "cat", "old", job="killed.1")
-    wait_for(
-        lambda: waiting(grid) == dict.fromkeys(("worker.1", "killed.1"), ("mrc", "n1")),
-        "both wait",
-    )
+    wait_for(lambda: waiting(grid) == dict.fromkeys(("worker.1", "killed.1"), ("mrc", "n1")), "both wait")
     with pytest.raises(TimeoutError):
         os.statvfs(here)
     jobs.kill("killed.1")
@@ -137,21 +104,12 @@ def test_jobs_wait_for_an_absent_mrc_and_other_programs_time_out(grid, jobs):
 def test_a_wait_ends_with_eio_when_the_server_is_removed_for_good(grid, jobs, record):
     here = grid.paths[0]
     grid.osds[1].kill()
-    scripts = {
-        "reader.1": "cat old",
-        "writer.1": "echo new | dd of=log conv=notrunc,fsync",
-    }
-    started = [
-        jobs.start(here, "sh", "-c", f"{script} 2>&1", job=job)
-        for job, script in scripts.items()
-    ]
+    scripts = {"reader.1": "cat old", "writer.1": "echo new | dd of=log conv=notrunc,fsync"}
+    started = [jobs.start(here, "sh", "-c", f"{script} 2>&1", job=job) for job, script in scripts.items()]
     wait_for(lambda: waiting(grid).keys() == scripts.keys(), "both wait")
     if record == "mrc.n1":
         grid.mrc.kill()
     (grid.directory / f"{record}.json").unlink()
     for process in started:
         assert os.strerror(errno.EIO) in process.communicate()[0]
-    wait_for(
-        lambda: not grid.mounts[0].ask("fs.status")["dirty_bytes"],
-        "the unwritten bytes are dropped",
-    )
+    wait_for(lambda: not grid.mounts[0].ask("fs.status")["dirty_bytes"], "the unwritten bytes are dropped")

@@ -53,68 +53,27 @@ VOLUME_S = 15.0  # a volume that the directory does not know after so long is no
 
 
 def _arguments(argv: list[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(
-        prog="xtreemos.xtreemfs.client",
-        description="Mount the files of a VO on this node.",
-    )
+    parser = argparse.ArgumentParser(prog="xtreemos.xtreemfs.client", description="Mount the files of a VO on this node.")
     parser.add_argument("mountpoint", type=Path)
     parser.add_argument("--vo", required=True)
     parser.add_argument("--node", required=True, help="name of this node in the VO")
     parser.add_argument(
-        "--directory",
-        required=True,
-        type=Path,
-        help="xosd's socket (*.sock), or a folder of records without a grid",
+        "--directory", required=True, type=Path, help="xosd's socket (*.sock), or a folder of records without a grid"
     )
+    parser.add_argument("--volume", default="", help="mount this volume, not the folder of all volumes")
+    parser.add_argument("--root", action="store_true", help="act as root of the volumes, with this machine's plain ids")
+    parser.add_argument("--control", type=Path, help="Unix socket for status, flush and the like")
     parser.add_argument(
-        "--volume", default="", help="mount this volume, not the folder of all volumes"
+        "--credential", type=Path, help="folder of the node's credential of the VO; without it servers are reached by Unix sockets"
     )
-    parser.add_argument(
-        "--root",
-        action="store_true",
-        help="act as root of the volumes, with this machine's plain ids",
-    )
-    parser.add_argument(
-        "--control", type=Path, help="Unix socket for status, flush and the like"
-    )
-    parser.add_argument(
-        "--credential",
-        type=Path,
-        help="folder of the node's credential of the VO; without it servers are reached by Unix sockets",
-    )
-    parser.add_argument(
-        "--snapshot",
-        type=Path,
-        help="the node's list of members (userdb.json); tells local uids",
-    )
-    parser.add_argument(
-        "--tickets", type=Path, help="root-only folder to keep users' tickets in"
-    )
-    parser.add_argument(
-        "--users",
-        type=Path,
-        help="Unix socket for everybody of this machine: volumes, quotas",
-    )
-    parser.add_argument(
-        "--as",
-        dest="owner",
-        default="",
-        help="with --root: by the ticket of this user, who owns the volume",
-    )
-    parser.add_argument(
-        "--backup",
-        action="store_true",
-        help="act as root of all volumes by the authority of a core node",
-    )
-    parser.add_argument(
-        "--near", help="node whose OSD is preferred for new files, by default this one"
-    )
+    parser.add_argument("--snapshot", type=Path, help="the node's list of members (userdb.json); tells local uids")
+    parser.add_argument("--tickets", type=Path, help="root-only folder to keep users' tickets in")
+    parser.add_argument("--users", type=Path, help="Unix socket for everybody of this machine: volumes, quotas")
+    parser.add_argument("--as", dest="owner", default="", help="with --root: by the ticket of this user, who owns the volume")
+    parser.add_argument("--backup", action="store_true", help="act as root of all volumes by the authority of a core node")
+    parser.add_argument("--near", help="node whose OSD is preferred for new files, by default this one")
     parser.add_argument("--read-only", action="store_true")
-    parser.add_argument(
-        "--allow-devices",
-        action="store_true",
-        help="honour device files and set-user-id bits",
-    )
+    parser.add_argument("--allow-devices", action="store_true", help="honour device files and set-user-id bits")
     parser.add_argument(
         "--passthrough", default=str(SMALLEST_BYTES), metavar="BYTES|off",
         help="files of this node's OSD of at least so many bytes are read by the kernel itself (default: %(default)s)",
@@ -134,10 +93,7 @@ def make_dialer(node: str, credential: CredentialFolder | None) -> Dialer:
         if record.socket and (record.node == node or credential is None):
             return await rpc.connect_unix(Path(record.socket))
         if credential is None or not record.address:
-            raise Unreachable(
-                f"there is no way from here to node {record.node}",
-                "does this mount have a credential?",
-            )
+            raise Unreachable(f"there is no way from here to node {record.node}", "does this mount have a credential?")
         return await dial_tls(record, credential.identity)
 
     return dial
@@ -150,13 +106,8 @@ def make_identities(found: argparse.Namespace) -> Identities:
     if found.snapshot is None or found.tickets is None:
         if found.root:
             return PlainIdentities()
-        raise UsageError(
-            "without xosd only a mount as root of the volumes is possible",
-            "give --root",
-        )
-    people = NodeIdentities(
-        found.snapshot, found.tickets, vo=found.vo, clock=gridtime.now
-    )
+        raise UsageError("without xosd only a mount as root of the volumes is possible", "give --root")
+    people = NodeIdentities(found.snapshot, found.tickets, vo=found.vo, clock=gridtime.now)
     return OwnerRoot(people, found.owner) if found.root else people
 
 
@@ -164,10 +115,7 @@ def _passthrough_bytes(text: str) -> int | None:
     if text == "off":
         return None
     if not text.isdecimal():
-        raise UsageError(
-            f"--passthrough {text}: neither a number of bytes nor off",
-            "such as --passthrough 1048576",
-        )
+        raise UsageError(f"--passthrough {text}: neither a number of bytes nor off", "such as --passthrough 1048576")
     return int(text)
 
 
@@ -176,15 +124,11 @@ async def _wait_volume(directory: Directory, name: str) -> None:
     directory.on_change(lambda _state: changed.set())
     try:
         async with asyncio.timeout(VOLUME_S):
-            while (
-                record := directory.state.volumes.get(name)
-            ) is None or record.removed:
+            while (record := directory.state.volumes.get(name)) is None or record.removed:
                 changed.clear()
                 await changed.wait()
     except TimeoutError:
-        raise VolumeUnknown(
-            f"there is no volume {name}", "`xos fs volumes` lists them"
-        ) from None
+        raise VolumeUnknown(f"there is no volume {name}", "`xos fs volumes` lists them") from None
 
 
 async def _main(found: argparse.Namespace) -> None:
@@ -198,16 +142,10 @@ async def _main(found: argparse.Namespace) -> None:
     try:
         if found.volume:
             await _wait_volume(directory, found.volume)
-        credential = (
-            CredentialFolder(found.credential) if found.credential is not None else None
-        )
+        credential = CredentialFolder(found.credential) if found.credential is not None else None
         place = _Place(found.mountpoint)
         before = place.left.will.client if place.left is not None else ""
-        ids = (
-            SessionFile(found.control.with_suffix(".sessions"), before)
-            if found.control is not None
-            else None
-        )
+        ids = SessionFile(found.control.with_suffix(".sessions"), before) if found.control is not None else None
         client = Client(
             directory,
             make_identities(found),
@@ -223,9 +161,7 @@ async def _main(found: argparse.Namespace) -> None:
         )
         place.held = ids is not None and ids.is_held
         if credential is not None:
-            housekeeping.keep(
-                "looking at the credential", partial(_follow_credential, credential)
-            )
+            housekeeping.keep("looking at the credential", partial(_follow_credential, credential))
         await _serve(found, place, client, housekeeping, stop)
     finally:
         await housekeeping.close()
@@ -238,11 +174,7 @@ class _Place:
         # As the kernel lists it, and without asking a dead mount.
         self.mountpoint = Path(os.path.realpath(mountpoint.parent), mountpoint.name)
         self._keeper = Keeper.inherited()
-        self.left = (
-            takeover.find(self._keeper, self.mountpoint)
-            if self._keeper is not None
-            else None
-        )
+        self.left = takeover.find(self._keeper, self.mountpoint) if self._keeper is not None else None
         self.is_kept = self._keeper is not None
         self.held = False
         self._memory = -1
@@ -254,9 +186,7 @@ class _Place:
         else:
             self.ledger = Ledger()
 
-    async def mounted(
-        self, client: Client, operations: Operations, options: MountOptions
-    ) -> Mount:
+    async def mounted(self, client: Client, operations: Operations, options: MountOptions) -> Mount:
         """Mount it, or go on with it."""
         if self.left is not None:
             return await takeover.take_over(self.left, client, operations, options)
@@ -272,22 +202,14 @@ class _Place:
             self._keeper.clear()
 
 
-async def _serve(
-    found: argparse.Namespace,
-    place: _Place,
-    client: Client,
-    housekeeping: Housekeeping,
-    stop: asyncio.Event,
-) -> None:
+async def _serve(found: argparse.Namespace, place: _Place, client: Client, housekeeping: Housekeeping, stop: asyncio.Event) -> None:
     options = MountOptions(
         source=f"{found.vo}{':' + found.volume if found.volume else ''}",
         nosuid=not found.allow_devices,
         nodev=not found.allow_devices,
         readonly=found.read_only,
         # CRIU opens the files of a job as root. No new right: root can become anybody whose ticket is here.
-        stand_ins=range(0)
-        if client.identities.plain
-        else range(FIRST_GRID_UID, LAST_GRID_UID + 1),
+        stand_ins=range(0) if client.identities.plain else range(FIRST_GRID_UID, LAST_GRID_UID + 1),
         gives_up=is_ending,  # a signal that a program survives ends no call on a disk, and hardly any program expects that
         verdict=Waiting(client).verdict,
         max_background=4096,  # read-ahead that waits for one server must leave room for that of other files
@@ -295,11 +217,7 @@ async def _serve(
         passthrough=client.passthrough.is_wanted,
     )
     operations = Operations(client)
-    jobs = (
-        JobService(operations, found.control, housekeeping).methods()
-        if found.users and found.control
-        else {}
-    )
+    jobs = JobService(operations, found.control, housekeeping).methods() if found.users and found.control else {}
     guard = _guard(client, operations)
     try:
         mounted = await place.mounted(client, operations, options)
@@ -309,25 +227,14 @@ async def _serve(
     client.probe.look_in(mounted.mountpoint)
     if place.is_kept:
         hand_over = partial(takeover.hand_over, client, mounted.session)
-        asyncio.get_running_loop().add_signal_handler(
-            signal.SIGHUP, lambda: client.start(hand_over())
-        )
+        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, lambda: client.start(hand_over()))
     control = Control(client, operations, mounted, housekeeping, stop)
     desk = None
     if guard is not None:
-        desk = VolumeService(
-            client, guard.people, found.mountpoint, control.status, guard
-        )
+        desk = VolumeService(client, guard.people, found.mountpoint, control.status, guard)
     if found.control is not None:
-        backups = (
-            BackupService(client, client.identities).methods()
-            if isinstance(client.identities, ManifestIdentities)
-            else {}
-        )
-        await control.start(
-            found.control,
-            {**desk.root_methods(), **jobs} if desk is not None else backups,
-        )
+        backups = BackupService(client, client.identities).methods() if isinstance(client.identities, ManifestIdentities) else {}
+        await control.start(found.control, {**desk.root_methods(), **jobs} if desk is not None else backups)
     if desk is not None and found.users is not None:
         await desk.start(found.users)
         housekeeping.keep("keeping the priority", keep_priority)
@@ -360,11 +267,7 @@ def _guard(client: Client, operations: Operations) -> Guard | None:
     people = client.identities
     if isinstance(people, OwnerRoot):
         return OwnerGuard(client, people, operations)
-    return (
-        NodeGuard(client, people, operations)
-        if isinstance(people, NodeIdentities)
-        else None
-    )
+    return NodeGuard(client, people, operations) if isinstance(people, NodeIdentities) else None
 
 
 async def _follow_credential(credential: CredentialFolder) -> None:
@@ -387,9 +290,7 @@ async def _unmount(client: Client, mounted: Mount) -> None:
 def main(argv: list[str] | None = None) -> int:
     """Run until it is unmounted or told to end. Returns the exit code."""
     found = _arguments(sys.argv[1:] if argv is None else argv)
-    return run_server(
-        "mount", _main(found), logging.DEBUG if found.verbose else logging.INFO
-    )
+    return run_server("mount", _main(found), logging.DEBUG if found.verbose else logging.INFO)
 
 
 if __name__ == "__main__":

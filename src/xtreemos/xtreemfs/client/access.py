@@ -29,14 +29,7 @@ from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import Op
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.fuse.replies import ROUTES
-from xtreemos.xtreemfs.model import (
-    NOBODY,
-    VO_ROOT_INO,
-    Share,
-    VolumeRecord,
-    make_ino,
-    volume_of,
-)
+from xtreemos.xtreemfs.model import NOBODY, VO_ROOT_INO, Share, VolumeRecord, make_ino, volume_of
 from xtreemos.xtreemfs.nodedirectory import NodeDirectory
 from xtreemos.xtreemfs.nodeidentities import NodeIdentities, OwnerRoot
 from xtreemos.xtreemfs.ticket import Ticket
@@ -46,12 +39,7 @@ log = logging.getLogger(__name__)
 
 LOOK_S: Final = 5.0  # between looks for tickets that have ended by themselves
 LEAVE_S: Final = 3.0  # a log-out waits no longer for an MRC
-OPEN_OPS: Final = {
-    Op.RELEASE,
-    Op.RELEASEDIR,
-    Op.FLUSH,
-    Op.FSYNC,
-}  # ends of what was begun: not for the user but for the data
+OPEN_OPS: Final = {Op.RELEASE, Op.RELEASEDIR, Op.FLUSH, Op.FSYNC}  # ends of what was begun: not for the user but for the data
 
 Handler = Callable[[Any], Any]
 
@@ -73,17 +61,10 @@ CHANGES: Final = frozenset(
         "tmpfile",
     ]
 )
-SHOWN_S: Final = (
-    3.0  # a log-in waits no longer for the kernel to forget whose files were whose
-)
+SHOWN_S: Final = 3.0  # a log-in waits no longer for the kernel to forget whose files were whose
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 _GROUPS: Final = (acl.GROUP_OBJ, acl.GROUP)
-_NODES: Final = (
-    "nodeid",
-    "newdir",
-    "oldnodeid",
-    "nodeid_out",
-)  # where requests say what they are about
+_NODES: Final = ("nodeid", "newdir", "oldnodeid", "nodeid_out")  # where requests say what they are about
 
 
 class Guard:
@@ -97,9 +78,7 @@ class Guard:
     `run` looks for tickets that end.
     """
 
-    def __init__(
-        self, client: Client, people: NodeIdentities | OwnerRoot, operations: Operations
-    ) -> None:
+    def __init__(self, client: Client, people: NodeIdentities | OwnerRoot, operations: Operations) -> None:
         """Make it; `_begin` has it refuse."""
         self._client = client
         self.people = people
@@ -113,9 +92,7 @@ class Guard:
 
     def _begin(self) -> None:
         operations = self._operations
-        for name in {
-            name for op, (name, _encode) in ROUTES.items() if op not in OPEN_OPS
-        }:
+        for name in {name for op, (name, _encode) in ROUTES.items() if op not in OPEN_OPS}:
             setattr(operations, name, self._guarded(name, getattr(operations, name)))
         self._client.directory.on_change(self._on_change)
         self._on_change(self._client.directory.state)
@@ -133,10 +110,7 @@ class Guard:
         for uid, session in tuple(self._leaving.items()):
             if not self.people.is_last(*session):  # they have logged in again meanwhile
                 del self._leaving[uid]
-        shut = {
-            self.people.last_id("u", user)
-            for user in self.people.withdraw(self._withdrawals.known)
-        } - {NOBODY}
+        shut = {self.people.last_id("u", user) for user in self.people.withdraw(self._withdrawals.known)} - {NOBODY}
         fresh = shut - self._shut
         changed = self._shut ^ shut
         for uid in changed:
@@ -144,9 +118,7 @@ class Guard:
         self._shut.intersection_update(shut)
         self._shut |= fresh
         if fresh:
-            log.info(
-                "local users %s have no ticket any more and are shut out", sorted(fresh)
-            )
+            log.info("local users %s have no ticket any more and are shut out", sorted(fresh))
         if changed:
             self._look_at_opens(lambda inode: self._is_of(inode, fresh))
 
@@ -164,18 +136,9 @@ class Guard:
         if uid != NOBODY and self.people.is_last(user, sid):
             self._leaving[uid] = user, sid
         try:
-            await asyncio.gather(
-                *(
-                    within(LEAVE_S, session.outbox.settled())
-                    for session in self._client.sessions.values()
-                )
-            )
+            await asyncio.gather(*(within(LEAVE_S, session.outbox.settled()) for session in self._client.sessions.values()))
         except FuseError as error:
-            log.warning(
-                "%s logs out, and not every metadata server has heard what they changed: %r",
-                user,
-                error,
-            )
+            log.warning("%s logs out, and not every metadata server has heard what they changed: %r", user, error)
         finally:
             self.people.drop(user, sid)
             self._forget_actors(uid)
@@ -192,44 +155,25 @@ class Guard:
         back, fresh, self._out = self._out - out, out - self._out, out
         for fh in back & files.keys():
             self._operations.handles.let_count(fh, files[fh], counts=True)
-        for inode in {
-            files[fh].inode for fh in fresh
-        }:  # at once: what others have open of theirs is asked for on behalf of others
+        for inode in {files[fh].inode for fh in fresh}:  # at once: what others have open of theirs is asked for on behalf of others
             inode.opened.disown(fresh)
         if fresh or wanted is not None:
-            self._client.start(
-                self._forget(
-                    fresh,
-                    {files[fh].inode.ino for fh in fresh},
-                    wanted or (lambda _inode: False),
-                )
-            )
+            self._client.start(self._forget(fresh, {files[fh].inode.ino for fh in fresh}, wanted or (lambda _inode: False)))
 
-    async def _forget(
-        self, fresh: set[int], inos: set[int], wanted: Callable[[Inode], bool]
-    ) -> None:
-        await self._client.recall.empty_kernel(
-            lambda inode: inode.ino in inos or wanted(inode)
-        )
+    async def _forget(self, fresh: set[int], inos: set[int], wanted: Callable[[Inode], bool]) -> None:
+        await self._client.recall.empty_kernel(lambda inode: inode.ino in inos or wanted(inode))
         files = self._operations.handles.files
         closed = fresh & self._out & files.keys()
-        for fh in (
-            closed
-        ):  # not before: till then the kernel may have pages that were changed by it
+        for fh in closed:  # not before: till then the kernel may have pages that were changed by it
             self._operations.handles.let_count(fh, files[fh], counts=False)
-        await asyncio.gather(
-            *(self._operations.locks.lose_locks(fh, files[fh]) for fh in closed)
-        )
+        await asyncio.gather(*(self._operations.locks.lose_locks(fh, files[fh]) for fh in closed))
 
     def _is_out(self, handle: FileHandle) -> bool:
         """Whether the opener of a file may not use it so."""
         return handle.uid in self._shut
 
     def _is_of(self, inode: Inode, uids: set[int]) -> bool:
-        return any(
-            session.principals.local("u", inode.attr.uid) in uids
-            for session in self._client.sessions.values()
-        )
+        return any(session.principals.local("u", inode.attr.uid) in uids for session in self._client.sessions.values())
 
     async def run(self) -> None:
         """Look now and then, for ever."""
@@ -245,9 +189,7 @@ class Guard:
 class OwnerGuard(Guard):
     """That of a mount as root of a volume: when its owner is shut out, so is everybody."""
 
-    def __init__(
-        self, client: Client, people: OwnerRoot, operations: Operations
-    ) -> None:
+    def __init__(self, client: Client, people: OwnerRoot, operations: Operations) -> None:
         super().__init__(client, people, operations)
         self._begin()
 
@@ -281,9 +223,7 @@ class NodeGuard(Guard):
 
     people: NodeIdentities
 
-    def __init__(
-        self, client: Client, people: NodeIdentities, operations: Operations
-    ) -> None:
+    def __init__(self, client: Client, people: NodeIdentities, operations: Operations) -> None:
         super().__init__(client, people, operations)
         self._changes = people.changes
         self._telling = 0
@@ -302,20 +242,11 @@ class NodeGuard(Guard):
         self._begin()
 
     def _guarded(self, name: str, handler: Handler) -> Handler:
-        shut, leaving, left, guest_of = (
-            self._shut,
-            self._leaving,
-            self._left,
-            self.people.guest_of,
-        )
+        shut, leaving, left, guest_of = self._shut, self._leaving, self._left, self.people.guest_of
         changes = name in CHANGES
 
         def guarded(request: Any) -> Any:
-            if (
-                request.uid in shut
-                or request.uid in leaving
-                or (request.uid in left and self._is_left_behind(request))
-            ):
+            if request.uid in shut or request.uid in leaving or (request.uid in left and self._is_left_behind(request)):
                 raise FuseError(errno.EACCES)
             if guest_of(request.uid):
                 self._check_guest(request, changes=changes)
@@ -335,9 +266,7 @@ class NodeGuard(Guard):
         vo = self.people.guest_of(handle.uid)
         if handle.uid in self._shut or not vo:
             return handle.uid in self._shut
-        share = self._share(
-            vo, self._client.directory.state.volume_by_id(volume_of(handle.inode.ino))
-        )
+        share = self._share(vo, self._client.directory.state.volume_by_id(volume_of(handle.inode.ino)))
         return share is None or (handle.writes and not share.write)
 
     # -- guests ----------------------------------------------------------------------------------------------------------
@@ -351,30 +280,17 @@ class NodeGuard(Guard):
         if record is None and isinstance(request, m.Lookup):  # in the folder of volumes
             record = state.volumes.get(request.name.decode("utf-8", "surrogateescape"))
         tickets = self.people.guest_tickets(request.uid)
-        if (
-            tickets != self._seen.get(request.uid)
-        ):  # another log-in: actors under an older ticket act under this one from now on
+        if tickets != self._seen.get(request.uid):  # another log-in: actors under an older ticket act under this one from now on
             self._seen[request.uid] = tickets
             for session in self._client.sessions.values():
                 session.actors.forget(request.uid)
         if not tickets:
             raise FuseError(errno.EACCES)
-        self._check_share(
-            request.uid,
-            record,
-            writes=changes
-            or (isinstance(request, m.Open) and bool(request.flags & _WRITING)),
-        )
+        self._check_share(request.uid, record, writes=changes or (isinstance(request, m.Open) and bool(request.flags & _WRITING)))
         if isinstance(request, m.CopyFileRange):  # that was what it reads
-            self._check_share(
-                request.uid,
-                state.volume_by_id(volume_of(self._client.ino_of(request.nodeid_out))),
-                writes=True,
-            )
+            self._check_share(request.uid, state.volume_by_id(volume_of(self._client.ino_of(request.nodeid_out))), writes=True)
 
-    def _check_share(
-        self, uid: int, record: VolumeRecord | None, *, writes: bool
-    ) -> None:
+    def _check_share(self, uid: int, record: VolumeRecord | None, *, writes: bool) -> None:
         vo = self.people.guest_of(uid)
         if vo not in self._accepted:
             self._follow(vo)
@@ -387,11 +303,7 @@ class NodeGuard(Guard):
     def _share(self, vo: str, record: VolumeRecord | None) -> Share | None:
         """Return the agreement about a volume with another VO that is in force; None: one of the two does not say so (any more)."""
         accepted = self._accepted.get(vo)
-        if (
-            record is None
-            or self._client.directory.state.isolated
-            or (accepted is not None and record.name not in accepted)
-        ):
+        if record is None or self._client.directory.state.isolated or (accepted is not None and record.name not in accepted):
             return None
         return record.share_with(vo, time.time())
 
@@ -405,26 +317,18 @@ class NodeGuard(Guard):
             self._client.start(theirs.run())
 
     def _on_accepted(self, vo: str, state: State) -> None:
-        self._accepted[vo] = (
-            () if state.isolated else state.accepted.get(self._client.directory.vo, ())
-        )
+        self._accepted[vo] = () if state.isolated else state.accepted.get(self._client.directory.vo, ())
         self._look_at_shares()
 
     def _look_at_shares(self) -> None:
         """Make the kernel forget volumes that were shared and are no more, or for reading only."""
         old = self._shares
         rows = {
-            row.id: tuple(
-                one for one in row.shares if self._share(one.vo, row) is not None
-            )
+            row.id: tuple(one for one in row.shares if self._share(one.vo, row) is not None)
             for row in self._client.directory.state.volumes.values()
         }
         self._shares = {volume: shares for volume, shares in rows.items() if shares}
-        gone = {
-            volume
-            for volume, shares in old.items()
-            if set(shares) - set(self._shares.get(volume, ()))
-        }
+        gone = {volume for volume, shares in old.items() if set(shares) - set(self._shares.get(volume, ()))}
         if gone:
             for session in self._client.sessions.values():
                 session.actors.forget()
@@ -437,18 +341,10 @@ class NodeGuard(Guard):
         """Take who is in which group now; the kernel forgets what it knows of groups that somebody has left."""
         old, self._groups = self._groups, groups
         gid_of = self.people.last_id
-        left = {
-            (user, group)
-            for user, names in old.items()
-            for group in set(names) - set(groups.get(user, ()))
-        }
+        left = {(user, group) for user, names in old.items() for group in set(names) - set(groups.get(user, ()))}
         found = {(gid_of("u", user), gid_of("g", group)) for user, group in left}
         if not old:  # just started: programs may carry what their users left before
-            found = {
-                (uid, gid)
-                for uid, gid in _carried_by_all()
-                if self._is_foreign(uid, gid)
-            }
+            found = {(uid, gid) for uid, gid in _carried_by_all() if self._is_foreign(uid, gid)}
         found = {(uid, gid) for uid, gid in found if uid != NOBODY}
         for uid, gid in found:
             self._left.setdefault(uid, set()).add(gid)
@@ -460,35 +356,18 @@ class NodeGuard(Guard):
                     del self._left[uid]
         gone = {gid for _uid, gid in found}
         if gone:
-            log.info(
-                "groups were left: %s (local uid, gid); programs that still carry them are refused",
-                sorted(found),
-            )
-            self._client.start(
-                self._client.recall.empty_kernel(
-                    lambda inode: bool(self._groups_of(inode) & gone)
-                )
-            )
+            log.info("groups were left: %s (local uid, gid); programs that still carry them are refused", sorted(found))
+            self._client.start(self._client.recall.empty_kernel(lambda inode: bool(self._groups_of(inode) & gone)))
 
     def _is_foreign(self, uid: int, gid: int) -> bool:
         """Whether a gid is a group of this VO and a uid a member who is not in it."""
         user, group = self.people.name_of("u", uid), self.people.name_of("g", gid)
-        return (
-            user is not None
-            and group is not None
-            and group not in self._groups.get(user, ())
-        )
+        return user is not None and group is not None and group not in self._groups.get(user, ())
 
     def _is_left_behind(self, request: Any) -> bool:
         """Whether a program carries groups that its user has left, and may need them for what it asks for."""
-        inodes = [
-            self._client.inodes.get(self._client.ino_of(node))
-            for name in _NODES
-            if (node := getattr(request, name, 0))
-        ]
-        known = [
-            inode for inode in inodes if inode is not None and inode.attr.version >= 0
-        ]  # of others the MRC is asked
+        inodes = [self._client.inodes.get(self._client.ino_of(node)) for name in _NODES if (node := getattr(request, name, 0))]
+        known = [inode for inode in inodes if inode is not None and inode.attr.version >= 0]  # of others the MRC is asked
 
         def may_need(gids: set[int]) -> bool:
             return any(self._may_need(gids, request.uid, inode) for inode in known)
@@ -509,9 +388,7 @@ class NodeGuard(Guard):
         if (acl.USER_OBJ, uid) in self._shown_by(inode):
             return False
         path = list(self._client.inodes.path_to(inode))
-        is_placed = path[-1].ino == make_ino(volume_of(inode.ino), 1) and (
-            inode.attr.is_dir or inode.attr.nlink <= 1
-        )
+        is_placed = path[-1].ino == make_ino(volume_of(inode.ino), 1) and (inode.attr.is_dir or inode.attr.nlink <= 1)
         return not is_placed or any(self._groups_of(one) & gids for one in path)
 
     def _groups_of(self, inode: Inode) -> set[int]:
@@ -525,21 +402,9 @@ class NodeGuard(Guard):
         if session is None:
             return set()
         local = session.principals.local
-        shown = {
-            (acl.USER_OBJ, local("u", inode.attr.uid)),
-            (acl.GROUP_OBJ, local("g", inode.attr.gid)),
-        }
-        lists = [
-            value
-            for name in (acl.ACCESS, acl.DEFAULT)
-            if (value := inode.xattrs.get(name))
-        ]
-        return shown | {
-            (tag, ident)
-            for value in lists
-            for tag, _perm, ident in acl.decode(value)
-            if ident != acl.NO_ID
-        }
+        shown = {(acl.USER_OBJ, local("u", inode.attr.uid)), (acl.GROUP_OBJ, local("g", inode.attr.gid))}
+        lists = [value for name in (acl.ACCESS, acl.DEFAULT) if (value := inode.xattrs.get(name))]
+        return shown | {(tag, ident) for value in lists for tag, _perm, ident in acl.decode(value) if ident != acl.NO_ID}
 
     def _look_at_numbers(self) -> None:
         """If the node has new numbers for people or groups, the kernel asks again for what is another's now, or was of somebody who had none."""
@@ -551,10 +416,7 @@ class NodeGuard(Guard):
         for session in self._client.sessions.values():
             session.principals.relearn()
         stale = [
-            inode
-            for inode, shown in before
-            if any(ident in ABSENT for _tag, ident in shown)
-            or shown != self._shown_by(inode)
+            inode for inode, shown in before if any(ident in ABSENT for _tag, ident in shown) or shown != self._shown_by(inode)
         ]
         for inode in stale:
             inode.xattrs.clear()
@@ -578,9 +440,7 @@ class NodeGuard(Guard):
             async with asyncio.timeout(SHOWN_S):
                 await self._told.wait()
         except TimeoutError:
-            log.warning(
-                "the kernel does not take new numbers of people within %g s", SHOWN_S
-            )
+            log.warning("the kernel does not take new numbers of people within %g s", SHOWN_S)
 
     def _look_again(self) -> None:
         super()._look_again()
@@ -592,10 +452,7 @@ def _credentials(pid: int) -> tuple[set[int], set[int]]:
     """Return the uids and gids that a thread may act with; none if it has gone."""
     uids: set[int] = set()
     gids: set[int] = set()
-    with (
-        contextlib.suppress(FileNotFoundError, ProcessLookupError),
-        open(f"/proc/{pid}/status", "rb") as file,
-    ):
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError), open(f"/proc/{pid}/status", "rb") as file:
         for line in file:
             if line.startswith(b"Uid:"):
                 uids.update(map(int, line.split()[1:]))

@@ -36,12 +36,7 @@ class Control:
     """The socket of one mount."""
 
     def __init__(
-        self,
-        client: Client,
-        operations: Operations,
-        mounted: Mount,
-        housekeeping: Housekeeping,
-        stop: asyncio.Event,
+        self, client: Client, operations: Operations, mounted: Mount, housekeeping: Housekeeping, stop: asyncio.Event
     ) -> None:
         self._client = client
         self._operations = operations
@@ -58,9 +53,7 @@ class Control:
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
             "fs.unmount": self._unmount, "fs.part": self._part, "fs.waiting": self._waiting,
         }  # fmt: skip
-        self._server = await rpc.serve_unix(
-            path, table, mode=0o600, allowed_uid=os.geteuid()
-        )
+        self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
 
     async def close(self) -> None:
         """Listen no more."""
@@ -105,9 +98,7 @@ class Control:
                 "mapped": len(client.passthrough.mapped),
                 "refused": client.passthrough.refused,
             },
-            "mrcs": {
-                name: _session_row(session) for name, session in client.sessions.items()
-            },
+            "mrcs": {name: _session_row(session) for name, session in client.sessions.items()},
             "osds": {
                 node: {
                     "up": link.peer is not None,
@@ -121,9 +112,7 @@ class Control:
 
     async def _flush(self, _call: ServerCall) -> dict[str, Any]:
         late = set(await self._client.flush_all())
-        return self._answer(
-            [inode for inode in self._files() if _has_lost(inode) or inode.data in late]
-        )
+        return self._answer([inode for inode in self._files() if _has_lost(inode) or inode.data in late])
 
     async def _sync(self, _call: ServerCall) -> dict[str, Any]:
         return await self.sync()
@@ -143,11 +132,7 @@ class Control:
                     await outages.bounded(inode.ino, inode.data.sync())
                     await outages.bounded(inode.ino, self._client.updates.surely(inode))
                 except FuseError as error:
-                    is_delivered = (
-                        is_parting
-                        and error.errno == errno.EACCES
-                        and not inode.data.at_stake
-                    )
+                    is_delivered = is_parting and error.errno == errno.EACCES and not inode.data.at_stake
                     if (
                         error.errno != errno.ESTALE and not is_delivered
                     ):  # ESTALE: it was moved, and its new copies were synced by their makers
@@ -161,40 +146,22 @@ class Control:
         try:
             return await self.sync(is_parting=True)
         finally:
-            await asyncio.gather(
-                *(
-                    part(session, self._client.recall)
-                    for session in self._client.sessions.values()
-                )
-            )
+            await asyncio.gather(*(part(session, self._client.recall) for session in self._client.sessions.values()))
 
     def _files(self) -> list[Inode]:
         """What can still be found by a name: nobody misses the bytes of the others."""
         volumes = self._client.directory.state
         return [
-            inode
-            for inode in self._client.inodes
-            if inode.attr.nlink
-            and volumes.volume_by_id(volume_of(inode.ino)) is not None
+            inode for inode in self._client.inodes if inode.attr.nlink and volumes.volume_by_id(volume_of(inode.ino)) is not None
         ]
 
     def _answer(self, failed: list[Inode]) -> dict[str, Any]:
-        return {
-            "failed": len(failed),
-            "names": [self._path_of(inode) for inode in failed[:NAMES_MAX]],
-        }
+        return {"failed": len(failed), "names": [self._path_of(inode) for inode in failed[:NAMES_MAX]]}
 
     def _path_of(self, inode: Inode) -> str:
         """Return an inode's path below the mount, as far as the kernel has asked for it."""
-        names = [
-            one.kernel.known_as[1]
-            for one in self._client.inodes.path_to(inode)
-            if one.kernel.known_as is not None
-        ]
-        return (
-            b"/".join(reversed(names)).decode(errors="replace")
-            or f"inode {inode.ino:x}"
-        )
+        names = [one.kernel.known_as[1] for one in self._client.inodes.path_to(inode) if one.kernel.known_as is not None]
+        return b"/".join(reversed(names)).decode(errors="replace") or f"inode {inode.ino:x}"
 
     async def _forget(self, call: ServerCall) -> None:
         uid = call.params.get("uid")
@@ -246,8 +213,5 @@ def _session_row(session: Any) -> dict[str, Any]:
         "recalls": session.recalls,
         "suspensions": session.suspensions,
         "waiting": sum(map(len, session.waiting.values())),
-        "names_ahead": {
-            "made": len(session.outbox.ahead),
-            "sent": session.outbox.ahead.sent_count,
-        },
+        "names_ahead": {"made": len(session.outbox.ahead), "sent": session.outbox.ahead.sent_count},
     }

@@ -92,22 +92,12 @@ class Client(Core):
             except FuseError:
                 late.append(data)
 
-        settled = [
-            within(DEADLINE_S, session.outbox.settled())
-            for session in self.sessions.values()
-        ]
+        settled = [within(DEADLINE_S, session.outbox.settled()) for session in self.sessions.values()]
         await asyncio.gather(*map(write_back, self.unwritten()), *settled)
-        waiting = set(
-            late
-        )  # their sizes must not reach the MRC before their bytes reach the OSDs
+        waiting = set(late)  # their sizes must not reach the MRC before their bytes reach the OSDs
         with contextlib.suppress(FuseError):  # the sizes go with the leases then
             await within(
-                DEADLINE_S,
-                self.updates.all(
-                    inode
-                    for inode in self.inodes
-                    if inode.changed and inode.data not in waiting
-                ),
+                DEADLINE_S, self.updates.all(inode for inode in self.inodes if inode.changed and inode.data not in waiting)
             )
         return late
 
@@ -121,9 +111,7 @@ class Client(Core):
         if unwritten:
             log.error("the unwritten bytes of %d files are lost", len(unwritten))
         for session in self.sessions.values():
-            if not any(
-                map(session.holder.epoch, unwritten)
-            ):  # else it expires, and the MRC fences the writes that are in flight
+            if not any(map(session.holder.epoch, unwritten)):  # else it expires, and the MRC fences the writes that are in flight
                 await part(session, self.recall)
         await cancel_all([*self._session_tasks, *self._tasks])
         for session in self.sessions.values():
@@ -141,17 +129,9 @@ async def watch_osds(client: Client) -> None:
     before = frozenset[int]()
     while True:
         await asyncio.sleep(WATCH_S)
-        waiting = (
-            client.kernel.unanswered() if client.kernel is not None else frozenset()
-        )
+        waiting = client.kernel.unanswered() if client.kernel is not None else frozenset()
         if not waiting.isdisjoint(before):
-            client.limits.pulses.doubt(
-                [
-                    node
-                    for node, link in client.osds.links().items()
-                    if link.peer is not None
-                ]
-            )
+            client.limits.pulses.doubt([node for node, link in client.osds.links().items() if link.peer is not None])
         before = waiting
 
 
@@ -161,29 +141,19 @@ async def watch_unwritten(client: Client) -> None:
     removed_since: dict[FileData, float] = {}
     while True:
         await asyncio.sleep(STALLED_S)
-        outages = {
-            data: client.outages.of(data.inode.ino) for data in client.unwritten()
-        }
-        removed_since = {
-            data: removed_since.get(data, loop.time())
-            for data, outage in outages.items()
-            if outage.is_final
-        }
+        outages = {data: client.outages.of(data.inode.ino) for data in client.unwritten()}
+        removed_since = {data: removed_since.get(data, loop.time()) for data, outage in outages.items() if outage.is_final}
         for data, outage in outages.items():
             if outage.is_final and loop.time() - removed_since[data] >= DEADLINE_S:
                 client.recall.fail_dirty(data.inode.ino)
-            elif outage.kind == "osd" and client.outages.stalled_osd(
-                data.inode.ino, RELOCATE_S
-            ):
+            elif outage.kind == "osd" and client.outages.stalled_osd(data.inode.ino, RELOCATE_S):
                 data.note_stalled()
 
 
 async def tidy(client: Client) -> None:
     """Give up inodes and names that nobody uses while there are too many, for ever."""
     async with asyncio.TaskGroup() as tasks:
-        syncing: asyncio.Task[None] | None = (
-            None  # by itself, for it may wait for an OSD
-        )
+        syncing: asyncio.Task[None] | None = None  # by itself, for it may wait for an OSD
         taken = 0
         while True:
             for _ in range(TIDY_LOOKS):
@@ -205,15 +175,9 @@ async def tidy(client: Client) -> None:
 
 async def _give_up(client: Client, inodes: list[Inode]) -> None:
     """Have the kernel forget the unused ones, and give back their leases. `give_later` leaves out those that the kernel keeps."""
-    inodes = [
-        inode for inode in inodes if client.node_of(inode.ino) != ROOT_ID
-    ]  # the kernel has the root without a look-up
+    inodes = [inode for inode in inodes if client.node_of(inode.ino) != ROOT_ID]  # the kernel has the root without a look-up
     idle = [inode for inode in inodes if inode.is_idle]
-    remembered = [
-        inode
-        for inode in inodes
-        if (inode.is_prunable if client.can_prune else inode.is_only_remembered)
-    ]
+    remembered = [inode for inode in inodes if (inode.is_prunable if client.can_prune else inode.is_only_remembered)]
     if remembered:
         await _have_forgotten(client, remembered)
     for inode in (*idle, *(inode for inode in remembered if inode.attr.nlink)):
@@ -225,14 +189,8 @@ async def _sync(client: Client, inodes: list[Inode]) -> None:
     silent: set[str] = set()  # OSDs whose other files are left for the next round
     for start in range(0, len(inodes), SYNCED_AT_ONCE):
         some = inodes[start : start + SYNCED_AT_ONCE]
-        files = [
-            inode.data
-            for inode in some
-            if inode.data is not None and silent.isdisjoint(inode.data.striped.osds)
-        ]
-        for data, is_answered in zip(
-            files, await asyncio.gather(*map(_is_answered, files)), strict=True
-        ):
+        files = [inode.data for inode in some if inode.data is not None and silent.isdisjoint(inode.data.striped.osds)]
+        for data, is_answered in zip(files, await asyncio.gather(*map(_is_answered, files)), strict=True):
             if not is_answered:
                 silent.update(data.striped.osds)
         await _give_up(client, some)
@@ -242,9 +200,7 @@ async def _is_answered(data: FileData) -> bool:
     """Sync a file; return whether its OSDs are there."""
     try:
         await within(DEADLINE_S, data.sync())
-    except (
-        FuseError
-    ) as failure:  # its data knows what is lost, stays, and tells the next opener
+    except FuseError as failure:  # its data knows what is lost, stays, and tells the next opener
         return failure.errno != errno.ETIMEDOUT
     return True
 

@@ -55,21 +55,14 @@ class Outages:
         osd = self.stalled_osd(ino, 0.0)
         if ino in link.postponed:  # the MRC has already waited for the OSD
             return Outage("osd", osd, DEADLINE_S)
-        return (
-            Outage("osd", osd, self._core.osds.link(osd).silent_s)
-            if osd
-            else Outage("mrc", node)
-        )
+        return Outage("osd", osd, self._core.osds.link(osd).silent_s) if osd else Outage("mrc", node)
 
     def stalled_osd(self, ino: int, for_s: float) -> str:
         """Return an OSD of a file if each replica has one that has left a call unanswered for more than `for_s`, else ""."""
         inode = self._core.inodes.get(ino)
         if inode is None or inode.layout is None:
             return ""
-        stalled_s, osd = min(
-            max((self._core.osds.stalled_s(osd), osd) for osd in one.osds)
-            for one in inode.layout.replicas
-        )
+        stalled_s, osd = min(max((self._core.osds.stalled_s(osd), osd) for osd in one.osds) for one in inode.layout.replicas)
         return osd if stalled_s > for_s else ""
 
     def idle_s(self, ino: int, age_s: float) -> float:
@@ -84,11 +77,7 @@ class Outages:
 
         def is_over(age_s: float) -> bool:
             outage = self.of(ino)
-            return (
-                outage.is_final
-                or outage.silent_s >= DEADLINE_S
-                or outage.is_overdue(self.idle_s(ino, age_s))
-            )
+            return outage.is_final or outage.silent_s >= DEADLINE_S or outage.is_overdue(self.idle_s(ino, age_s))
 
         return await unless(is_over, work)
 

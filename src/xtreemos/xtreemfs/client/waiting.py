@@ -47,14 +47,10 @@ def decide(caller: Caller, opcode: int, waited_s: float, outage: Outage) -> int:
     if outage.is_final and waited_s >= DEADLINE_S:
         return errno.EIO
     if caller is Caller.DYING:
-        return (
-            errno.EINTR if outage.silent_s >= SILENT_S or waited_s >= DEADLINE_S else 0
-        )
+        return errno.EINTR if outage.silent_s >= SILENT_S or waited_s >= DEADLINE_S else 0
     if caller is Caller.PATIENT or opcode == Op.SETLKW:
         return 0
-    is_hopeless = (
-        outage.silent_s >= DEADLINE_S and opcode not in _WRITES
-    )  # one command of a user makes many calls
+    is_hopeless = outage.silent_s >= DEADLINE_S and opcode not in _WRITES  # one command of a user makes many calls
     return errno.ETIMEDOUT if is_hopeless or outage.is_overdue(waited_s) else 0
 
 
@@ -68,58 +64,33 @@ class Waiting:
     def verdict(self, request: SlowRequest) -> int:
         """See `fuse.slow.Verdict`."""
         outage, waited_s = self._examine(request)
-        if (
-            outage.silent_s < SILENT_S and waited_s < DEADLINE_S
-        ):  # nobody gives up yet, so /proc need not be read
+        if outage.silent_s < SILENT_S and waited_s < DEADLINE_S:  # nobody gives up yet, so /proc need not be read
             return 0
         number = decide(self._caller_of(request), request.opcode, waited_s, outage)
         server = f"the {outage.kind.upper()} on {outage.node or 'another node'}"
-        if number == errno.ETIMEDOUT and not self._logged.is_repeat(
-            server, boot_clock_s()
-        ):
-            log.warning(
-                "%s did not answer in time; calls of programs with timeouts fail",
-                server,
-            )
+        if number == errno.ETIMEDOUT and not self._logged.is_repeat(server, boot_clock_s()):
+            log.warning("%s did not answer in time; calls of programs with timeouts fail", server)
         return number
 
     def jobs(self) -> dict[str, dict[str, Any]]:
         """Return the waiting jobs by control group, each with its longest wait: {for_s, kind, node}."""
         found: dict[str, dict[str, Any]] = {}
-        for request in (
-            self._client.kernel.slow_requests()
-            if self._client.kernel is not None
-            else ()
-        ):
+        for request in self._client.kernel.slow_requests() if self._client.kernel is not None else ():
             outage, waited_s = self._examine(request)
-            if (
-                request.opcode == Op.SETLKW
-            ):  # while the MRC answers, it waits for another program
+            if request.opcode == Op.SETLKW:  # while the MRC answers, it waits for another program
                 waited_s = min(waited_s, outage.silent_s)
-            if (
-                waited_s >= REPORTED_S
-                and (job := job_of(request.pid))
-                and waited_s > found.get(job, {}).get("for_s", 0.0)
-            ):
-                found[job] = {
-                    "for_s": waited_s,
-                    "kind": outage.kind,
-                    "node": outage.node,
-                }
+            if waited_s >= REPORTED_S and (job := job_of(request.pid)) and waited_s > found.get(job, {}).get("for_s", 0.0):
+                found[job] = {"for_s": waited_s, "kind": outage.kind, "node": outage.node}
         return found
 
     def _examine(self, request: SlowRequest) -> tuple[Outage, float]:
         """Return what a request waits for, and for how long it has made no progress."""
         outages, ino = self._client.outages, request.nodeid
         if ino == ROOT_ID:
-            volume = self._client.directory.state.volumes.get(
-                self._client.volume or request.name.decode(errors="replace")
-            )
+            volume = self._client.directory.state.volumes.get(self._client.volume or request.name.decode(errors="replace"))
             ino = ino if volume is None else make_ino(volume.id, 1)
         needs_osds = request.opcode in _NEED_OSDS
-        return outages.of(ino, needs_osds=needs_osds), outages.idle_s(
-            ino, request.age_s
-        ) if needs_osds else request.age_s
+        return outages.of(ino, needs_osds=needs_osds), outages.idle_s(ino, request.age_s) if needs_osds else request.age_s
 
     def _caller_of(self, request: SlowRequest) -> Caller:
         if not request.has_caller:

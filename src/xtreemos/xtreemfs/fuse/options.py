@@ -40,16 +40,10 @@ class MountOptions:
     noexec: bool = False
     readonly: bool = False
     noatime: bool = False
-    stand_ins: range = range(
-        0
-    )  # root with one of these as its group asks as the user of that number
+    stand_ins: range = range(0)  # root with one of these as its group asks as the user of that number
     # signals
-    gives_up: Callable[[int], bool] = lambda _pid: (
-        True
-    )  # whether a process that had a signal waits for its answer no longer
-    verdict: Verdict | None = (
-        None  # is asked about each slow request once a second; without it, slow requests count as all others
-    )
+    gives_up: Callable[[int], bool] = lambda _pid: True  # whether a process that had a signal waits for its answer no longer
+    verdict: Verdict | None = None  # is asked about each slow request once a second; without it, slow requests count as all others
     # sizes
     max_write_bytes: int = 1 << 20
     max_read_bytes: int = 0  # 0: as large as max_write
@@ -57,27 +51,15 @@ class MountOptions:
     time_granularity_ns: int = 1
     # bounds
     max_background: int = 64  # readahead, write-back and asynchronous direct requests in flight, kept by the kernel
-    congestion_threshold: int = (
-        48  # from here on the kernel thinks twice about readahead
-    )
-    outstanding_max: int = (
-        1024  # requests whose handlers have not answered; beyond it nothing is read
-    )
-    payload_bytes_max: int = (
-        64 << 20
-    )  # of WRITEs in handlers; beyond it nothing is read
+    congestion_threshold: int = 48  # from here on the kernel thinks twice about readahead
+    outstanding_max: int = 1024  # requests whose handlers have not answered; beyond it nothing is read
+    payload_bytes_max: int = 64 << 20  # of WRITEs in handlers; beyond it nothing is read
     stalled_max: int = 16384  # so many requests that have waited for a second are exempt from these two bounds
     stalled_bytes_max: int = 1 << 30  # if their WRITEs have no more than so many bytes
-    lock_waits_max: int = (
-        4096  # blocked SETLKW; more are refused with ENOLCK; not counted as outstanding
-    )
+    lock_waits_max: int = 4096  # blocked SETLKW; more are refused with ENOLCK; not counted as outstanding
     notify_queue_max: int = 1024  # notifications that wait for the kernel
-    notify_threads: int = (
-        4  # notifications of one inode keep their order, of different ones need not
-    )
-    request_timeout_s: int = (
-        0  # the kernel aborts the connection when a request takes longer; 0: never
-    )
+    notify_threads: int = 4  # notifications of one inode keep their order, of different ones need not
+    request_timeout_s: int = 0  # the kernel aborts the connection when a request takes longer; 0: never
     # capabilities
     readdirplus: bool = True
     readdirplus_auto: bool = True
@@ -125,8 +107,7 @@ class MountOptions:
             InitFlag.ATOMIC_O_TRUNC: self.atomic_o_trunc,
             InitFlag.HANDLE_KILLPRIV_V2: self.handle_killpriv_v2,
             InitFlag.EXPORT_SUPPORT: self.export_support,
-            InitFlag.EXPLICIT_INVAL_DATA: self.explicit_inval_data
-            and not self.auto_inval_data,
+            InitFlag.EXPLICIT_INVAL_DATA: self.explicit_inval_data and not self.auto_inval_data,
             InitFlag.AUTO_INVAL_DATA: self.auto_inval_data,
             InitFlag.CACHE_SYMLINKS: self.cache_symlinks,
             InitFlag.DIRECT_IO_ALLOW_MMAP: self.direct_io_allow_mmap,
@@ -139,13 +120,7 @@ class MountOptions:
             InitFlag.PASSTHROUGH: self.passthrough,
             InitFlag.REQUEST_TIMEOUT: self.request_timeout_s > 0,
         }
-        always = (
-            InitFlag.BIG_WRITES
-            | InitFlag.MAX_PAGES
-            | InitFlag.DONT_MASK
-            | InitFlag.ABORT_ERROR
-            | InitFlag.HAS_IOCTL_DIR
-        )
+        always = InitFlag.BIG_WRITES | InitFlag.MAX_PAGES | InitFlag.DONT_MASK | InitFlag.ABORT_ERROR | InitFlag.HAS_IOCTL_DIR
         for flag, wanted in choices.items():
             if wanted:
                 always |= flag

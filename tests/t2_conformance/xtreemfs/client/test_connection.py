@@ -9,13 +9,7 @@ import pytest
 
 from kits.virtualtime import run_virtual
 from xtreemos.fabric import rpc
-from xtreemos.xtreemfs.client.session.connection import (
-    NONE,
-    Link,
-    asked,
-    patient,
-    within,
-)
+from xtreemos.xtreemfs.client.session.connection import NONE, Link, asked, patient, within
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.mrc.errors import Replaced, StoreBroken
@@ -46,11 +40,7 @@ def test_each_call_has_its_own_deadline_though_they_share_a_timer(tmp_path):
     async def scenario():
         held = []
         server = await rpc.serve_unix(
-            tmp_path / "s",
-            {
-                "hold": rpc.Prompt(held.append),
-                "free": rpc.Prompt(lambda _call: held[0].answer(None)),
-            },
+            tmp_path / "s", {"hold": rpc.Prompt(held.append), "free": rpc.Prompt(lambda _call: held[0].answer(None))}
         )
         link = Link("the server", lambda: rpc.connect_unix(tmp_path / "s"))
         patiently = asyncio.ensure_future(link.call("hold", Forget(()), NONE))
@@ -71,13 +61,9 @@ def test_each_call_has_its_own_deadline_though_they_share_a_timer(tmp_path):
 
 
 @pytest.mark.log_warnings("does not answer")
-def test_a_call_on_a_connection_that_has_fallen_silent_is_repeated_on_a_new_one(
-    tmp_path, monkeypatch
-):
+def test_a_call_on_a_connection_that_has_fallen_silent_is_repeated_on_a_new_one(tmp_path, monkeypatch):
     for name, seconds in (("DEADLINE_S", 0.2), ("DOUBT_S", 0.05)):
-        monkeypatch.setattr(
-            f"xtreemos.xtreemfs.client.session.connection.{name}", seconds
-        )
+        monkeypatch.setattr(f"xtreemos.xtreemfs.client.session.connection.{name}", seconds)
     peers = []
 
     async def work(call):
@@ -88,11 +74,7 @@ def test_a_call_on_a_connection_that_has_fallen_silent_is_repeated_on_a_new_one(
 
     async def scenario():
         server = await rpc.serve_unix(tmp_path / "s", {"work": work})
-        link = Link(
-            "the server",
-            lambda: rpc.connect_unix(tmp_path / "s"),
-            probe=lambda peer: peer.call("work"),
-        )
+        link = Link("the server", lambda: rpc.connect_unix(tmp_path / "s"), probe=lambda peer: peer.call("work"))
         assert await link.call("work", Forget(()), int) == 7
         assert link.silent_s == link.stalled_s == 0
         await link.close()
@@ -119,9 +101,7 @@ def test_who_had_a_signal_still_hears_an_answer_that_comes_soon(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(
-    tmp_path, monkeypatch
-):
+def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(tmp_path, monkeypatch):
     monkeypatch.setattr("xtreemos.xtreemfs.client.session.connection.AGAIN_S", 0.001)
     answers = []
 
@@ -142,14 +122,8 @@ def test_a_program_hears_nothing_of_a_server_where_too_much_of_its_mount_waits(
     asyncio.run(scenario())
 
 
-@pytest.mark.parametrize(
-    "ending",
-    [Replaced("n3"), StoreBroken("the disk has failed")],
-    ids=lambda error: error.code,
-)
-def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_asked(
-    tmp_path, ending
-):
+@pytest.mark.parametrize("ending", [Replaced("n3"), StoreBroken("the disk has failed")], ids=lambda error: error.code)
+def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_asked(tmp_path, ending):
     async def fail(_call):
         raise ending
 
@@ -169,9 +143,7 @@ def test_a_server_that_is_about_to_exit_refuses_nothing_and_its_successor_is_ask
         assert refused.value.errno == errno.EEXIST
         first = link.peer
         assert await link.call("work", Forget(()), int) == 7
-        assert first.is_lost, (
-            "leases, releases and locks on that connection are repeated too"
-        )
+        assert first.is_lost, "leases, releases and locks on that connection are repeated too"
         await link.close()
         await old.close()
         await new.close()

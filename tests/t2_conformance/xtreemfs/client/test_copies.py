@@ -20,16 +20,7 @@ from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import Layout, Replica
 from xtreemos.xtreemfs.mrc.machine.copies import without
 from xtreemos.xtreemfs.osd.blocks import sums_of
-from xtreemos.xtreemfs.protocol import (
-    OsdRead,
-    OsdStatus,
-    OsdSync,
-    OsdTruncate,
-    OsdWrite,
-    OsdWrites,
-    OsdWritten,
-    Rights,
-)
+from xtreemos.xtreemfs.protocol import OsdRead, OsdStatus, OsdSync, OsdTruncate, OsdWrite, OsdWrites, OsdWritten, Rights
 from xtreemos.xtreemfs.striping import Answer, Buffer, OsdConnections, StripedFile
 
 pytestmark = pytest.mark.log_warnings("is silent")
@@ -93,18 +84,9 @@ class Servers(OsdConnections):
                 for patch in asked.patches:
                     for part in patch.parts:
                         server.put(part.at, part.data)
-                return Answer(
-                    [
-                        [str(server.boot), len(server.data), 8]
-                        for _patch in asked.patches
-                    ],
-                    b"",
-                    [],
-                )
+                return Answer([[str(server.boot), len(server.data), 8] for _patch in asked.patches], b"", [])
             case OsdTruncate():
-                server.data = bytearray(
-                    server.data[: asked.length].ljust(asked.length, b"\0")
-                )
+                server.data = bytearray(server.data[: asked.length].ljust(asked.length, b"\0"))
             case OsdSync():
                 server.durable = bytearray(server.data)
             case OsdRead():
@@ -130,9 +112,7 @@ class Writer:
     @property
     def file(self) -> Any:
         if self.found is None or self.found.layout != self.layout:
-            copies = follow(
-                self.found, self.servers, self.layout, partial(Rights, b"", b"")
-            )
+            copies = follow(self.found, self.servers, self.layout, partial(Rights, b"", b""))
             self.found = copies[0] if len(copies) == 1 else CopiedFile(
                 self.layout, copies, volume=1, parcels=self.parcels, pulses=self.pulses, strike=self.strike, distance=lambda osd: osd != "n2"
             )  # fmt: skip
@@ -172,10 +152,7 @@ def test_whatever_fails_each_current_copy_has_all_that_was_acknowledged(part):
                     await writer.file.truncate(length)
                     truth = truth[:length].ljust(length, b"\0")
                 else:
-                    at, data = (
-                        random.randrange(SIZE),
-                        random.randbytes(random.choice([10, 5000, 70_000])),
-                    )
+                    at, data = random.randrange(SIZE), random.randbytes(random.choice([10, 5000, 70_000]))
                     truth.extend(bytes(max(0, at + len(data) - len(truth))))
                     truth[at : at + len(data)] = data
                     await writer.file.write(at, data, partial(Rights, b"", b""))
@@ -194,13 +171,8 @@ def test_a_silent_server_is_given_up_after_two_seconds_and_then_at_once():
         writer.servers.nodes["n3"].answers.clear()
         await writer.file.write(0, b"first", partial(Rights, b"", b""))
         assert 1.9 < now() < 2.6
-        assert [replica.osds for replica in writer.layout.replicas] == [
-            ("n1",),
-            ("n2",),
-        ]
-        writer.layout = Layout(
-            3, 1 << 20, tuple(Replica((node,)) for node in NODES)
-        )  # another file on the same servers
+        assert [replica.osds for replica in writer.layout.replicas] == [("n1",), ("n2",)]
+        writer.layout = Layout(3, 1 << 20, tuple(Replica((node,)) for node in NODES))  # another file on the same servers
         began = now()
         await writer.file.write(0, b"other", partial(Rights, b"", b""))
         assert now() - began < 0.1
@@ -257,21 +229,11 @@ def test_a_refusal_of_the_writer_strikes_out_nothing():
     run_virtual(scene())
 
 
-@pytest.mark.parametrize(
-    "is_late",
-    [False, True],
-    ids=["the strike fails", "the answer comes after it was given up"],
-)
-def test_a_copy_that_has_lost_bytes_says_so_when_it_turns_out_to_be_the_last_one(
-    is_late,
-):
+@pytest.mark.parametrize("is_late", [False, True], ids=["the strike fails", "the answer comes after it was given up"])
+def test_a_copy_that_has_lost_bytes_says_so_when_it_turns_out_to_be_the_last_one(is_late):
     async def life() -> None:
         writer = Writer()
-        lossy, call, answered = (
-            writer.servers.nodes["n2"],
-            writer.servers.call,
-            asyncio.Event(),
-        )
+        lossy, call, answered = writer.servers.nodes["n2"], writer.servers.call, asyncio.Event()
 
         async def graced(*args: Any, **more: Any) -> Answer:
             """As a link does, go on for a moment after a cancellation."""
@@ -284,9 +246,7 @@ def test_a_copy_that_has_lost_bytes_says_so_when_it_turns_out_to_be_the_last_one
                 return answer
 
         async def strike(_osds: tuple[str, ...], **_why: bool) -> Layout:
-            writer.layout = without(
-                writer.layout, ("n1", "n3")
-            )  # the MRC has fenced the file, and heard of n2 alone
+            writer.layout = without(writer.layout, ("n1", "n3"))  # the MRC has fenced the file, and heard of n2 alone
             if not is_late:
                 raise FuseError(errno.ETIMEDOUT)
             await answered.wait()
@@ -311,9 +271,7 @@ def test_a_copy_that_has_lost_bytes_says_so_when_it_turns_out_to_be_the_last_one
 def test_a_synced_write_needs_no_sync_but_does_not_hide_the_loss_of_an_earlier_one():
     async def work():
         servers = Servers()
-        file = StripedFile(
-            servers, Layout(1, 1 << 20, (Replica(("n1",)),)), partial(Rights, b"", b"")
-        )
+        file = StripedFile(servers, Layout(1, 1 << 20, (Replica(("n1",)),)), partial(Rights, b"", b""))
         file.took(0, OsdWritten("0", 1, 8, synced=True))
         assert not file.unsynced
         await file.write(0, b"unsynced")

@@ -21,29 +21,14 @@ from xtreemos.xtreemfs.errors import LOST, FsError
 from xtreemos.xtreemfs.fuse.errors import FuseError
 from xtreemos.xtreemfs.model import SUM_BYTES, Layout, Piece
 from xtreemos.xtreemfs.osd.blocks import sums_of
-from xtreemos.xtreemfs.striping import (
-    REQUEST_BYTES,
-    Buffer,
-    OsdConnections,
-    RightsNow,
-    StripedFile,
-)
+from xtreemos.xtreemfs.striping import REQUEST_BYTES, Buffer, OsdConnections, RightsNow, StripedFile
 
 T = TypeVar("T")
 LATE_S: Final = 0.4  # a read that had no answer so long is made at the next copy, too
 SLOW_TICKS: Final = 32
 """A server that is there, but has not done what another one did so long ago (8 s), is given up for this file."""
 FAULTS: Final = frozenset(
-    {
-        errno.EIO,
-        errno.EROFS,
-        errno.ENOSPC,
-        errno.EFBIG,
-        errno.EBADMSG,
-        errno.ETIMEDOUT,
-        errno.EHOSTUNREACH,
-        LOST,
-    }
+    {errno.EIO, errno.EROFS, errno.ENOSPC, errno.EFBIG, errno.EBADMSG, errno.ETIMEDOUT, errno.EHOSTUNREACH, LOST}
 )
 """What is a copy's fault. All else is about the caller."""
 _SURE: Final = frozenset({errno.ENOSPC, errno.EFBIG, errno.EROFS, LOST})
@@ -57,9 +42,7 @@ _HOPES: Final = {errno.EBUSY: 0, errno.EIO: 1}
 class Strike(Protocol):
     """Has the copies on these OSDs struck out; returns the layout that is left. `damaged`: they have answered EIO."""
 
-    def __call__(
-        self, osds: tuple[str, ...], *, damaged: bool = False
-    ) -> Awaitable[Layout]: ...
+    def __call__(self, osds: tuple[str, ...], *, damaged: bool = False) -> Awaitable[Layout]: ...
 
 
 class Judgement(msgspec.Struct, frozen=True):
@@ -103,9 +86,7 @@ class CopiedFile:
         self._pulses, self._strike = pulses, strike
         self._asked = self.copies[0]
         """Whose lengths and blocks are told."""
-        self._nearest = sorted(
-            self.copies, key=lambda copy: max(map(distance, copy.osds))
-        )
+        self._nearest = sorted(self.copies, key=lambda copy: max(map(distance, copy.osds)))
         self.osds = tuple(osd for copy in copies for osd in copy.osds)
         self.width = self._asked.width
         self.waits = 0
@@ -129,11 +110,7 @@ class CopiedFile:
     @property
     def rooms(self) -> dict[int, int]:
         """By place in `osds`."""
-        return {
-            at * self.width + column: room
-            for at, copy in enumerate(self.copies)
-            for column, room in copy.rooms.items()
-        }
+        return {at * self.width + column: room for at, copy in enumerate(self.copies) for column, room in copy.rooms.items()}
 
     @property
     def unsynced(self) -> tuple[int, ...]:
@@ -147,14 +124,7 @@ class CopiedFile:
         return self._asked.columns(length)
 
     def longest_bytes(self) -> int | None:
-        return min(
-            (
-                most
-                for copy in self.copies
-                if (most := copy.longest_bytes()) is not None
-            ),
-            default=None,
-        )
+        return min((most for copy in self.copies if (most := copy.longest_bytes()) is not None), default=None)
 
     def note_full(self) -> None:
         for copy in self.copies:
@@ -170,21 +140,12 @@ class CopiedFile:
         """See `StripedFile`. After a power cut of all its OSDs it waits until one copy has won, but may then read one that has lost: see `waits`."""
         while True:
             try:
-                return (
-                    await self._ask(lambda copy: copy.read(offset, length, spare=True))
-                )[1]
+                return (await self._ask(lambda copy: copy.read(offset, length, spare=True)))[1]
             except (FuseError, FsError) as error:
                 first, last = offset // SUM_BYTES, (offset + length - 1) // SUM_BYTES
-                if (
-                    error.errno == errno.EIO and first < last
-                ):  # the copies may be damaged in different blocks
+                if error.errno == errno.EIO and first < last:  # the copies may be damaged in different blocks
                     cut = (first + last + 1) // 2 * SUM_BYTES
-                    return b"".join(
-                        [
-                            await self.read(offset, cut - offset),
-                            await self.read(cut, offset + length - cut),
-                        ]
-                    )
+                    return b"".join([await self.read(offset, cut - offset), await self.read(cut, offset + length - cut)])
                 if error.errno != errno.EBUSY:
                     raise
             self.waits += 1
@@ -201,23 +162,12 @@ class CopiedFile:
         """See `StripedFile`: that of the nearest copy. With `write` it is the only one from then on: the others would miss what is stored by mappings."""
         nearest = self._nearest[0]
         if write:
-            await self._strike(
-                tuple(
-                    osd
-                    for copy in self.copies
-                    if copy is not nearest
-                    for osd in copy.osds
-                )
-            )
+            await self._strike(tuple(osd for copy in self.copies if copy is not nearest for osd in copy.osds))
         return await nearest.descriptor(write=write)
 
-    async def _ask(
-        self, work: Callable[[StripedFile], Coroutine[Any, Any, T]]
-    ) -> tuple[StripedFile, T]:
+    async def _ask(self, work: Callable[[StripedFile], Coroutine[Any, Any, T]]) -> tuple[StripedFile, T]:
         """Ask one copy after the other, each when those before have failed or are late; return which one has answered, and what."""
-        waiting = sorted(
-            self._nearest, key=lambda copy: self._pulses.are_doubted(copy.osds)
-        )
+        waiting = sorted(self._nearest, key=lambda copy: self._pulses.are_doubted(copy.osds))
         asked: dict[asyncio.Task[T], StripedFile] = {}
         pending: set[asyncio.Task[T]] = set()
         errors: list[FuseError | FsError] = []
@@ -238,20 +188,12 @@ class CopiedFile:
                     if error.errno not in FAULTS and error.errno != errno.EBUSY:
                         raise error
                     errors.append(error)
-                if (
-                    not done
-                    and not waiting
-                    and any(error.errno == errno.EBUSY for error in errors)
-                ):
+                if not done and not waiting and any(error.errno == errno.EBUSY for error in errors):
                     break  # that replica will be readable soon, whereas the others may stay away
                 if not done:
-                    self._pulses.doubt(
-                        {osd for task in pending for osd in asked[task].osds}
-                    )
+                    self._pulses.doubt({osd for task in pending for osd in asked[task].osds})
         finally:
-            for task in (
-                asked if len(asked) > 1 else pending
-            ):  # what has failed in the same moment, too: nobody looks at it
+            for task in asked if len(asked) > 1 else pending:  # what has failed in the same moment, too: nobody looks at it
                 self._pulses.leave(task)
         raise min(errors, key=lambda error: _HOPES.get(error.errno, len(_HOPES)))
 
@@ -266,46 +208,25 @@ class CopiedFile:
         if piece is None or piece.length > REQUEST_BYTES:
             await self._tell(lambda copy: copy.write(offset, data, rights))
         else:
-            await self.patch(
-                piece.column, (Part(piece.at, data, sums_of(data, piece.at)),), rights
-            )
+            await self.patch(piece.column, (Part(piece.at, data, sums_of(data, piece.at)),), rights)
 
-    async def patch(
-        self,
-        column: int,
-        parts: tuple[Part, ...],
-        rights: RightsNow,
-        *,
-        sync: bool = False,
-    ) -> None:
+    async def patch(self, column: int, parts: tuple[Part, ...], rights: RightsNow, *, sync: bool = False) -> None:
         """Write parts of one column: to each copy with what else goes to its OSD, or (one that is large, and has to be sent) by itself."""
         (first, *more) = parts
 
         async def send(copy: StripedFile) -> None:
             osd = copy.osds[column]
             if more or self._parcels.parts_max(osd, first.data):
-                copy.took(
-                    column,
-                    await self._parcels.sent(
-                        osd, self._volume, column, parts, rights, sync=sync
-                    ),
-                )
+                copy.took(column, await self._parcels.sent(osd, self._volume, column, parts, rights, sync=sync))
             else:
-                await copy.put(
-                    Piece(osd, column, 0, first.at, len(first.data)),
-                    first.data,
-                    first.sums,
-                    rights,
-                )
+                await copy.put(Piece(osd, column, 0, first.at, len(first.data)), first.data, first.sums, rights)
 
         await self._tell(send)
 
     async def truncate(self, size: int) -> None:
         await self._tell(lambda copy: copy.truncate(size))
 
-    async def allocate(
-        self, offset: int, length: int, how: Literal["a", "k", "p", "z"]
-    ) -> None:
+    async def allocate(self, offset: int, length: int, how: Literal["a", "k", "p", "z"]) -> None:
         await self._tell(lambda copy: copy.allocate(offset, length, how))
 
     async def sync(self, *, reach: int = 0) -> None:
@@ -315,9 +236,7 @@ class CopiedFile:
             try:
                 await copy.sync(reach=reach)
             except FsError as error:
-                if (
-                    error.errno == errno.EIO
-                ):  # until it is struck out it may become the last copy, also after it was given up here
+                if error.errno == errno.EIO:  # until it is struck out it may become the last copy, also after it was given up here
                     copy.keep_loss()
                 raise
 
@@ -333,16 +252,12 @@ class CopiedFile:
         for copy in self.copies:
             copy.forget_loss()
 
-    async def _tell(
-        self, work: Callable[[StripedFile], Coroutine[Any, Any, None]]
-    ) -> None:
+    async def _tell(self, work: Callable[[StripedFile], Coroutine[Any, Any, None]]) -> None:
         """Have something done to all copies; those that fail are struck out before this returns. Raises what is no copy's fault, or what all have failed with."""
         found = await self._outcomes(work, self.copies, is_done=False)
         while True:
             errors = [found[copy] for copy in self.copies]
-            judgement = judge(
-                [error.errno if error is not None else 0 for error in errors]
-            )
+            judgement = judge([error.errno if error is not None else 0 for error in errors])
             if judgement.refusal is not None:
                 refusal = errors[judgement.refusal]
                 assert refusal is not None, "it has refused"
@@ -364,21 +279,13 @@ class CopiedFile:
             found |= await self._outcomes(work, left or failed, is_done=not left)
 
     async def _outcomes(
-        self,
-        work: Callable[[StripedFile], Coroutine[Any, Any, None]],
-        copies: Sequence[StripedFile],
-        *,
-        is_done: bool,
+        self, work: Callable[[StripedFile], Coroutine[Any, Any, None]], copies: Sequence[StripedFile], *, is_done: bool
     ) -> dict[StripedFile, FuseError | FsError | None]:
         """Have copies do something; return what each has failed with, None if it is done. `is_done`: another copy has done it.
 
         Silent and slow copies get ETIMEDOUT, but only once one copy has done the work, or has refused the writer.
         """
-        tasks = {
-            copy: asyncio.ensure_future(work(copy))
-            for copy in copies
-            if not self._pulses.are_silent(copy.osds)
-        }
+        tasks = {copy: asyncio.ensure_future(work(copy)) for copy in copies if not self._pulses.are_silent(copy.osds)}
         ticks = 0
         try:
             while True:
@@ -394,49 +301,27 @@ class CopiedFile:
                     if are_silent or ticks > SLOW_TICKS:
                         break
                 elif are_silent:  # whichever returns first will do
-                    tasks |= {
-                        copy: asyncio.ensure_future(work(copy))
-                        for copy in copies
-                        if copy not in tasks
-                    }
+                    tasks |= {copy: asyncio.ensure_future(work(copy)) for copy in copies if copy not in tasks}
         except BaseException:
             for task in tasks.values():
                 self._pulses.leave(task)
             raise
         for copy in late:
             self._pulses.leave(tasks.pop(copy))
-        return {
-            copy: _error_of(tasks[copy])
-            if copy in tasks
-            else FuseError(errno.ETIMEDOUT)
-            for copy in copies
-        }
+        return {copy: _error_of(tasks[copy]) if copy in tasks else FuseError(errno.ETIMEDOUT) for copy in copies}
 
-    async def _strike_out(
-        self, failed: Collection[StripedFile], error: FuseError | FsError
-    ) -> list[StripedFile]:
+    async def _strike_out(self, failed: Collection[StripedFile], error: FuseError | FsError) -> list[StripedFile]:
         """Have copies struck out. Return those that stay, because all others were struck out meanwhile."""
-        layout = await self._strike(
-            tuple(osd for copy in failed for osd in copy.osds),
-            damaged=error.errno == errno.EIO,
-        )
-        return [
-            copy
-            for copy in failed
-            if any(replica.osds == copy.osds for replica in layout.replicas)
-        ]
+        layout = await self._strike(tuple(osd for copy in failed for osd in copy.osds), damaged=error.errno == errno.EIO)
+        return [copy for copy in failed if any(replica.osds == copy.osds for replica in layout.replicas)]
 
 
 def _is_decisive(task: asyncio.Task[None]) -> bool:
     """Whether a copy has done its work, or has refused it for a reason that holds for all copies."""
-    return task.done() and (
-        (error := _error_of(task)) is None or error.errno not in FAULTS
-    )
+    return task.done() and ((error := _error_of(task)) is None or error.errno not in FAULTS)
 
 
-async def _ended(
-    tasks: Collection[asyncio.Task[Any]], within_s: float, *, count: int
-) -> None:
+async def _ended(tasks: Collection[asyncio.Task[Any]], within_s: float, *, count: int) -> None:
     """Return when so many of these have ended, or after that time. As `asyncio.wait` at half the price, which every request for a file pays."""
     loop, left = asyncio.get_running_loop(), count
     over: asyncio.Future[None] = loop.create_future()
@@ -466,31 +351,13 @@ def _error_of(task: asyncio.Future[Any]) -> FuseError | FsError | None:
     raise error
 
 
-def follow(
-    before: StripedFile | CopiedFile | None,
-    osds: OsdConnections,
-    layout: Layout,
-    rights: RightsNow,
-) -> list[StripedFile]:
+def follow(before: StripedFile | CopiedFile | None, osds: OsdConnections, layout: Layout, rights: RightsNow) -> list[StripedFile]:
     """Return the copies of a layout. Those that were there before know what of them is not synced."""
     known = {
-        copy.osds: copy
-        for copy in (
-            before.copies
-            if isinstance(before, CopiedFile)
-            else [before]
-            if before is not None
-            else []
-        )
+        copy.osds: copy for copy in (before.copies if isinstance(before, CopiedFile) else [before] if before is not None else [])
     }
-    alone = [
-        msgspec.structs.replace(layout, replicas=(replica,))
-        for replica in layout.replicas
-    ]
-    copies = [
-        known.get(one.replicas[0].osds) or StripedFile(osds, one, rights)
-        for one in alone
-    ]
+    alone = [msgspec.structs.replace(layout, replicas=(replica,)) for replica in layout.replicas]
+    copies = [known.get(one.replicas[0].osds) or StripedFile(osds, one, rights) for one in alone]
     for copy, one in zip(copies, alone, strict=True):
         copy.follow(one)
     return copies

@@ -32,23 +32,17 @@ from xtreemos.xtreemfs.striping import OsdConnections, StripedFile
 DIRTY_BYTES_MAX = 64 << 20  # over all files of a mount; writers wait beyond
 FLYING_COUNT_MAX = 256  # large writes that are with one set of OSDs at the same time
 STUCK_S = 1.0  # a mount that has been full for so long holds bytes for a server that does not answer
-SPARE_BYTES = (
-    4 << 20
-)  # each file may then have so many unwritten bytes, until the mount has twice its bound
+SPARE_BYTES = 4 << 20  # each file may then have so many unwritten bytes, until the mount has twice its bound
 AGE_S = 5.0  # unwritten bytes are sent when they are so old
 SOON_S = 0.2  # bytes of a file whose close did not wait for them are sent so soon, with those of other files
 SINGLE_S = 0.05  # the same, unless files are closed in a stream: see `Pace`
 SOON_MAX = 64  # or when they are of so many files
-REFUSED_S = (
-    60.0  # after bytes could not be written each close waits for the OSDs, so long
-)
+REFUSED_S = 60.0  # after bytes could not be written each close waits for the OSDs, so long
 AHEAD_BYTES_MAX = 64 << 20  # read ahead and not yet asked for, over all files
 
 
 SHARERS: Final = 8  # so many clients may fill a disk at the same time, and none takes bytes that are refused later
-LITTLE_BYTES: Final = (
-    1 << 30
-)  # with more left nothing is remembered: no client has an eighth of that unwritten
+LITTLE_BYTES: Final = 1 << 30  # with more left nothing is remembered: no client has an eighth of that unwritten
 
 
 class Blocks(Protocol):
@@ -106,9 +100,7 @@ class FileLeases(Protocol):
     async def tell(self, inode: Attributes) -> None:
         """Have the MRC hear what has changed of a file, if it can be reached."""
 
-    async def strike(
-        self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False
-    ) -> Layout:
+    async def strike(self, inode: Attributes, osds: tuple[str, ...], *, damaged: bool = False) -> Layout:
         """Have the file's copies on these OSDs struck out; return the layout that is left when that is durable. FuseError."""
 
     async def relocate(self, inode: Attributes) -> None:
@@ -132,11 +124,7 @@ class FreeSpace:
 
     def hear(self, state: State) -> None:
         """Take what the directory says, where that is less: it may be older than what the OSD has told us."""
-        self._usable = {
-            record.node
-            for record in state.osds.values()
-            if record.state == "online" and record.has_room
-        }
+        self._usable = {record.node for record in state.osds.values() if record.state == "online" and record.has_room}
         for record in state.osds.values():
             room = 0 if record.state in {"full", "locked"} else record.free_bytes
             if room < self._little.get(record.node, LITTLE_BYTES):
@@ -163,14 +151,10 @@ class FreeSpace:
         """Whether the OSDs of a file will take so many bytes, whatever others write meanwhile."""
         room = min(file.rooms.values(), default=FILE_BYTES_MAX)
         if self._little:
-            room = min(
-                room, *(self._little.get(osd, FILE_BYTES_MAX) for osd in file.osds)
-            )
+            room = min(room, *(self._little.get(osd, FILE_BYTES_MAX) for osd in file.osds))
         return unwritten_bytes <= room // SHARERS
 
-    async def set_aside(
-        self, file: StripedFile | CopiedFile, offset: int, length: int
-    ) -> int:
+    async def set_aside(self, file: StripedFile | CopiedFile, offset: int, length: int) -> int:
         """Have room kept for bytes that will be written; return for how many of them there is. FuseError(ENOSPC): for none."""
         while True:
             try:
@@ -213,9 +197,7 @@ class Limits:
         self.leases = leases
         self.dirty_bytes = 0
         """What unwritten bytes cost to hold (`DirtyFile.cost_bytes`)."""
-        self.flying = defaultdict[frozenset[str], asyncio.Semaphore](
-            lambda: asyncio.Semaphore(FLYING_COUNT_MAX)
-        )
+        self.flying = defaultdict[frozenset[str], asyncio.Semaphore](lambda: asyncio.Semaphore(FLYING_COUNT_MAX))
         """By the OSDs of a file, so that an absent OSD holds up only its own files."""
         self.parcels = Parcels(osds)
         self._closed: dict[File, None] = {}
@@ -247,9 +229,7 @@ class Limits:
             self.dirty_files[data] = asyncio.get_running_loop().time()
             self._ledger.note_dirty(ino)
 
-    def note_stake(
-        self, data: File, ino: int, *, is_dirty: bool, at_stake: bool, is_heard: bool
-    ) -> None:
+    def note_stake(self, data: File, ino: int, *, is_dirty: bool, at_stake: bool, is_heard: bool) -> None:
         """Something of a file was written, lost or told: have the next process know whether there is more."""
         if not is_dirty:
             self.dirty_files.pop(data, None)
@@ -285,19 +265,12 @@ class Limits:
 
     async def send_to(self, osds: Collection[str]) -> None:
         """Have all that is unwritten of files on these OSDs written."""
-        there = [
-            data for data in self.dirty_files if not set(osds).isdisjoint(data.osds)
-        ]
+        there = [data for data in self.dirty_files if not set(osds).isdisjoint(data.osds)]
         for data in there:
             data.pump(full_only=False)
         for data in there:
-            with contextlib.suppress(
-                FuseError
-            ):  # that file waits for an OSD that the caller does not need
-                await unless(
-                    partial(self._are_silent, set(data.osds).difference(osds)),
-                    data.flush(),
-                )
+            with contextlib.suppress(FuseError):  # that file waits for an OSD that the caller does not need
+                await unless(partial(self._are_silent, set(data.osds).difference(osds)), data.flush())
 
     def _are_silent(self, osds: Collection[str], _waited_s: float) -> bool:
         self.pulses.doubt(osds)
@@ -314,18 +287,11 @@ class Limits:
         if not self.is_full:
             return
         self._full_since_s = min(self._full_since_s, now_s)
-        if (
-            now_s - self._full_since_s >= STUCK_S
-            and own.unwritten_bytes < SPARE_BYTES
-            and self.dirty_bytes < 2 * DIRTY_BYTES_MAX
-        ):
+        if now_s - self._full_since_s >= STUCK_S and own.unwritten_bytes < SPARE_BYTES and self.dirty_bytes < 2 * DIRTY_BYTES_MAX:
             return
         for data in list(self.dirty_files):
             data.pump(full_only=False)
-        waits: list[asyncio.Future[Any]] = [
-            asyncio.ensure_future(self._room.wait()),
-            asyncio.ensure_future(own.flush()),
-        ]
+        waits: list[asyncio.Future[Any]] = [asyncio.ensure_future(self._room.wait()), asyncio.ensure_future(own.flush())]
         try:
             await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
         finally:

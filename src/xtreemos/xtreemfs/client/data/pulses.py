@@ -63,8 +63,7 @@ class Pulses:
                 ticks += 1
                 if ticks == SILENT_TICKS:
                     log.warning(
-                        "the OSD on %s is silent: what it has of files with other copies is given up when they are written",
-                        node,
+                        "the OSD on %s is silent: what it has of files with other copies is given up when they are written", node
                     )
                     self._silent.add(node)
                     self.silences += 1

@@ -44,9 +44,7 @@ class Heirs:
 
     def __init__(self, operations: Operations, folder: Path) -> None:
         self._client, self._handles = operations.client, operations.handles
-        self._roll: Roll[Lenders | frozenset[int]] = Roll(
-            folder, ".heir", cast("Any", Lenders | frozenset[int])
-        )
+        self._roll: Roll[Lenders | frozenset[int]] = Roll(folder, ".heir", cast("Any", Lenders | frozenset[int]))
         """The lenders of each job that is being restored. A mount process of release 0.2 leaves only their owner numbers."""
         self.sweep = self._roll.sweep
         self._getlk, self._flush = operations.getlk, operations.flush
@@ -56,11 +54,7 @@ class Heirs:
 
     def methods(self) -> dict[str, Handler]:
         """Return those of the control socket."""
-        return {
-            "fs.locks": self._locks,
-            "fs.inherit": self._inherit,
-            "fs.settle": self._settle,
-        }
+        return {"fs.locks": self._locks, "fs.inherit": self._inherit, "fs.settle": self._settle}
 
     def _lenders_of(self, thread: int) -> Lenders | None:
         entry = self._roll.entries.get(job_of(thread)) if self._roll.entries else None
@@ -73,66 +67,32 @@ class Heirs:
 
     def flush(self, q: m.Flush) -> Any:
         """CRIU closes its own descriptors of mapped files after it has taken the locks again: that ends none."""
-        return self._flush(
-            q
-            if self._lenders_of(q.pid) is None
-            else msgspec.structs.replace(q, lock_owner=0)
-        )
+        return self._flush(q if self._lenders_of(q.pid) is None else msgspec.structs.replace(q, lock_owner=0))
 
     async def _locks(self, call: ServerCall) -> dict[str, Any]:
         """Tell all locks that programs here have on these files, and on which of them one was lost."""
         client, inos = self._client, set(call.params["inos"])
-        rows = [
-            row
-            for mrc in client.sessions
-            for row in client.locks.rows(mrc)
-            if row.ino in inos
-        ]
-        handles = [
-            handle
-            for handle in self._handles.files.values()
-            if handle.lock_owners and handle.inode.ino in inos
-        ]
-        return {
-            "rows": rows,
-            "lost": [
-                one.inode.ino
-                for one in handles
-                if client.locks.is_lost(one.inode.ino, one.lock_owners)
-            ],
-        }
+        rows = [row for mrc in client.sessions for row in client.locks.rows(mrc) if row.ino in inos]
+        handles = [handle for handle in self._handles.files.values() if handle.lock_owners and handle.inode.ino in inos]
+        return {"rows": rows, "lost": [one.inode.ino for one in handles if client.locks.is_lost(one.inode.ino, one.lock_owners)]}
 
     async def _inherit(self, call: ServerCall) -> None:
         """Have the locks that a job asks for from now on not conflict with those of `lenders`. Without `job`: only say whether that could be."""
         try:
-            for session in {
-                self._client.session_of(ino) for ino in call.params["inos"]
-            }:
+            for session in {self._client.session_of(ino) for ino in call.params["inos"]}:
                 await session.link.wait_peer()
                 try:
-                    await session.link.call(
-                        "mrc.inherit", Inherit(p.Who(0)), bool, deadline_s=DEADLINE_S
-                    )
+                    await session.link.call("mrc.inherit", Inherit(p.Who(0)), bool, deadline_s=DEADLINE_S)
                 except FuseError as error:
                     if error.errno == errno.ETIMEDOUT:
                         raise
-                    raise LocksStay(
-                        f"the metadata server on {session.mrc} cannot hand on locks",
-                        "upgrade that machine",
-                    ) from error
+                    raise LocksStay(f"the metadata server on {session.mrc} cannot hand on locks", "upgrade that machine") from error
         except FuseError as error:
             raise Unreachable(
-                "the metadata server of a locked file does not answer, or its volume is gone",
-                "try again later",
+                "the metadata server of a locked file does not answer, or its volume is gone", "try again later"
             ) from error
         if call.params.get("job"):
-            self._roll.put(
-                call.params["job"],
-                Lenders(
-                    frozenset(call.params["lenders"]),
-                    frozenset(call.params.get("pids", ())),
-                ),
-            )
+            self._roll.put(call.params["job"], Lenders(frozenset(call.params["lenders"]), frozenset(call.params.get("pids", ()))))
 
     async def _settle(self, call: ServerCall) -> None:
         self._roll.remove(call.params["job"])

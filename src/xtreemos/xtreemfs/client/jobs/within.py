@@ -34,43 +34,24 @@ class Within:
 
     async def inode(self, ino: int) -> Inode:
         """Return an inode as it is now."""
-        return await self._handles.fresh_inode(
-            self.client.session_of(ino), ino, self.asker
-        )
+        return await self._handles.fresh_inode(self.client.session_of(ino), ino, self.asker)
 
     async def named(self, folder: int, name: bytes) -> int:
         """Return the inode that a name stands for, 0 if none."""
         session, known = self.client.session_of(folder), self.client.inodes.get(folder)
-        if (
-            known is not None
-            and session.can(folder, Level.READ)
-            and (found := known.names.find(name)) is not None
-        ):
+        if known is not None and session.can(folder, Level.READ) and (found := known.names.find(name)) is not None:
             return found
         asked_at = self.client.grants.count
-        looked = await session.call(
-            self.asker,
-            folder,
-            "mrc.lookup",
-            lambda who: p.Lookup(who, folder, name),
-            p.Looked,
-            again=True,
-        )
+        looked = await session.call(self.asker, folder, "mrc.lookup", lambda who: p.Lookup(who, folder, name), p.Looked, again=True)
         if looked.dir_level:
             session.note_readable(folder)
-        return (
-            self.client.grants.take(session, looked.entry, asked_at).ino
-            if looked.entry is not None
-            else 0
-        )
+        return self.client.grants.take(session, looked.entry, asked_at).ino if looked.entry is not None else 0
 
     async def link_of(self, inode: Inode) -> bytes:
         """Return the target of a symbolic link; b"" for all else."""
         if not stat.S_ISLNK(inode.mode):
             return b""
-        target = self._readlink(
-            m.ReadLink(0, inode.ino, self.asker.uid, self.asker.gid, 0)
-        )
+        target = self._readlink(m.ReadLink(0, inode.ino, self.asker.uid, self.asker.gid, 0))
         return target if isinstance(target, bytes) else await target
 
     async def way_to(self, folder: int, name: bytes) -> tuple[Name, ...]:
@@ -97,14 +78,7 @@ class Within:
         """Find a folder's name in the one above."""
         above, after = await self.named(folder, b".."), 0
         while True:
-            page = await self._handles.fetch_names(
-                self.client.session_of(above),
-                above,
-                self.asker,
-                after,
-                PAGE_NAMES,
-                attrs=False,
-            )
+            page = await self._handles.fetch_names(self.client.session_of(above), above, self.asker, after, PAGE_NAMES, attrs=False)
             for row in page.entries:
                 if row.ino == folder:
                     (await self.inode(folder)).kernel.name((above, row.name))
@@ -117,30 +91,13 @@ class Within:
         """Return an extended attribute, after setting it to `default` if it is missing. Concurrent callers get the same value."""
         session = self.client.session_of(ino)
         try:
-            request = m.SetXattr(
-                0,
-                ino,
-                self.asker.uid,
-                self.asker.gid,
-                0,
-                os.XATTR_CREATE,
-                0,
-                name,
-                default,
-            )
+            request = m.SetXattr(0, ino, self.asker.uid, self.asker.gid, 0, os.XATTR_CREATE, 0, name, default)
             if (setting := self._setxattr(request)) is not None:
                 await setting
         except FuseError as error:
             if error.errno != errno.EEXIST:
                 raise
-            return await session.call(
-                self.asker,
-                ino,
-                "mrc.getxattr",
-                lambda who: p.GetXattr(who, ino, name),
-                bytes,
-                again=True,
-            )
+            return await session.call(self.asker, ino, "mrc.getxattr", lambda who: p.GetXattr(who, ino, name), bytes, again=True)
         return default
 
     # ------------------------------------------------------------------------------------------------------------- bytes
@@ -148,13 +105,7 @@ class Within:
     async def may_read(self, inode: Inode) -> bool:
         """Ask the MRC, whatever is known here: a capability may be another user's."""
         try:
-            await self.client.grants.acquire(
-                self.client.session_of(inode.ino),
-                inode.ino,
-                self.asker,
-                Level.READ,
-                "r",
-            )
+            await self.client.grants.acquire(self.client.session_of(inode.ino), inode.ino, self.asker, Level.READ, "r")
         except FuseError as error:
             if error.errno != errno.EACCES:
                 raise
@@ -166,15 +117,9 @@ class Within:
 
         async def work(_go: h.Go) -> bytes:
             there = min(length, inode.size - at)
-            return (
-                bytes(await self.client.data_of(inode).read(None, at, there))
-                if there > 0
-                else b""
-            )
+            return bytes(await self.client.data_of(inode).read(None, at, there)) if there > 0 else b""
 
-        return await self._leases.relying(
-            self.client.session_of(inode.ino), inode, inode.read_level, self.asker, work
-        )
+        return await self._leases.relying(self.client.session_of(inode.ino), inode, inode.read_level, self.asker, work)
 
     async def fetch_stored(self, inode: Inode) -> None:
         """Get what programs have stored into a file by mappings."""
@@ -201,10 +146,7 @@ class Within:
             await data.sync()
             await self.client.updates.surely(inode)
         except FuseError as error:
-            is_own = (
-                self.client.session_of(inode.ino).principals.local("u", inode.attr.uid)
-                == self.asker.uid
-            )
+            is_own = self.client.session_of(inode.ino).principals.local("u", inode.attr.uid) == self.asker.uid
             if error.errno != errno.ESTALE and (error.errno != errno.EACCES or is_own):
                 raise
         finally:
@@ -213,17 +155,13 @@ class Within:
     def _ask_for(self, inode: Inode, fh: int) -> None:
         """If copies of a file have moved, the MRC is asked on behalf of the user who has it open. If nobody has, let that be the user."""
         if not inode.opened.openers:
-            inode.opened.count(
-                fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid
-            )
+            inode.opened.count(fh, 0, writes=True, stores=False, maps=False, uid=self.asker.uid)
 
     async def to_write(self, ino: int) -> Inode:
         """Return a file that is to be written. ESTALE: it was removed."""
         session, inode = self.client.session_of(ino), self.client.inodes.get(ino)
         if inode is None or not session.can(ino, Level.WRITE):
-            inode = await self.client.grants.acquire(
-                session, ino, self.asker, Level.WRITE, "w"
-            )
+            inode = await self.client.grants.acquire(session, ino, self.asker, Level.WRITE, "w")
         if not inode.attr.nlink:
             raise FuseError(errno.ESTALE)
         self._ask_for(inode, 0)
@@ -244,10 +182,7 @@ class Within:
             return at
 
         at = await self._leases.with_quota(
-            session,
-            inode,
-            self.asker,
-            lambda: self._leases.relying(session, inode, Level.WRITE, self.asker, work),
+            session, inode, self.asker, lambda: self._leases.relying(session, inode, Level.WRITE, self.asker, work)
         )
         if self.client.limits.is_full:
             await self.client.limits.wait_room(self.client.data_of(inode))

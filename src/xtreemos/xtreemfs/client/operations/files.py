@@ -23,13 +23,7 @@ from xtreemos.xtreemfs.client.cache.probe import LOOKS
 from xtreemos.xtreemfs.client.data.dirty import Buffer, Span
 from xtreemos.xtreemfs.client.data.file import KEPT_BYTES, FileData, Planner
 from xtreemos.xtreemfs.client.operations.batches import Batches
-from xtreemos.xtreemfs.client.operations.handles import (
-    FileHandle,
-    Handler,
-    Handles,
-    Leases,
-    of_bytes,
-)
+from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles, Leases, of_bytes
 from xtreemos.xtreemfs.client.operations.names import Names
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import constants as c
@@ -88,12 +82,7 @@ class Opening:
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
-        return {
-            "open": self.open,
-            "create": self.create,
-            "tmpfile": self.tmpfile,
-            "release": self.release,
-        }
+        return {"open": self.open, "create": self.create, "tmpfile": self.tmpfile, "release": self.release}
 
     # ----------------------------------------------------------------------------------------------------------- opening
 
@@ -105,27 +94,15 @@ class Opening:
         writes = (q.flags & os.O_ACCMODE) != os.O_RDONLY
         if writes or q.flags & os.O_TRUNC:
             client.check_change(client.ino_of(q.nodeid))
-        if (
-            inode is not None
-            and not q.flags & os.O_TRUNC
-            and not client.pages.is_shown(inode)
-        ):
+        if inode is not None and not q.flags & os.O_TRUNC and not client.pages.is_shown(inode):
             session = client.session_of(inode.ino)
             if not writes and self._may_read_now(session, inode, q):
                 if inode.opened.leased_for is not None:
                     self.handles.batching.note_hit(q.pid)
                 return self._open_as(session, inode, q)
-            if (
-                writes
-                and session.can(inode.ino, Level.WRITE)
-                and inode.capability("w", session.holder.epoch(inode.ino))
-            ):
+            if writes and session.can(inode.ino, Level.WRITE) and inode.capability("w", session.holder.epoch(inode.ino)):
                 return self._open_as(session, inode, q)
-            if (
-                not writes
-                and not q.flags & (c.FMODE_EXEC | os.O_DIRECT)
-                and self._batches.is_due(inode, q)
-            ):
+            if not writes and not q.flags & (c.FMODE_EXEC | os.O_DIRECT) and self._batches.is_due(inode, q):
                 return self._open_with_others(session, inode, q)
         return self._open_later(client.ino_of(q.nodeid), q)
 
@@ -133,21 +110,12 @@ class Opening:
     def _may_read_now(session: Session, inode: Inode, q: m.Open) -> bool:
         # The MRC knows that it is open by the lease, or from the open that came before.
         known = inode.opened.handles or session.can(inode.ino, Level.READ)
-        return (
-            bool(known)
-            and inode.capability("r") is not None
-            and inode.placed
-            and inode.opened.leased_for in {None, q.uid}
-        )
+        return bool(known) and inode.capability("r") is not None and inode.placed and inode.opened.leased_for in {None, q.uid}
 
-    async def _open_with_others(
-        self, session: Session, inode: Inode, q: m.Open
-    ) -> m.Opened:
+    async def _open_with_others(self, session: Session, inode: Inode, q: m.Open) -> m.Opened:
         with _opening(session, inode.ino):
             await self._batches.fetch(session, inode, q)
-            if not self._may_read_now(session, inode, q) or self.client.pages.is_shown(
-                inode
-            ):
+            if not self._may_read_now(session, inode, q) or self.client.pages.is_shown(inode):
                 return await self._open_later(inode.ino, q)
             opened = self._open_as(session, inode, q)
             return opened if isinstance(opened, m.Opened) else await opened
@@ -158,62 +126,32 @@ class Opening:
 
     async def _open_later(self, ino: int, q: m.Open | m.Create) -> m.Opened:
         session = self.client.session_of(ino)
-        mode = (
-            "x"
-            if q.flags & c.FMODE_EXEC
-            else {os.O_RDONLY: "r", os.O_WRONLY: "w"}.get(q.flags & os.O_ACCMODE, "rw")
-        )
+        mode = "x" if q.flags & c.FMODE_EXEC else {os.O_RDONLY: "r", os.O_WRONLY: "w"}.get(q.flags & os.O_ACCMODE, "rw")
         truncate = bool(q.flags & os.O_TRUNC)
         level = Level.READ if mode in {"r", "x"} and not truncate else Level.WRITE
         with _opening(session, ino):
-            await asyncio.sleep(
-                0
-            )  # releases that were decided before, and say that it is not open, are sent first
-            inode = await self.client.grants.acquire(
-                session, ino, q, level, "rw" if truncate and mode == "r" else mode
-            )
-            await self.client.pages.wait_shown(
-                inode
-            )  # before it is cut: a reader waits for that, and keeps pages locked
+            await asyncio.sleep(0)  # releases that were decided before, and say that it is not open, are sent first
+            inode = await self.client.grants.acquire(session, ino, q, level, "rw" if truncate and mode == "r" else mode)
+            await self.client.pages.wait_shown(inode)  # before it is cut: a reader waits for that, and keeps pages locked
             if truncate:
-                await self.leases.truncate(
-                    session,
-                    inode,
-                    0,
-                    q,
-                    kill_suid=bool(q.open_flags & c.OPEN_KILL_SUIDGID),
-                )
+                await self.leases.truncate(session, inode, 0, q, kill_suid=bool(q.open_flags & c.OPEN_KILL_SUIDGID))
             opened = self._open_as(session, inode, q)
             return opened if isinstance(opened, m.Opened) else await opened
 
-    def _open_as(
-        self, session: Session, inode: Inode, q: m.Open | m.Create
-    ) -> m.Opened | Awaitable[m.Opened]:
+    def _open_as(self, session: Session, inode: Inode, q: m.Open | m.Create) -> m.Opened | Awaitable[m.Opened]:
         """Choose how the kernel gets the bytes: from us, or (see `passthrough`) from the OSD's file itself."""
         if self.client.passthrough.pays(session, inode, q.flags):
             return self._open_through(session, inode, q)
-        if (
-            inode.kernel.backing is not None
-            and inode.kernel.backing.lent < 0
-            and q.flags & os.O_ACCMODE == os.O_RDWR
-        ):
+        if inode.kernel.backing is not None and inode.kernel.backing.lent < 0 and q.flags & os.O_ACCMODE == os.O_RDWR:
             return self._open_beside(session, inode, q)
         return self._opened(session, inode, q)
 
-    async def _open_through(
-        self, session: Session, inode: Inode, q: m.Open | m.Create
-    ) -> m.Opened:
+    async def _open_through(self, session: Session, inode: Inode, q: m.Open | m.Create) -> m.Opened:
         passthrough = self.client.passthrough
-        level = (
-            Level.WRITE if q.flags & os.O_ACCMODE == os.O_RDWR else Level.READ
-        )  # a mapping may store into it then
+        level = Level.WRITE if q.flags & os.O_ACCMODE == os.O_RDWR else Level.READ  # a mapping may store into it then
 
         async def work(go: h.Go) -> Backing | None:
-            return (
-                None
-                if go.direct
-                else await passthrough.prepare(session, inode, q.flags)
-            )
+            return None if go.direct else await passthrough.prepare(session, inode, q.flags)
 
         async with passthrough.lock(inode):
             with _opening(session, inode.ino):
@@ -229,9 +167,7 @@ class Opening:
                     passthrough.begin(inode, backing, q.uid)
                 return self._opened(session, inode, q)
 
-    async def _open_beside(
-        self, session: Session, inode: Inode, q: m.Open | m.Create
-    ) -> m.Opened:
+    async def _open_beside(self, session: Session, inode: Inode, q: m.Open | m.Create) -> m.Opened:
         """Open for reading and writing what the kernel reads by itself: a shared mapping of it will go there, too."""
         await self.lend(session, inode, q)
         return self._opened(session, inode, q)
@@ -241,23 +177,14 @@ class Opening:
 
         async def work(_go: h.Go) -> None:
             if inode.kernel.backing is not None:
-                await self.client.passthrough.lend(
-                    inode, inode.kernel.backing, q.uid if q is not None else 0
-                )
+                await self.client.passthrough.lend(inode, inode.kernel.backing, q.uid if q is not None else 0)
 
         while inode.kernel.backing is not None and inode.kernel.backing.lent < 0:
             await self.leases.relying(session, inode, Level.WRITE, q, work)
 
     def _opened(self, session: Session, inode: Inode, q: m.Open | m.Create) -> m.Opened:
-        fh, flags, uid = (
-            self.handles.next_handle(),
-            q.flags,
-            0 if self.client.identities.plain else q.uid,
-        )
-        if (
-            inode.kernel.backing is None
-            and now_s() < inode.kernel.length.contended_until_s
-        ):
+        fh, flags, uid = self.handles.next_handle(), q.flags, 0 if self.client.identities.plain else q.uid
+        if inode.kernel.backing is None and now_s() < inode.kernel.length.contended_until_s:
             flags |= os.O_DIRECT  # as if the program had asked for it: also for the process after us, by the ledger
         self.client.ledger.open(fh, inode.ino, flags, uid)
         if not inode.opened.handles:
@@ -266,9 +193,7 @@ class Opening:
         if inode.kernel.backing is not None:
             # Of the kernel's file: reads and writes come to us.
             bypass = c.FOPEN_DIRECT_IO if handle.writes or flags & os.O_DIRECT else 0
-            return m.Opened(
-                fh, c.FOPEN_PASSTHROUGH | bypass, inode.kernel.backing.number
-            )
+            return m.Opened(fh, c.FOPEN_PASSTHROUGH | bypass, inode.kernel.backing.number)
         if handle.direct:
             return m.Opened(fh, c.FOPEN_DIRECT_IO)
         # While programs here may write, the kernel has pages under WRITE only: it shows what is written to them before it asks.
@@ -276,9 +201,7 @@ class Opening:
         keep = inode.kernel.open_pages(may_keep=is_ours)
         return m.Opened(fh, c.FOPEN_KEEP_CACHE if keep else 0)
 
-    def keep_open(
-        self, session: Session, inode: Inode, fh: int, flags: int, uid: int
-    ) -> FileHandle:
+    def keep_open(self, session: Session, inode: Inode, fh: int, flags: int, uid: int) -> FileHandle:
         """Have a file open under a handle; `uid` opened it."""
         writes = (flags & os.O_ACCMODE) != os.O_RDONLY
         append = writes and bool(flags & os.O_APPEND)
@@ -287,14 +210,7 @@ class Opening:
             data.was_lost()
         synced, closed = data.known_errors(cut=bool(flags & os.O_TRUNC))
         handle = self.handles.files[fh] = FileHandle(
-            inode,
-            flags,
-            writes,
-            append,
-            Planner(),
-            synced,
-            closed if writes else data.errors,
-            uid=uid,
+            inode, flags, writes, append, Planner(), synced, closed if writes else data.errors, uid=uid
         )
         inode.opened.begin()
         if flags & c.FMODE_EXEC:
@@ -307,15 +223,10 @@ class Opening:
     def create(self, q: m.Create) -> m.Created | Awaitable[m.Created]:
         self._check_count()
         session, folder_ino = self.names.changing(q.nodeid)
-        inode = self.client.ahead_of(session).make(
-            folder_ino, q, q.name, stat.S_IFREG | q.mode & 0o7777, q.umask
-        )
+        inode = self.client.ahead_of(session).make(folder_ino, q, q.name, stat.S_IFREG | q.mode & 0o7777, q.umask)
         if inode is None:
             return self._create(q, anonymous=False)
-        return m.Created(
-            self.names.entry_of(session, inode, folder_ino, q.name),
-            self._opened(session, inode, q),
-        )
+        return m.Created(self.names.entry_of(session, inode, folder_ino, q.name), self._opened(session, inode, q))
 
     def tmpfile(self, q: m.Create) -> Awaitable[m.Created]:
         self._check_count()
@@ -334,29 +245,17 @@ class Opening:
             folder_ino,
             "mrc.create",
             lambda who: p.Create(
-                who,
-                folder_ino,
-                name,
-                mode,
-                q.umask,
-                now,
-                exclusive=exclusive,
-                near=client.near,
-                anonymous=anonymous,
+                who, folder_ino, name, mode, q.umask, now, exclusive=exclusive, near=client.near, anonymous=anonymous
             ),
             p.Made,
         )
         if anonymous:
             inode = client.grants.take(session, made.entry, asked_at)
             if not made.entry.capability:
-                inode = await self.client.grants.acquire(
-                    session, inode.ino, q, Level.WRITE, ""
-                )
+                inode = await self.client.grants.acquire(session, inode.ino, q, Level.WRITE, "")
             client.data_of(inode)
             inode.note_sole(asked_at)
-            return m.Created(
-                client.answers.entry(session, inode), self._opened(session, inode, q)
-            )
+            return m.Created(client.answers.entry(session, inode), self._opened(session, inode, q))
         entry = self.names.made(session, made, q.name, asked_at)
         inode = client.inodes.take(made.entry.attr)
         if made.found:
@@ -366,13 +265,9 @@ class Opening:
         if made.entry.capability:
             inode.note_sole(asked_at)
         else:  # the answer is one that was asked for again: the lease is for the present asker
-            inode = await self.client.grants.acquire(
-                session, inode.ino, q, Level.WRITE, ""
-            )
+            inode = await self.client.grants.acquire(session, inode.ino, q, Level.WRITE, "")
         opened = self._open_as(session, inode, q)
-        return m.Created(
-            entry, opened if isinstance(opened, m.Opened) else await opened
-        )
+        return m.Created(entry, opened if isinstance(opened, m.Opened) else await opened)
 
     def release(self, q: m.Release) -> Awaitable[None] | None:
         handle = self.handles.files.pop(q.fh, None)
@@ -396,9 +291,7 @@ class Opening:
             session.feed(h.Pin(inode.ino, on=False))
             if inode.attr.nlink == 0:
                 client.releases.give_later(inode)
-        if (
-            inode.changed & ~Changed.ATIME and inode.attr.nlink
-        ):  # an access time goes with the lease, all of a removed file does
+        if inode.changed & ~Changed.ATIME and inode.attr.nlink:  # an access time goes with the lease, all of a removed file does
             client.updates.later(inode)
         client.locks.forgive(inode.ino, handle.lock_owners, q.fh)
         ending = client.locks.ending(inode.ino, handle.lock_owners, q.fh)
@@ -414,20 +307,13 @@ class Files:
         self.on_written: Callable[[m.Write, Inode, int], None] | None = None
         """Called under the lease after each write, with the mtime that the file had before; 0 if it was empty."""
 
-    def report_writes(
-        self, on_written: Callable[[m.Write, Inode, int], None] | None
-    ) -> None:
+    def report_writes(self, on_written: Callable[[m.Write, Inode, int], None] | None) -> None:
         """Set `on_written`."""
         self.on_written = on_written
 
     def handlers(self) -> dict[str, Handler]:
         """Return operation -> method."""
-        return {
-            "read": self.read,
-            "write": self.write,
-            "flush": self.flush,
-            "fsync": self.fsync,
-        }
+        return {"read": self.read, "write": self.write, "flush": self.flush, "fsync": self.fsync}
 
     # ----------------------------------------------------------------------------------------------------------- reading
 
@@ -435,26 +321,14 @@ class Files:
         handle = self.handles.file(q.fh)
         inode = handle.inode
         session = self.client.session_of(inode.ino)
-        if (
-            inode.fresh
-            and inode.data is not None
-            and session.can(inode.ino, inode.read_level)
-        ):
-            if (
-                q.offset + q.size > inode.size
-                and fills_pages(q)
-                and inode.kernel.length.is_behind(inode.size)
-            ):
+        if inode.fresh and inode.data is not None and session.can(inode.ino, inode.read_level):
+            if q.offset + q.size > inode.size and fills_pages(q) and inode.kernel.length.is_behind(inode.size):
                 return self._read_later(session, handle, inode, q)
             _note_pages(inode, q)
             if q.offset >= inode.size:
-                self._note_read(
-                    handle, inode, q
-                )  # the kernel keeps pages of zeros behind the end
+                self._note_read(handle, inode, q)  # the kernel keeps pages of zeros behind the end
                 return b""
-            got = inode.data.read_nowait(
-                handle.planner, q.offset, min(q.size, inode.size - q.offset)
-            )
+            got = inode.data.read_nowait(handle.planner, q.offset, min(q.size, inode.size - q.offset))
             if got is not None:
                 self._note_read(handle, inode, q)
                 return got
@@ -463,10 +337,7 @@ class Files:
     def _note_read(self, handle: FileHandle, inode: Inode, q: m.Read) -> None:
         if fills_pages(q):
             inode.kernel.note_served(q.offset, q.offset + q.size)
-        if (
-            inode.atime_ns <= max(inode.mtime_ns, inode.ctime_ns)
-            and not handle.flags & os.O_NOATIME
-        ):
+        if inode.atime_ns <= max(inode.mtime_ns, inode.ctime_ns) and not handle.flags & os.O_NOATIME:
             self._touch(inode)
 
     def _touch(self, inode: Inode) -> None:
@@ -478,69 +349,36 @@ class Files:
             inode.note_read(session.clock.now_ns())
             self.client.updates.later(inode)
 
-    async def _read_later(
-        self, session: Session, handle: FileHandle, inode: Inode, q: m.Read
-    ) -> Buffer:
-        span = (
-            (q.offset, q.offset + q.size) if fills_pages(q) else None
-        )  # of pages that are locked for it
+    async def _read_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Read) -> Buffer:
+        span = (q.offset, q.offset + q.size) if fills_pages(q) else None  # of pages that are locked for it
         with self.handles.lengths.filling(inode, span, q.pid):
             tries = 0
-            while (
-                got := await self._read_once(
-                    session, handle, inode, q, span, gives_way=tries < LOOKS
-                )
-            ) is None:
+            while (got := await self._read_once(session, handle, inode, q, span, gives_way=tries < LOOKS)) is None:
                 await self.handles.lengths.let_answer(inode, span)
                 tries += 1
             return got
 
     async def _read_once(
-        self,
-        session: Session,
-        handle: FileHandle,
-        inode: Inode,
-        q: m.Read,
-        span: Span | None,
-        *,
-        gives_way: bool,
+        self, session: Session, handle: FileHandle, inode: Inode, q: m.Read, span: Span | None, *, gives_way: bool
     ) -> Buffer | None:
         """Read. None, if it `gives_way`: a program has to be answered first that changes the file's length, and may need the lease for that."""
         data = self.client.data_of(inode)
-        passes = span is not None and self.client.pages.passes(
-            session, inode, span, Level.READ
-        )
+        passes = span is not None and self.client.pages.passes(session, inode, span, Level.READ)
 
         async def work(go: h.Go) -> Buffer | None:
             self.handles.check_locks(handle)
             if go.direct:
                 await data.learn_size()
             _note_pages(inode, q)  # at once: a write meanwhile drops them
-            got = await data.read(
-                None if go.direct else handle.planner,
-                q.offset,
-                min(q.size, inode.size - q.offset),
-            )
+            got = await data.read(None if go.direct else handle.planner, q.offset, min(q.size, inode.size - q.offset))
             heard = not (fills_pages(q) and gives_way)
             while len(got) < q.size:
                 at = q.offset + len(got)
-                if (
-                    at < inode.size
-                ):  # it has grown, and the program that did that waits for us
-                    got = b"".join(
-                        (
-                            got,
-                            await data.read(
-                                None, at, min(q.offset + q.size, inode.size) - at
-                            ),
-                        )
-                    )
+                if at < inode.size:  # it has grown, and the program that did that waits for us
+                    got = b"".join((got, await data.read(None, at, min(q.offset + q.size, inode.size) - at)))
                 elif heard:
                     break
-                elif (
-                    await self.handles.lengths.let_hear_end(inode, q.offset + q.size)
-                    or passes
-                ):  # for these pages others wait
+                elif await self.handles.lengths.let_hear_end(inode, q.offset + q.size) or passes:  # for these pages others wait
                     heard = True
                 else:
                     return None
@@ -548,9 +386,7 @@ class Files:
                 await self.handles.keeps_locks(session, handle)
             self._note_read(handle, inode, q)
             if go.direct and self.client.kernel is not None:
-                self.client.kernel.invalidate_inode_nowait(
-                    self.client.node_of(inode.ino), q.offset, q.size
-                )
+                self.client.kernel.invalidate_inode_nowait(self.client.node_of(inode.ino), q.offset, q.size)
             return got
 
         if passes:
@@ -559,9 +395,7 @@ class Files:
                 return await work(h.Go(0, 0, direct=False, generation=0))
             except FuseError as error:
                 raise of_bytes(error) from None
-        return await self.leases.relying(
-            session, inode, inode.read_level, q, work, span=span
-        )
+        return await self.leases.relying(session, inode, inode.read_level, q, work, span=span)
 
     # ----------------------------------------------------------------------------------------------------------- writing
 
@@ -570,35 +404,19 @@ class Files:
         inode = handle.inode
         client = self.client
         back = bool(q.write_flags & c.WRITE_CACHE)
-        if (
-            back and not inode.opened.storers
-        ):  # from a mapping of a user who may not write it any more: see `access`
+        if back and not inode.opened.storers:  # from a mapping of a user who may not write it any more: see `access`
             client.start(self._show_true(inode))
             raise FuseError(errno.EROFS)
         if back:
             inode.kernel.length.note_stored(now_s())
         session = client.session_of(inode.ino)
-        ready = (
-            inode.fresh
-            and session.can(inode.ino, Level.WRITE)
-            and not client.limits.is_full
-        )
-        if (
-            ready
-            and not (is_append(handle, q) and inode.kernel.pages)
-            and not client.passthrough.writes_through(session, inode)
-        ):
+        ready = inode.fresh and session.can(inode.ino, Level.WRITE) and not client.limits.is_full
+        if ready and not (is_append(handle, q) and inode.kernel.pages) and not client.passthrough.writes_through(session, inode):
             able = inode.capability("w", session.holder.epoch(inode.ino)) is not None
             place = place_of(inode, q)
             # Else the OSDs are asked first.
-            able = (
-                able
-                and inode.layout is not None
-                and client.data_of(inode).has_room(place, len(q.data))
-            )
-            if able and inode.may_reach(
-                place + len(q.data)
-            ):  # else the MRC is asked for more room
+            able = able and inode.layout is not None and client.data_of(inode).has_room(place, len(q.data))
+            if able and inode.may_reach(place + len(q.data)):  # else the MRC is asked for more room
                 if inode.dirty_told:
                     return self._write_now(handle, inode, q)
                 op = session.begin(inode.ino, Level.WRITE, q)
@@ -611,17 +429,11 @@ class Files:
                 session.cancel(op)
         return self._write_later(session, handle, inode, q)
 
-    def _write_now(
-        self, handle: FileHandle, inode: Inode, q: m.Write
-    ) -> int | Awaitable[int]:
+    def _write_now(self, handle: FileHandle, inode: Inode, q: m.Write) -> int | Awaitable[int]:
         """Take the bytes of a write under the WRITE lease, and have it answered at once if the kernel's pages have them."""
         written = self._take_write(handle, inode, q)
         if missed := _missed(inode, q):
-            return self._write_over(
-                inode,
-                q,
-                self.client.pages.supersede(inode, missed, locked_by(handle, q)),
-            )
+            return self._write_over(inode, q, self.client.pages.supersede(inode, missed, locked_by(handle, q)))
         _note_end(inode, q)
         return written
 
@@ -632,28 +444,10 @@ class Files:
         return len(q.data)
 
     def _take_write(self, handle: FileHandle, inode: Inode, q: m.Write) -> int:
-        offset, appends, found_ns = (
-            place_of(inode, q),
-            is_append(handle, q),
-            inode.size and inode.mtime_ns,
-        )
-        end, lost_bits = (
-            offset + len(q.data),
-            self.handles.lost_bits(
-                inode, q, able=not q.write_flags & c.WRITE_KILL_SUIDGID
-            ),
-        )
-        for first, last in (
-            inode.kernel.missed.counting(offset, q.data)
-            if q.write_flags & c.WRITE_CACHE
-            else [(offset, end)]
-        ):
-            self.take(
-                inode,
-                first,
-                memoryview(q.data)[first - offset : last - offset],
-                lost_bits=lost_bits,
-            )
+        offset, appends, found_ns = place_of(inode, q), is_append(handle, q), inode.size and inode.mtime_ns
+        end, lost_bits = offset + len(q.data), self.handles.lost_bits(inode, q, able=not q.write_flags & c.WRITE_KILL_SUIDGID)
+        for first, last in inode.kernel.missed.counting(offset, q.data) if q.write_flags & c.WRITE_CACHE else [(offset, end)]:
+            self.take(inode, first, memoryview(q.data)[first - offset : last - offset], lost_bits=lost_bits)
         if appends:
             inode.opened.note_append()
         else:
@@ -670,28 +464,16 @@ class Files:
             raise FuseError(errno.EFBIG)
         inode.reach(end)
         self.client.data_of(inode).write(offset, data)
-        inode.note_write(
-            end,
-            self.client.session_of(inode.ino).clock.now_ns(inode.ctime_ns),
-            lost_bits=lost_bits,
-        )
+        inode.note_write(end, self.client.session_of(inode.ino).clock.now_ns(inode.ctime_ns), lost_bits=lost_bits)
         if inode.kernel.served is not None:
             inode.kernel.note_served(offset, end)
 
     async def _fitting(self, inode: Inode, q: m.Write) -> m.Write:
         """Return as much of a write as there is room for on the OSDs. FuseError(ENOSPC): for nothing."""
-        length = await self.client.data_of(inode).room_for(
-            place_of(inode, q), len(q.data)
-        )
-        return (
-            q
-            if length == len(q.data)
-            else msgspec.structs.replace(q, data=q.data[:length])
-        )
+        length = await self.client.data_of(inode).room_for(place_of(inode, q), len(q.data))
+        return q if length == len(q.data) else msgspec.structs.replace(q, data=q.data[:length])
 
-    async def _write_later(
-        self, session: Session, handle: FileHandle, inode: Inode, q: m.Write
-    ) -> int:
+    async def _write_later(self, session: Session, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         client = self.client
         back = bool(q.write_flags & c.WRITE_CACHE)
         if not back:
@@ -708,9 +490,7 @@ class Files:
                 written = write()
                 if missed := _missed(inode, fitting):
                     await client.pages.supersede(inode, missed, span)
-            if (
-                q.offset + written > inode.size
-            ):  # the kernel will believe that, once it is answered
+            if q.offset + written > inode.size:  # the kernel will believe that, once it is answered
                 await self.handles.lengths.let_read(inode)
             _note_end(inode, fitting)
             if go.direct or client.passthrough.writes_through(session, inode):
@@ -722,8 +502,7 @@ class Files:
         # A whole page is not locked: others see it already, and may store into it before we have written it.
         shown = (
             (q.offset, q.offset + len(q.data))
-            if inode.opened.storers
-            and not (handle.direct or back or q.flags & os.O_DIRECT)
+            if inode.opened.storers and not (handle.direct or back or q.flags & os.O_DIRECT)
             else span
         )
         if (
@@ -742,9 +521,7 @@ class Files:
                     client.data_of(inode).was_lost()
                     raise FuseError(errno.EIO)
                 # A page of a mapping that was changed in the moment in which the lease went: it is written when it is back.
-                client.data_of(inode).late(
-                    self.leases.relying(session, inode, Level.WRITE, None, work)
-                )
+                client.data_of(inode).late(self.leases.relying(session, inode, Level.WRITE, None, work))
                 return len(q.data)
             if op.go is not None:
                 # The recall under way waits for this page, so nothing may be asked of the MRC now, which waits for the recall.
@@ -753,16 +530,9 @@ class Files:
                     return await work(op.go)
                 finally:
                     session.end(op, dirty=True)
-            return await self.leases.relying(
-                session, inode, Level.WRITE, q, work, op=op
-            )
+            return await self.leases.relying(session, inode, Level.WRITE, q, work, op=op)
         written = await self.leases.with_quota(
-            session,
-            inode,
-            q,
-            lambda: self.leases.relying(
-                session, inode, Level.WRITE, q, work, span=span, writes=True
-            ),
+            session, inode, q, lambda: self.leases.relying(session, inode, Level.WRITE, q, work, span=span, writes=True)
         )
         if client.limits.is_full:
             await client.limits.wait_room(client.data_of(inode))
@@ -783,31 +553,18 @@ class Files:
         session = self.client.session_of(inode.ino)
         locked = self.client.locks.has(session.mrc, inode.ino, "p", q.lock_owner)
         if handle.writes and self.client.passthrough.has_news(inode):
-            return self._flush_stored(
-                session, handle, q, q.lock_owner if locked else None
-            )
+            return self._flush_stored(session, handle, q, q.lock_owner if locked else None)
         if not locked and (
-            data is None
-            or (
-                not (handle.writes and (data.dirty or data.is_late))
-                and handle.errors_closed == data.errors
-            )
+            data is None or (not (handle.writes and (data.dirty or data.is_late)) and handle.errors_closed == data.errors)
         ):
             return None
-        if (
-            data is not None
-            and not locked
-            and self._may_follow(session, handle, data)
-            and self.client.limits.send_soon(data)
-        ):
+        if data is not None and not locked and self._may_follow(session, handle, data) and self.client.limits.send_soon(data):
             return None
         return self._flush_later(session, handle, q, q.lock_owner if locked else None)
 
     async def _flush_lost(self, handle: FileHandle, lock_owner: int) -> None:
         """A program that has lost a lock is told as it closes the file. It has none there any more, and may lock it anew while a child still has this open."""
-        await self.handles.unlock_all(
-            self.client.session_of(handle.inode.ino), handle.inode, {("p", lock_owner)}
-        )
+        await self.handles.unlock_all(self.client.session_of(handle.inode.ino), handle.inode, {("p", lock_owner)})
         raise FuseError(errno.EIO)
 
     def _may_follow(self, session: Session, handle: FileHandle, data: FileData) -> bool:
@@ -818,42 +575,29 @@ class Files:
             and not data.is_late
         )
 
-    async def _flush_stored(
-        self, session: Session, handle: FileHandle, q: m.Flush, lock_owner: int | None
-    ) -> None:
+    async def _flush_stored(self, session: Session, handle: FileHandle, q: m.Flush, lock_owner: int | None) -> None:
         try:
             await self.client.passthrough.tell_stored(session, handle.inode)
         finally:
             await self._flush_later(session, handle, q, lock_owner)
 
-    async def _flush_later(
-        self, session: Session, handle: FileHandle, q: m.Flush, lock_owner: int | None
-    ) -> None:
+    async def _flush_later(self, session: Session, handle: FileHandle, q: m.Flush, lock_owner: int | None) -> None:
         data = handle.inode.data
         try:
             if data is not None and handle.writes:
                 await data.write_back()
         finally:
             if lock_owner is not None:
-                await self.handles.unlock_all(
-                    session, handle.inode, {("p", lock_owner)}
-                )
+                await self.handles.unlock_all(session, handle.inode, {("p", lock_owner)})
         if data is not None and handle.errors_closed != data.errors:
             await self._tell_closer(handle, data, q)
 
-    async def _tell_closer(
-        self, handle: FileHandle, data: FileData, q: m.Flush
-    ) -> None:
+    async def _tell_closer(self, handle: FileHandle, data: FileData, q: m.Flush) -> None:
         """Tell a program that closes a file of lost bytes: every process once, for a child may close it before its writer; but none that was started since."""
-        if (
-            handle.closers.get(q.lock_owner) == data.errors
-            or began_s(q.pid) > data.failed_s
-        ):
+        if handle.closers.get(q.lock_owner) == data.errors or began_s(q.pid) > data.failed_s:
             return
         handle.closers[q.lock_owner] = data.errors
-        if handle.writes and not is_exiting(
-            q.pid
-        ):  # else nobody looks at what close says, or hardly
+        if handle.writes and not is_exiting(q.pid):  # else nobody looks at what close says, or hardly
             data.note_told(at_close=True)
         await self._show_true(handle.inode)
         raise FuseError(data.error)
@@ -872,24 +616,14 @@ class Files:
             and handle.errors_synced == data.errors
         ):
             session = self.client.session_of(inode.ino)
-            return (
-                self.handles.keeps_locks(session, handle)
-                if handle.lock_owners and not session.valid_ns()
-                else None
-            )
+            return self.handles.keeps_locks(session, handle) if handle.lock_owners and not session.valid_ns() else None
         return self._fsync_later(handle, inode, data)
 
-    async def _fsync_stored(
-        self, handle: FileHandle, inode: Inode, data: FileData
-    ) -> None:
-        await self.client.passthrough.tell_stored(
-            self.client.session_of(inode.ino), inode
-        )
+    async def _fsync_stored(self, handle: FileHandle, inode: Inode, data: FileData) -> None:
+        await self.client.passthrough.tell_stored(self.client.session_of(inode.ino), inode)
         await self._fsync_later(handle, inode, data)
 
-    async def _fsync_later(
-        self, handle: FileHandle, inode: Inode, data: FileData
-    ) -> None:
+    async def _fsync_later(self, handle: FileHandle, inode: Inode, data: FileData) -> None:
         if inode.unborn is not None:
             inode.unborn.prepare_sync(inode.ino)
         await data.write_back(sync=True)
@@ -902,11 +636,7 @@ class Files:
             await self.client.updates.surely(inode)
         except FuseError as error:
             # A loss is reported once, so as a loss: a program retries after a timeout, and would take the next success for its bytes.
-            failure = (
-                FuseError(data.error)
-                if handle.errors_synced != data.errors
-                else of_bytes(error)
-            )
+            failure = FuseError(data.error) if handle.errors_synced != data.errors else of_bytes(error)
             handle.note_synced(data.errors)
             data.note_told()
             await self._show_true(inode)
@@ -924,9 +654,7 @@ class Files:
         await self.client.recall.invalidate(inode.ino, Level.NONE, (), again=False)
 
 
-async def _write_inherited(
-    inode: Inode, write: Callable[[h.Go], Awaitable[int]], go: h.Go
-) -> int:
+async def _write_inherited(inode: Inode, write: Callable[[h.Go], Awaitable[int]], go: h.Go) -> int:
     """Write pages that were changed before a take-over. FuseError(EIO): another node has had the file since, and whole pages would undo its writes."""
     if go.epoch != inode.kernel.inherited_epoch:
         raise FuseError(errno.EIO)
@@ -942,11 +670,7 @@ def _note_pages(inode: Inode, q: m.Read) -> None:
 
 def _missed(inode: Inode, q: m.Write) -> Lacking | None:
     """Return what the kernel's pages may lack of a write; nothing of what it writes back itself."""
-    return (
-        None
-        if q.write_flags & c.WRITE_CACHE
-        else inode.kernel.missed.missed(q.offset, q.data, q.pid)
-    )
+    return None if q.write_flags & c.WRITE_CACHE else inode.kernel.missed.missed(q.offset, q.data, q.pid)
 
 
 def _note_end(inode: Inode, q: m.Write) -> None:
@@ -956,6 +680,4 @@ def _note_end(inode: Inode, q: m.Write) -> None:
         inode.kernel.missed.wrote()
     if end > inode.size:
         inode.kernel.length.contend(now_s())
-    inode.kernel.length.grow(
-        end, q.pid, run_ns(q.pid) if end > inode.size else 0, q.offset
-    )
+    inode.kernel.length.grow(end, q.pid, run_ns(q.pid) if end > inode.size else 0, q.offset)

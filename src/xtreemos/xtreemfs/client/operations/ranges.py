@@ -7,22 +7,13 @@ import errno
 from collections.abc import Awaitable
 from typing import Final, Literal
 
-from xtreemos.foundation.files import (
-    FALLOC_KEEP_SIZE,
-    FALLOC_PUNCH_HOLE,
-    FALLOC_ZERO_RANGE,
-)
+from xtreemos.foundation.files import FALLOC_KEEP_SIZE, FALLOC_PUNCH_HOLE, FALLOC_ZERO_RANGE
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.cache.kernel import Lacking
 from xtreemos.xtreemfs.client.data.dirty import Buffer
 from xtreemos.xtreemfs.client.data.file import truncate_all_or_none
 from xtreemos.xtreemfs.client.operations.files import Files
-from xtreemos.xtreemfs.client.operations.handles import (
-    FileHandle,
-    Handler,
-    Handles,
-    Leases,
-)
+from xtreemos.xtreemfs.client.operations.handles import FileHandle, Handler, Handles, Leases
 from xtreemos.xtreemfs.client.session.session import Session
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
@@ -35,9 +26,7 @@ SEEK_DATA = 3
 # What the kernel copies by one write: up to here it is as fast as we are, and faster if it has the source's pages.
 SMALL_BYTES: Final = 64 << 10
 PART_BYTES: Final = 1 << 20
-ONCE_BYTES: Final = (
-    64 << 20
-)  # in one call, which goes on when its program is killed; programs ask for the rest
+ONCE_BYTES: Final = 64 << 20  # in one call, which goes on when its program is killed; programs ask for the rest
 
 
 class Holes:
@@ -59,19 +48,14 @@ class Holes:
         handle = self.handles.file(q.fh)
         if (
             q.mode & ~(FALLOC_KEEP_SIZE | FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE)
-            or q.mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE)
-            == FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE
+            or q.mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE) == FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE
         ):
             raise FuseError(errno.EOPNOTSUPP)
         if q.offset + q.length > FILE_BYTES_MAX:
             raise FuseError(errno.EFBIG)
-        return self._fallocate_later(
-            self.client.session_of(handle.inode.ino), handle, q
-        )
+        return self._fallocate_later(self.client.session_of(handle.inode.ino), handle, q)
 
-    async def _fallocate_later(
-        self, session: Session, handle: FileHandle, q: m.Fallocate
-    ) -> None:
+    async def _fallocate_later(self, session: Session, handle: FileHandle, q: m.Fallocate) -> None:
         inode = handle.inode
         data = self.client.data_of(inode)
 
@@ -83,26 +67,13 @@ class Holes:
             grows = not q.mode & FALLOC_KEEP_SIZE and end > inode.size
             if grows:
                 inode.reach(end)
-            elif (
-                end > inode.size
-                and not q.mode & FALLOC_PUNCH_HOLE
-                and not inode.may_reach(FILE_BYTES_MAX)
-            ):
-                raise FuseError(
-                    errno.EOPNOTSUPP
-                )  # quotas count lengths, so space beyond the end of a file would be free
+            elif end > inode.size and not q.mode & FALLOC_PUNCH_HOLE and not inode.may_reach(FILE_BYTES_MAX):
+                raise FuseError(errno.EOPNOTSUPP)  # quotas count lengths, so space beyond the end of a file would be free
             try:
                 if q.mode & (FALLOC_PUNCH_HOLE | FALLOC_ZERO_RANGE):
                     inside = min(q.length, max(0, inode.size - q.offset))
-                    await self._clear(
-                        inode,
-                        q.offset,
-                        inside,
-                        "p" if q.mode & FALLOC_PUNCH_HOLE else "z",
-                    )
-                if (
-                    not q.mode & FALLOC_PUNCH_HOLE
-                ):  # no column is longer before all have the room
+                    await self._clear(inode, q.offset, inside, "p" if q.mode & FALLOC_PUNCH_HOLE else "z")
+                if not q.mode & FALLOC_PUNCH_HOLE:  # no column is longer before all have the room
                     await data.allocate(q.offset, q.length, "k")
                 if grows:
                     await truncate_all_or_none(data, end, alone=not go.direct)
@@ -111,23 +82,12 @@ class Holes:
                 raise
             if grows:
                 inode.resize(end)
-            inode.note_write(
-                0,
-                session.clock.now_ns(inode.ctime_ns),
-                lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0),
-            )
+            inode.note_write(0, session.clock.now_ns(inode.ctime_ns), lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
             inode.kernel.note_served(q.offset, end)
 
-        await self.leases.with_quota(
-            session,
-            inode,
-            q,
-            lambda: self.leases.relying(session, inode, Level.WRITE, q, work),
-        )
+        await self.leases.with_quota(session, inode, q, lambda: self.leases.relying(session, inode, Level.WRITE, q, work))
 
-    async def _clear(
-        self, inode: Inode, offset: int, length: int, how: Literal["p", "z"]
-    ) -> None:
+    async def _clear(self, inode: Inode, offset: int, length: int, how: Literal["p", "z"]) -> None:
         """Have a range punched or zeroed, and the kernel read its pages anew. What it writes back meanwhile has the bytes from before."""
         data = self.client.data_of(inode)
         with inode.kernel.missed.changing(offset, offset + length):
@@ -135,11 +95,7 @@ class Holes:
         await self.client.pages.supersede(inode, Lacking([(offset, offset + length)]))
 
     def lseek(self, q: m.Lseek) -> Awaitable[int]:
-        return self._lseek_later(
-            self.client.session_of(self.handles.file(q.fh).inode.ino),
-            self.handles.file(q.fh).inode,
-            q,
-        )
+        return self._lseek_later(self.client.session_of(self.handles.file(q.fh).inode.ino), self.handles.file(q.fh).inode, q)
 
     async def _lseek_later(self, session: Session, inode: Inode, q: m.Lseek) -> int:
         what: Literal["d", "h"] = "d" if q.whence == SEEK_DATA else "h"
@@ -151,11 +107,7 @@ class Holes:
             if inode.opened.storers and (
                 found < inode.size if what == "h" else found > q.offset
             ):  # there is a hole, but for what a mapping was given
-                begin, end = (
-                    (q.offset, found)
-                    if what == "d"
-                    else (found, await self._seek(inode, found, "d"))
-                )
+                begin, end = (q.offset, found) if what == "d" else (found, await self._seek(inode, found, "d"))
                 await self.client.pages.renew(inode, begin, end)
                 found = await self._seek(inode, q.offset, what)
             if what == "d" and found >= inode.size:
@@ -196,19 +148,13 @@ class Copies:
             raise FuseError(errno.EOPNOTSUPP)
         return self._copy(source, target, q, min(q.length, ONCE_BYTES))
 
-    async def _copy(
-        self, read: FileHandle, written: FileHandle, q: m.CopyFileRange, length: int
-    ) -> int:
+    async def _copy(self, read: FileHandle, written: FileHandle, q: m.CopyFileRange, length: int) -> int:
         """Whatever ends it, what was copied is told: the kernel drops its old pages of so many bytes, and of none if it hears an error."""
         inode, copied = written.inode, 0
         try:
-            while part := await self._part(
-                read, q.offset_in + copied, min(PART_BYTES, length - copied), q
-            ):
+            while part := await self._part(read, q.offset_in + copied, min(PART_BYTES, length - copied), q):
                 copied += await self._put(written, q.offset_out + copied, part, q)
-                if self.client.passthrough.writes_through(
-                    self.client.session_of(inode.ino), inode
-                ):
+                if self.client.passthrough.writes_through(self.client.session_of(inode.ino), inode):
                     await self.client.data_of(inode).flush()
                 if self.client.limits.is_full:
                     await self.client.limits.wait_room(self.client.data_of(inode))
@@ -216,37 +162,19 @@ class Copies:
             if not copied:
                 raise
         end = q.offset_out + copied
-        return (
-            copied - end % PAGE_BYTES
-            if copied > PAGE_BYTES and end < inode.size
-            else copied
-        )  # programs ask for the rest
+        return copied - end % PAGE_BYTES if copied > PAGE_BYTES and end < inode.size else copied  # programs ask for the rest
 
-    async def _part(
-        self, handle: FileHandle, at: int, want: int, q: m.CopyFileRange
-    ) -> Buffer:
+    async def _part(self, handle: FileHandle, at: int, want: int, q: m.CopyFileRange) -> Buffer:
         inode = handle.inode
 
         async def work(_go: h.Go) -> Buffer:
             self.handles.check_locks(handle)
             length = min(want, inode.size - at)
-            return (
-                bytes(await self.client.data_of(inode).read(None, at, length))
-                if length > 0
-                else b""
-            )
+            return bytes(await self.client.data_of(inode).read(None, at, length)) if length > 0 else b""
 
-        return (
-            await self.leases.relying(
-                self.client.session_of(inode.ino), inode, inode.read_level, q, work
-            )
-            if want
-            else b""
-        )
+        return await self.leases.relying(self.client.session_of(inode.ino), inode, inode.read_level, q, work) if want else b""
 
-    async def _put(
-        self, handle: FileHandle, at: int, part: Buffer, q: m.CopyFileRange
-    ) -> int:
+    async def _put(self, handle: FileHandle, at: int, part: Buffer, q: m.CopyFileRange) -> int:
         inode = handle.inode
         session = self.client.session_of(inode.ino)
 
@@ -254,18 +182,8 @@ class Copies:
             self.handles.check_locks(handle)
             data = self.client.data_of(inode)
             length = await data.room_for(at, len(part))
-            self.files.take(
-                inode,
-                at,
-                part[:length],
-                lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0),
-            )
+            self.files.take(inode, at, part[:length], lost_bits=self.handles.lost_bits(inode, q, able=q.uid == 0))
             await self.client.pages.supersede(inode, Lacking([(at, at + length)]))
             return length
 
-        return await self.leases.with_quota(
-            session,
-            inode,
-            q,
-            lambda: self.leases.relying(session, inode, Level.WRITE, q, work),
-        )
+        return await self.leases.with_quota(session, inode, q, lambda: self.leases.relying(session, inode, Level.WRITE, q, work))

@@ -21,13 +21,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar
 import msgspec
 
 from xtreemos.errors import RemoteError, Unreachable, XosError
-from xtreemos.fabric.rpc import (
-    ClientCall,
-    NoConnection,
-    NoSuchMethod,
-    Peer,
-    TooManyCalls,
-)
+from xtreemos.fabric.rpc import ClientCall, NoConnection, NoSuchMethod, Peer, TooManyCalls
 from xtreemos.foundation.frames import Kind
 from xtreemos.foundation.repeats import Repeats
 from xtreemos.xtreemfs import calls
@@ -45,9 +39,7 @@ Buffer = bytes | bytearray | memoryview
 Dial = Callable[[], Awaitable[Peer]]
 DEADLINE_S = 15.0  # of callers that do not wait for ever; longer than an MRC waits for a dead client (10 s)
 GRACE_S = 1.0  # for the answer of a call whose caller is killed
-AGAIN_S = (
-    0.25  # between tries to connect, or to ask an MRC that has too much of ours waiting
-)
+AGAIN_S = 0.25  # between tries to connect, or to ask an MRC that has too much of ours waiting
 GONE_S = 1.0  # so long after ESTALE the kernel may try once more
 AWAY_S = 0.05  # a call with a deadline waits only so long for a server that has been away for DEADLINE_S
 DOUBT_S = 5.0  # a server that has answered nothing for so long is probed
@@ -77,10 +69,7 @@ class Deadlines:
 
     def _arm(self, end: float) -> None:
         self.close()
-        self._due, self._timer = (
-            end,
-            asyncio.get_running_loop().call_at(end, self._look),
-        )
+        self._due, self._timer = end, asyncio.get_running_loop().call_at(end, self._look)
 
     def _look(self) -> None:
         """The earliest end that there was has come; most of its time's calls were answered long ago."""
@@ -160,9 +149,7 @@ class Changes:
 class Send(Protocol):
     """Sends a message on a connection; `uncertain`: it was sent before, and what became of that is not known."""
 
-    def __call__(
-        self, peer: Peer, message: msgspec.Struct, *, uncertain: bool
-    ) -> ClientCall: ...
+    def __call__(self, peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall: ...
 
 
 class Done(NamedTuple):
@@ -224,9 +211,7 @@ class Link:
         self.unknown: set[str] = set()
         """Methods that the server on this connection does not have, because it is of an earlier version."""
         self.failures = 0
-        self._said = Repeats(
-            again_s=60.0, most=100
-        )  # what failed, in words; many files may wait for one server
+        self._said = Repeats(again_s=60.0, most=100)  # what failed, in words; many files may wait for one server
 
     @property
     def peer(self) -> Peer | None:
@@ -260,17 +245,9 @@ class Link:
         """
 
         def send(peer: Peer, message: msgspec.Struct, *, uncertain: bool) -> ClientCall:
-            return peer.open(
-                method,
-                calls.params(
-                    message,
-                    change.once(uncertain=uncertain) if change is not None else None,
-                ),
-            )
+            return peer.open(method, calls.params(message, change.once(uncertain=uncertain) if change is not None else None))
 
-        done = await self._made(
-            method, message, send, deadline_s=deadline_s, again=again, ino=ino
-        )
+        done = await self._made(method, message, send, deadline_s=deadline_s, again=again, ino=ino)
         return self.checked(calls.answer_of(done.body, kind))
 
     def checked(self, answer: M) -> M:
@@ -282,18 +259,13 @@ class Link:
     @property
     def away_s(self) -> float:
         """For how long attempts to connect have failed; 0 unless the last one did."""
-        return (
-            asyncio.get_running_loop().time() - self._away_since if self._away else 0.0
-        )
+        return asyncio.get_running_loop().time() - self._away_since if self._away else 0.0
 
     @property
     def stalled_s(self) -> float:
         """For how long the server has been unreachable, or has left a call unanswered while it may answer others."""
         now = asyncio.get_running_loop().time()
-        return max(
-            self.away_s,
-            now - min(next(iter(self._under_way.values()), now), self._doubted_since),
-        )
+        return max(self.away_s, now - min(next(iter(self._under_way.values()), now), self._doubted_since))
 
     @property
     def silent_s(self) -> float:
@@ -317,24 +289,10 @@ class Link:
                 params["tail"] = True
             return peer.open(method, params, tail=tail, shown=shown)
 
-        return await self._made(
-            method,
-            lambda _peer: message(),
-            send,
-            deadline_s=math.inf,
-            again=True,
-            ino=0,
-        )
+        return await self._made(method, lambda _peer: message(), send, deadline_s=math.inf, again=True, ino=0)
 
     async def _made(
-        self,
-        method: str,
-        message: msgspec.Struct | Make,
-        send: Send,
-        *,
-        deadline_s: float,
-        again: bool,
-        ino: int,
+        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, ino: int
     ) -> Done:
         self._on_use()
         loop, key = asyncio.get_running_loop(), object()
@@ -342,21 +300,12 @@ class Link:
         if self._watching is None and self._probe is not None:
             self._watching = loop.call_later(DOUBT_S, self._watch, self._probe)
         try:
-            return await self._make(
-                method, message, send, deadline_s=deadline_s, again=again, ino=ino
-            )
+            return await self._make(method, message, send, deadline_s=deadline_s, again=again, ino=ino)
         finally:
             del self._under_way[key]
 
     async def _make(
-        self,
-        method: str,
-        message: msgspec.Struct | Make,
-        send: Send,
-        *,
-        deadline_s: float,
-        again: bool,
-        ino: int,
+        self, method: str, message: msgspec.Struct | Make, send: Send, *, deadline_s: float, again: bool, ino: int
     ) -> Done:
         loop = asyncio.get_running_loop()
         end = loop.time() + deadline_s
@@ -376,11 +325,7 @@ class Link:
                 return Done(result, call.tail, call.fds)
             except RemoteError as error:
                 self.heard()
-                if (
-                    error.code == ActorUnknown.code
-                    and self._forget_actors is not None
-                    and not shown
-                ):
+                if error.code == ActorUnknown.code and self._forget_actors is not None and not shown:
                     shown = True
                     self._forget_actors()
                     continue
@@ -394,18 +339,14 @@ class Link:
                 if peer is self._peer:
                     self.drop()
             except TimeoutError:
-                self._failed(
-                    f"{self.label} did not answer {method} within {deadline_s:g} s"
-                )
+                self._failed(f"{self.label} did not answer {method} within {deadline_s:g} s")
                 raise FuseError(errno.ETIMEDOUT) from None
             except Unreachable as error:
                 was_sent = call is not None and not isinstance(error, NoConnection)
                 uncertain |= was_sent
                 if (again or not was_sent) and loop.time() < end:
                     continue
-                self._failed(
-                    f"{self.label} went away during {method}; it is not known whether it was done"
-                )
+                self._failed(f"{self.label} went away during {method}; it is not known whether it was done")
                 raise FuseError(errno.EIO) from None
             finally:
                 if call is not None:
@@ -453,16 +394,12 @@ class Link:
         """For `greet`, when the server has answered a step of it: the next step has `SETTLE_S`, and so much more."""
         assert self._settle_limit is not None, "a greeting runs"
         if not self._settle_limit.expired():
-            self._settle_limit.reschedule(
-                asyncio.get_running_loop().time() + SETTLE_S + more_s
-            )
+            self._settle_limit.reschedule(asyncio.get_running_loop().time() + SETTLE_S + more_s)
 
     async def wait_peer(self) -> Peer:
         """Return the connection, made if need be. FuseError(ETIMEDOUT)."""
         self._on_use()
-        return self.peer or await self._connected(
-            asyncio.get_running_loop().time() + DEADLINE_S
-        )
+        return self.peer or await self._connected(asyncio.get_running_loop().time() + DEADLINE_S)
 
     async def wait_up(self) -> None:
         """Wait, as long as it takes, until the server was reached and greeted."""
@@ -485,9 +422,7 @@ class Link:
     def _watch(self, probe: Callable[[Peer], Awaitable[None]]) -> None:
         """Probe a server that has fallen silent. This repeats while calls are under way."""
         loop = asyncio.get_running_loop()
-        self._watching = (
-            loop.call_later(DOUBT_S, self._watch, probe) if self._under_way else None
-        )
+        self._watching = loop.call_later(DOUBT_S, self._watch, probe) if self._under_way else None
         if self._doubt is None and self.peer is not None and self.silent_s >= DOUBT_S:
             self._doubted_since = loop.time() - self.silent_s
             self._doubt = asyncio.create_task(self._ask(probe, self.peer))
@@ -507,10 +442,7 @@ class Link:
 
     def _note_away(self, error: Exception) -> None:
         if not self._away:
-            self._away, self._away_since = (
-                True,
-                asyncio.get_running_loop().time() - self.silent_s,
-            )
+            self._away, self._away_since = True, asyncio.get_running_loop().time() - self.silent_s
             self.failures += 1
             log.warning("%s does not answer: %s", self.label, str(error) or "timeout")
 
@@ -530,13 +462,7 @@ class Link:
             if self.peer is not None:
                 return self.peer
             if self._away and end != float("inf"):
-                end = min(
-                    end,
-                    max(
-                        self._away_since + DEADLINE_S,
-                        asyncio.get_running_loop().time() + AWAY_S,
-                    ),
-                )
+                end = min(end, max(self._away_since + DEADLINE_S, asyncio.get_running_loop().time() + AWAY_S))
             settling = self._connect()
             if self._is_removed():
                 raise FuseError(errno.EHOSTUNREACH)
@@ -548,9 +474,7 @@ class Link:
 
     def _connect(self) -> asyncio.Task[Peer]:
         if self._settling is None or self._settling.done():
-            self._settling = asyncio.create_task(
-                self._settle(), name=f"connect to {self.label}"
-            )
+            self._settling = asyncio.create_task(self._settle(), name=f"connect to {self.label}")
         return self._settling
 
     async def _settle(self) -> Peer:
@@ -629,9 +553,7 @@ async def patient(wait: Callable[[], Awaitable[Any]], end: float = math.inf) -> 
         return await _graced(wait, end, cancelled)
 
 
-async def _graced(
-    wait: Callable[[], Awaitable[Any]], end: float, cancelled: asyncio.CancelledError
-) -> Any:
+async def _graced(wait: Callable[[], Awaitable[Any]], end: float, cancelled: asyncio.CancelledError) -> Any:
     """Go on after a cancellation for `GRACE_S`, unless the caller's time is over."""
     if OVERDUE in cancelled.args:
         raise cancelled
@@ -639,9 +561,7 @@ async def _graced(
     if task is not None:
         task.uncancel()
     try:
-        async with asyncio.timeout_at(
-            min(end, asyncio.get_running_loop().time() + GRACE_S)
-        ):
+        async with asyncio.timeout_at(min(end, asyncio.get_running_loop().time() + GRACE_S)):
             return await wait()
     except TimeoutError:
         raise asyncio.CancelledError from None

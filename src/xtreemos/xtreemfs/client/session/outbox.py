@@ -19,13 +19,7 @@ from xtreemos.xtreemfs.client.identity import Actors
 from xtreemos.xtreemfs.client.ledger import Ledger
 from xtreemos.xtreemfs.client.pace import Pace
 from xtreemos.xtreemfs.client.session.ahead import MESSAGE_MAX, Ahead, Losses, Made
-from xtreemos.xtreemfs.client.session.connection import (
-    NONE,
-    Link,
-    is_busy,
-    is_session_over,
-    patient,
-)
+from xtreemos.xtreemfs.client.session.connection import NONE, Link, is_busy, is_session_over, patient
 from xtreemos.xtreemfs.errors import ActorUnknown, errno_of
 from xtreemos.xtreemfs.fuse import model as m
 from xtreemos.xtreemfs.fuse.constants import PAGE_BYTES
@@ -56,11 +50,7 @@ class Executed:
     Nobody waits for that. A program that ends within `SOON_S` is not told of: scripts and compilers start thousands of them.
     """
 
-    def __init__(
-        self,
-        call: Callable[..., Awaitable[None]],
-        start: Callable[[Awaitable[None]], None],
-    ) -> None:
+    def __init__(self, call: Callable[..., Awaitable[None]], start: Callable[[Awaitable[None]], None]) -> None:
         """`call` as `Session.call`; `start` does something on the side."""
         self._call, self._start = call, start
         self._uids: dict[int, dict[int, int]] = {}
@@ -95,9 +85,7 @@ class Executed:
         self._telling.add(ino)
         try:
             while (ino in self._uids) != (ino in self._told):
-                await self._tell_once(
-                    ino, next(iter(self._uids.get(ino, {}).values()), None)
-                )
+                await self._tell_once(ino, next(iter(self._uids.get(ino, {}).values()), None))
         finally:
             self._telling.remove(ino)
 
@@ -105,14 +93,7 @@ class Executed:
         """`uid` executes it, or (None) nobody does."""
         request = Request(0, 0, uid or 0, uid or 0, 0)
         try:
-            await self._call(
-                request,
-                ino,
-                "mrc.executing",
-                lambda who: Executing(who, ino, over=uid is None),
-                NONE,
-                again=True,
-            )
+            await self._call(request, ino, "mrc.executing", lambda who: Executing(who, ino, over=uid is None), NONE, again=True)
         except FuseError as refused:  # an MRC of an earlier version does not know of it
             log.debug("the MRC was not told who executes inode %x: %s", ino, refused)
         (self._told.discard if uid is None else self._told.add)(ino)
@@ -138,13 +119,7 @@ class Outbox:
     """
 
     def __init__(
-        self,
-        link: Link,
-        actors: Actors,
-        holder: Holder,
-        feed: Callable[[h.Event], None],
-        inodes: Inodes,
-        ledger: Ledger,
+        self, link: Link, actors: Actors, holder: Holder, feed: Callable[[h.Event], None], inodes: Inodes, ledger: Ledger
     ) -> None:
         self.ahead: Ahead[What] = Ahead()
         self.losses = Losses()
@@ -177,24 +152,13 @@ class Outbox:
         self._on_told = hear
 
     def tell_of(
-        self,
-        q: m.Request,
-        change: pa.Change,
-        under: tuple[int, ...],
-        *,
-        ino: int = 0,
-        others: tuple[int, ...] = (),
+        self, q: m.Request, change: pa.Change, under: tuple[int, ...], *, ino: int = 0, others: tuple[int, ...] = ()
     ) -> None:
         """Have the MRC hear of a change; the numbers are as in `Made`."""
         leases = tuple((one, self._holder.epoch(one)) for one in under)
         now_s = asyncio.get_running_loop().time()
         wait_s = self._pace.wait_s(now_s)
-        made = Made(
-            under,
-            What(q, leases, change, now_s + wait_s, now_s + max(wait_s, POSTPONE_S)),
-            ino,
-            others,
-        )
+        made = Made(under, What(q, leases, change, now_s + wait_s, now_s + max(wait_s, POSTPONE_S)), ino, others)
         for concerned in made.concerned:
             inode = self._inodes.get(concerned)
             if inode is not None:
@@ -220,20 +184,12 @@ class Outbox:
         made, inode = self.ahead.find(ino), self._sizable(ino)
         is_small = inode is not None and inode.size <= pa.SMALL_FILE_BYTES
         is_taken = asyncio.get_running_loop().time() >= self._refused_until_s
-        if (
-            is_small
-            and is_taken
-            and made is not None
-            and not made.sent
-            and self.ahead.is_quiet(ino)
-        ):
+        if is_small and is_taken and made is not None and not made.sent and self.ahead.is_quiet(ino):
             self._syncing.add(ino)
             self.hurry()
         elif self._timer is not None and (first := self.ahead.first) is not None:
             self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_at(
-                first.what.latest_s, self._send_now
-            )
+            self._timer = asyncio.get_running_loop().call_at(first.what.latest_s, self._send_now)
 
     def hurry(self) -> None:
         """Somebody will soon wait for what was made until now."""
@@ -243,14 +199,8 @@ class Outbox:
     def _send_soon(self) -> None:
         if len(self.ahead) >= FULL_COUNT:
             self._send_now()
-        elif (
-            self._timer is None
-            and self._sender is None
-            and (first := self.ahead.first) is not None
-        ):
-            self._timer = asyncio.get_running_loop().call_at(
-                first.what.due_s, self._send_now
-            )
+        elif self._timer is None and self._sender is None and (first := self.ahead.first) is not None:
+            self._timer = asyncio.get_running_loop().call_at(first.what.due_s, self._send_now)
 
     def _send_now(self) -> None:
         if self._timer is not None:
@@ -262,13 +212,9 @@ class Outbox:
 
     def _sent_all(self, sender: asyncio.Task[None]) -> None:
         self._sender, self._wanted = None, False
-        self._syncing = {
-            ino for ino in self._syncing if self.ahead.find(ino) is not None
-        }
+        self._syncing = {ino for ino in self._syncing if self.ahead.find(ino) is not None}
         if not sender.cancelled() and (error := sender.exception()) is not None:
-            log.error(
-                "telling %s of changes failed inside", self._link.label, exc_info=error
-            )
+            log.error("telling %s of changes failed inside", self._link.label, exc_info=error)
         if len(self.ahead) and not sender.cancelled():
             self._send_soon()
 
@@ -292,17 +238,9 @@ class Outbox:
             for made in sent:
                 what, q = made.what, made.what.request
                 try:
-                    who = await self._actors.who(
-                        peer, q.uid, q.gid, q.pid, made.under[0]
-                    )
-                except (
-                    RemoteError
-                ) as refused:  # whoever made it may do nothing here any more
-                    if (
-                        is_session_over(refused)
-                        or is_busy(refused)
-                        or refused.code == ActorUnknown.code
-                    ):
+                    who = await self._actors.who(peer, q.uid, q.gid, q.pid, made.under[0])
+                except RemoteError as refused:  # whoever made it may do nothing here any more
+                    if is_session_over(refused) or is_busy(refused) or refused.code == ActorUnknown.code:
                         raise
                     barred.append(errno_of(refused))
                     break
@@ -317,22 +255,15 @@ class Outbox:
         if self._link.peer is None:
             await self._link.wait_up()
         try:
-            answer = await self._link.call(
-                "mrc.tell", message, tuple[int, ...], again=True
-            )
+            answer = await self._link.call("mrc.tell", message, tuple[int, ...], again=True)
         except FuseError as error:
             if error.errno == errno.EOPNOTSUPP and any(
                 create.provisional for create in _creates(tell)
             ):  # the next try has no sizes
                 self._refused_until_s = asyncio.get_running_loop().time() + REFUSED_S
                 return
-            log.warning(
-                "%s takes no changes made asynchronously: %s", self._link.label, error
-            )
-            if (
-                isinstance(error.__cause__, RemoteError)
-                and error.__cause__.code == NoSuchMethod.code
-            ):
+            log.warning("%s takes no changes made asynchronously: %s", self._link.label, error)
+            if isinstance(error.__cause__, RemoteError) and error.__cause__.code == NoSuchMethod.code:
                 self.is_understood = False
             answer = (error.errno,) * len(sent)
         answer, refusals = answer[: len(sent)], answer[len(sent) :]
@@ -344,28 +275,15 @@ class Outbox:
             self._is_told(made)
         if told and not lost:
             inos = {made.ino for made in told}
-            self._note_told(
-                create.written
-                for create in _creates(tell)
-                if create.written is not None and create.ino in inos
-            )
-            self._note_told(
-                update
-                for update, refused in zip(tell.updates, refusals, strict=False)
-                if not refused
-            )
+            self._note_told(create.written for create in _creates(tell) if create.written is not None and create.ino in inos)
+            self._note_told(update for update, refused in zip(tell.updates, refusals, strict=False) if not refused)
             self._on_told(told)
         self._lose(lost)
 
     def _sizable(self, ino: int) -> Inode | None:
         """Return a file whose size may go with `mrc.tell`: its WRITE lease lasts, and none of its bytes were lost."""
         inode = self._inodes.get(ino)
-        if (
-            not self._takes_written
-            or inode is None
-            or inode.data is None
-            or inode.data.errors
-        ):
+        if not self._takes_written or inode is None or inode.data is None or inode.data.errors:
             return None
         return inode if self._holder.epoch(ino) and self._holder.lasts(ino) else None
 
@@ -385,16 +303,13 @@ class Outbox:
             return create
         provisional = inode.has_unwritten
         if not self.ahead.is_quiet(create.ino) or (
-            provisional
-            and (create.ino not in self._syncing or inode.size > pa.SMALL_FILE_BYTES)
+            provisional and (create.ino not in self._syncing or inode.size > pa.SMALL_FILE_BYTES)
         ):
             self._unsized[create.ino] = None
             return create
         if provisional:  # the OSDs usually confirm this estimate; if they do not, an `mrc.update` follows
             inode.take_blocks(-(-inode.size // PAGE_BYTES) * (PAGE_BYTES // 512))
-        return msgspec.structs.replace(
-            create, written=self._update(inode), provisional=provisional
-        )
+        return msgspec.structs.replace(create, written=self._update(inode), provisional=provisional)
 
     def _late_sizes(self) -> tuple[Update, ...]:
         """Return the sizes and times of new files that can follow the steps of this message, so that their releases need no commit."""
@@ -402,9 +317,7 @@ class Outbox:
         carries_all = self.ahead.sent_count == len(self.ahead)
         for ino in list(self._unsized):
             inode = self._sizable(ino)
-            if inode is not None and (
-                inode.has_unwritten or (self.ahead.concerns(ino) and not carries_all)
-            ):
+            if inode is not None and (inode.has_unwritten or (self.ahead.concerns(ino) and not carries_all)):
                 continue
             del self._unsized[ino]
             if inode is not None and (update := self._update(inode)) is not None:
@@ -440,11 +353,7 @@ class Outbox:
     def _lose(self, lost: list[Made[What]]) -> None:
         """These will never be, though programs believe in them. What else was done under their leases is lost with these: nothing comes without what was before it."""
         if lost:
-            log.warning(
-                "%d changes that were made asynchronously are lost, the first is %r",
-                len(lost),
-                lost[0].what.change,
-            )
+            log.warning("%d changes that were made asynchronously are lost, the first is %r", len(lost), lost[0].what.change)
         for ino in dict.fromkeys(ino for made in lost for ino in made.concerned):
             self._doubt(ino)
         for made in lost:
@@ -475,9 +384,7 @@ class Outbox:
             try:
                 await self.settled()
                 return
-            except (
-                FuseError
-            ):  # the MRC is away; it waits for us, or our session is over
+            except FuseError:  # the MRC is away; it waits for us, or our session is over
                 continue
 
     async def flush(self, ino: int) -> None:

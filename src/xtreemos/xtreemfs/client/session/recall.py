@@ -34,9 +34,7 @@ class Recall:
 
     def __init__(self, core: Core, names: KernelNames, pages: Pages) -> None:
         self._core, self._names, self._pages = core, names, pages
-        self._follow: Callable[[Inode, int, bytes], None] = (
-            lambda _inode, _folder, _name: None
-        )
+        self._follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
 
     def on_moved(self, follow: Callable[[Inode, int, bytes], None]) -> None:
         """Name the function that hears of a directory that another node has moved, with its new folder and name (see `operations.moves`)."""
@@ -52,51 +50,24 @@ class Recall:
 
     # ------------------------------------------------------------------------------------------------------ for a session
 
-    async def ask(
-        self, session: Session, peer: Peer, op: Op, level: Level
-    ) -> protocol.Grant:
+    async def ask(self, session: Session, peer: Peer, op: Op, level: Level) -> protocol.Grant:
         inode = self._core.inodes.get(op.ino)
-        openers = (
-            inode.opened.askers(by_program=op.request is not None)
-            if inode is not None
-            else ()
-        )
-        return await asked_as(
-            openers,
-            op.request,
-            level,
-            lambda whose: self._ask_as(session, peer, whose, op.ino, level),
-        )
+        openers = inode.opened.askers(by_program=op.request is not None) if inode is not None else ()
+        return await asked_as(openers, op.request, level, lambda whose: self._ask_as(session, peer, whose, op.ino, level))
 
-    async def _ask_as(
-        self,
-        session: Session,
-        peer: Peer,
-        request: Request | None,
-        ino: int,
-        level: Level,
-    ) -> protocol.Grant:
+    async def _ask_as(self, session: Session, peer: Peer, request: Request | None, ino: int, level: Level) -> protocol.Grant:
         core = self._core
         asked_at = core.grants.count
         inode = core.inodes.get(ino)
         who = await session.who(peer, request, ino)
         if inode is not None and stat.S_ISREG(inode.mode):
-            method, message = (
-                "mrc.acquire",
-                protocol.Acquire(
-                    who, ino, level, proof=inode.proof if inode.opened.handles else b""
-                ),
-            )
+            method, message = "mrc.acquire", protocol.Acquire(who, ino, level, proof=inode.proof if inode.opened.handles else b"")
         else:
             method, message = "mrc.getattr", protocol.GetAttr(who, ino)  # type: ignore[assignment]  # one of two
-        grant = session.link.checked(
-            calls.answer_of(await asked(peer, method, message), protocol.Grant)
-        )
+        grant = session.link.checked(calls.answer_of(await asked(peer, method, message), protocol.Grant))
         inode = core.grants.note(session, grant, asked_at)
         if grant.level and inode.attr.is_file:
-            inode.believe(
-                True
-            )  # it is held as soon as the holder hears of it, in this same step
+            inode.believe(True)  # it is held as soon as the holder hears of it, in this same step
         return grant
 
     async def flush(self, ino: int) -> bool:
@@ -122,11 +93,7 @@ class Recall:
         if inode.attr.is_dir and (names or level < Level.READ):
             inode.note_shared(now_s())
         session = self._session_or_none(ino)
-        if (
-            inode.names.tree is not None
-            and session is not None
-            and session.holder.is_recalled(ino)
-        ):
+        if inode.names.tree is not None and session is not None and session.holder.is_recalled(ino):
             inode.names.tree.end()
         self._core.grants.outdate(inode)
         inode.begin_recall()
@@ -135,13 +102,7 @@ class Recall:
             inode.displace()
         if inode.kernel.served is None:
             ops = () if session is None else session.ops.values()
-            inode.kernel.begin_recall(
-                [
-                    op.span
-                    for op in ops
-                    if op.ino == ino and op.span is not None and op.go is not None
-                ]
-            )
+            inode.kernel.begin_recall([op.span for op in ops if op.ino == ino and op.span is not None and op.go is not None])
         return True
 
     def _session_or_none(self, ino: int) -> Session | None:
@@ -151,9 +112,7 @@ class Recall:
         except FuseError:
             return None
 
-    async def invalidate(
-        self, ino: int, level: Level, names: tuple[bytes, ...], *, again: bool
-    ) -> None:
+    async def invalidate(self, ino: int, level: Level, names: tuple[bytes, ...], *, again: bool) -> None:
         inode = self._core.inodes.get(ino)
         kernel = self._core.kernel
         if inode is None or kernel is None:
@@ -162,39 +121,21 @@ class Recall:
         try:
             # It is told nothing without need: it drops the answer to whoever asks for attributes just then, and goes by old ones.
             if names or level < Level.READ:
-                await self._names.drop(
-                    kernel, inode, names if level >= Level.READ else ()
-                )
-            if inode.kernel.length.relies and (
-                names or level < Level.READ or inode.changing
-            ):
+                await self._names.drop(kernel, inode, names if level >= Level.READ else ())
+            if inode.kernel.length.relies and (names or level < Level.READ or inode.changing):
                 await self._pages.drop_attributes(inode)
-            if inode.kernel.pages and (
-                level < Level.READ
-                or inode.opened.storers
-                or inode.kernel.invalidating is not None
-            ):
+            if inode.kernel.pages and (level < Level.READ or inode.opened.storers or inode.kernel.invalidating is not None):
                 stored = inode.kernel.length.is_stored_into(now_s())
-                if (
-                    inode.opened.storers
-                    and stored
-                    and not again
-                    and level < Level.WRITE
-                    and self._goes_on(ino)
-                ):
+                if inode.opened.storers and stored and not again and level < Level.WRITE and self._goes_on(ino):
                     # All in the next round, when programs wait for the next lease: now they would change them at once again. What they write until then is
                     # served, as while pages are dropped: others see it in the kernel's pages already.
                     inode.kernel.serve_all()
                 else:
                     spans = (inode.kernel.served or []) if again else [WHOLE]
                     if again and stored:
-                        inode.kernel.begin_recall(
-                            ()
-                        )  # what is served from now on is for another round, if there is one
+                        inode.kernel.begin_recall(())  # what is served from now on is for another round, if there is one
                     await self._pages.drop(inode, spans)
-                for _turn in range(
-                    2
-                ):  # of the loop: then it has read what the kernel had sent before it dropped them
+                for _turn in range(2):  # of the loop: then it has read what the kernel had sent before it dropped them
                     await asyncio.sleep(0)
             inode.kernel.catch_up(taken)
         except SessionEnded:
@@ -205,11 +146,7 @@ class Recall:
     def _goes_on(self, ino: int) -> bool:
         """Whether programs may go on writing under a lease that is recalled."""
         session = self._session_or_none(ino)
-        return (
-            session is not None
-            and session.holder.is_recalled(ino)
-            and session.can(ino, Level.WRITE)
-        )
+        return session is not None and session.holder.is_recalled(ino) and session.can(ino, Level.WRITE)
 
     def rest(self, ino: int) -> bool:
         inode = self._core.inodes.get(ino)
@@ -217,11 +154,7 @@ class Recall:
             return True
         if inode.data is not None and inode.data.dirty:
             inode.data.pump(full_only=False)  # the lease goes when it is looked at next
-        if (
-            inode.unborn is not None
-            or not inode.may_rest
-            or inode.names.is_growing(now_s())
-        ):
+        if inode.unborn is not None or not inode.may_rest or inode.names.is_growing(now_s()):
             return False
         self._core.grants.outdate(inode)
         inode.rest()
@@ -283,9 +216,7 @@ class Recall:
         # In good time the names have ended with the session by themselves: the kernel looks them up again without dropping them first.
         await self.empty_kernel(is_its, names=False)
 
-    async def empty_kernel(
-        self, wanted: Callable[[Inode], bool], *, names: bool = True
-    ) -> None:
+    async def empty_kernel(self, wanted: Callable[[Inode], bool], *, names: bool = True) -> None:
         """Make the kernel forget attributes and pages of the inodes that are wanted, and (`names`) all names in them: it asks again."""
         core = self._core
         kernel = core.kernel
@@ -305,45 +236,27 @@ class Recall:
             log.error("the kernel's caches could not be emptied: %s", failed)  # noqa: TRY400
 
     def forget_later(self, session: Session, seq: int) -> bool:
-        volumes = {
-            row.id
-            for row in self._core.directory.state.volumes.values()
-            if row.mrc == session.mrc
-        }
-        known = [
-            inode for inode in self._core.inodes if volume_of(inode.ino) in volumes
-        ]
+        volumes = {row.id for row in self._core.directory.state.volumes.values() if row.mrc == session.mrc}
+        known = [inode for inode in self._core.inodes if volume_of(inode.ino) in volumes]
         if all(inode.attr.version <= seq for inode in known):
             return False
         for inode in known:
             inode.forget()
-        self._core.start(
-            self.empty_kernel(lambda inode: volume_of(inode.ino) in volumes)
-        )
+        self._core.start(self.empty_kernel(lambda inode: volume_of(inode.ino) in volumes))
         return True
 
     def locks(self, session: Session) -> tuple[protocol.LockRow, ...]:
         return self._core.locks.rows(session.mrc)
 
-    def lost(
-        self, session: Session, inos: Sequence[int], locks: Iterable[protocol.LockRow]
-    ) -> None:
+    def lost(self, session: Session, inos: Sequence[int], locks: Iterable[protocol.LockRow]) -> None:
         if inos:
-            log.warning(
-                "%d inodes were given to others while %s was away",
-                len(inos),
-                session.link.label,
-            )
+            log.warning("%d inodes were given to others while %s was away", len(inos), session.link.label)
         for ino in inos:
             # Others have changed it since: nothing of ours, bytes or size, told or not, may go over theirs when we get it again.
             self.fail_dirty(ino)
             self.disown(ino)
         for row in locks:
-            log.warning(
-                "a lock on inode %x was given to others while %s was away",
-                row.ino,
-                session.link.label,
-            )
+            log.warning("a lock on inode %x was given to others while %s was away", row.ino, session.link.label)
             self._core.locks.lose(session.mrc, row)
 
     async def doubt(self, inos: set[int]) -> None:

@@ -38,11 +38,7 @@ class Updates:
     repeated first. So a refusal of what we say is an error only if our changes were void.
     """
 
-    def __init__(
-        self,
-        session_of: Callable[[int], Session],
-        start: Callable[[Awaitable[None]], None],
-    ) -> None:
+    def __init__(self, session_of: Callable[[int], Session], start: Callable[[Awaitable[None]], None]) -> None:
         """`start` does something on the side."""
         self._session_of, self._start = session_of, start
         self.untold: dict[int, tuple[Inode, float]] = {}
@@ -58,12 +54,7 @@ class Updates:
 
     def _tell_due(self) -> None:
         loop = asyncio.get_running_loop()
-        due = [
-            inode
-            for inode, _at in itertools.takewhile(
-                lambda row: row[1] <= loop.time(), self.untold.values()
-            )
-        ]
+        due = [inode for inode, _at in itertools.takewhile(lambda row: row[1] <= loop.time(), self.untold.values())]
         for inode in due:
             del self.untold[inode.ino]
         self._handle = loop.call_later(LOOK_S, self._tell_due) if self.untold else None
@@ -71,9 +62,7 @@ class Updates:
         for inode in changed:
             if inode.data is not None and inode.data.dirty:
                 self.later(inode)
-        self._start(
-            self.now([inode for inode in changed if inode.ino not in self.untold])
-        )
+        self._start(self.now([inode for inode in changed if inode.ino not in self.untold]))
 
     async def now(self, inodes: Iterable[Inode]) -> None:
         """Tell of many inodes by few messages. What is not heard or refused is said by the release, or the lease is lost."""
@@ -85,9 +74,7 @@ class Updates:
                 log.debug("telling of inode %x: %s", inode.ino, gone)
                 continue
             update = inode.update(session.holder.epoch(inode.ino))
-            if update is not None and (
-                update.epoch or (inode.rested and inode.changed == Changed.ATIME)
-            ):
+            if update is not None and (update.epoch or (inode.rested and inode.changed == Changed.ATIME)):
                 by_session.setdefault(session, []).append((inode, update))
         await asyncio.gather(
             *(
@@ -101,23 +88,14 @@ class Updates:
         """As `now`, and wait for the leases that are on their way back with the last word on a file."""
         changed = list(inodes)
         await self.now(changed)
-        await asyncio.gather(
-            *map(self.surely, changed), return_exceptions=True
-        )  # a program that syncs is told of a failure
+        await asyncio.gather(*map(self.surely, changed), return_exceptions=True)  # a program that syncs is told of a failure
 
-    async def _tell_some(
-        self, session: Session, rows: list[tuple[Inode, Update]]
-    ) -> None:
+    async def _tell_some(self, session: Session, rows: list[tuple[Inode, Update]]) -> None:
         for inode, _update in rows:
             inode.give_back_room()
 
         async def message(_peer: Peer) -> protocol.Updates:
-            return protocol.Updates(
-                tuple(
-                    inode.as_sent(update) if update.epoch else update
-                    for inode, update in rows
-                )
-            )
+            return protocol.Updates(tuple(inode.as_sent(update) if update.epoch else update for inode, update in rows))
 
         try:
             answers = await session.tell("mrc.updates", message, tuple[int, ...])
@@ -147,9 +125,7 @@ class Updates:
             return
         while session.holder.word_epoch(inode.ino) == update.epoch:
             heard = session.heard
-            if session.holder.epoch(inode.ino) == update.epoch and await self._is_taken(
-                session, inode, update
-            ):
+            if session.holder.epoch(inode.ino) == update.epoch and await self._is_taken(session, inode, update):
                 self.told(session, inode, update)
                 return
             await patient(heard.wait)
@@ -178,18 +154,14 @@ def untold_bytes(inodes: Inodes, volume: int) -> Untold:
     untold: Untold = {}
     for inode in inodes:
         if inode.size > inode.attr.size and volume_of(inode.ino) == volume:
-            untold[inode.attr.uid] = (
-                untold.get(inode.attr.uid, 0) + inode.size - inode.attr.size
-            )
+            untold[inode.attr.uid] = untold.get(inode.attr.uid, 0) + inode.size - inode.attr.size
     return untold
 
 
 class Releases:
     """Gives back the leases of unneeded inodes, many together. What is unwritten of removed files is dropped if it may be."""
 
-    def __init__(
-        self, inodes: Inodes, session_of: Callable[[int], Session], updates: Updates
-    ) -> None:
+    def __init__(self, inodes: Inodes, session_of: Callable[[int], Session], updates: Updates) -> None:
         self._inodes, self._session_of, self._updates = inodes, session_of, updates
         self._giving: dict[int, float] = {}
         """Inode -> when it may be given back, the next one first."""
@@ -207,9 +179,7 @@ class Releases:
     def give_later(self, inode: Inode) -> None:
         """Give back the lease of an inode soon, if it is idle then or has no name. If it was removed, others may have it open, or be about to open what they looked up a moment ago."""
         if inode.attr.nlink == 0:
-            self._updates.untold.pop(
-                inode.ino, None
-            )  # what there is to tell goes with the lease
+            self._updates.untold.pop(inode.ino, None)  # what there is to tell goes with the lease
         loop = asyncio.get_running_loop()
         self._giving.setdefault(inode.ino, loop.time() + GIVE_S)
         if self._handle is None:
@@ -217,24 +187,16 @@ class Releases:
 
     def _give_due(self) -> None:
         loop = asyncio.get_running_loop()
-        giving = list(
-            itertools.takewhile(
-                lambda ino: self._giving[ino] <= loop.time(), self._giving
-            )
-        )
+        giving = list(itertools.takewhile(lambda ino: self._giving[ino] <= loop.time(), self._giving))
         for ino in giving:
             del self._giving[ino]
-        self._handle = (
-            loop.call_later(TOGETHER_S, self._give_due) if self._giving else None
-        )
+        self._handle = loop.call_later(TOGETHER_S, self._give_due) if self._giving else None
         by_session: dict[Session, list[int]] = {}
         for ino in giving:
             inode = self._inodes.get(ino)
             if inode is None or inode.opened.handles:
                 continue
-            if (
-                inode.attr.nlink and not inode.is_idle
-            ):  # the kernel has it (again), and would not hear that the lease is gone
+            if inode.attr.nlink and not inode.is_idle:  # the kernel has it (again), and would not hear that the lease is gone
                 continue
             try:
                 session = self._session_of(ino)
@@ -249,11 +211,7 @@ class Releases:
             inode.displace()
             by_session.setdefault(session, []).append(ino)
             if inode.is_idle:
-                if (
-                    inode.data is not None
-                    and inode.data.errors > inode.data.told_synced
-                    and inode.attr.nlink
-                ):
+                if inode.data is not None and inode.data.errors > inode.data.told_synced and inode.attr.nlink:
                     session.outbox.losses.add(
                         ino
                     )  # only `close` has reported the loss, and shells ignore that: the next sync has to
