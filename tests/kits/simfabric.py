@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from xtreemos.aem.manager.changes import Changes
-from xtreemos.aem.manager.ports import LOG_STREAM, Incoming, Stored
+from xtreemos.aem.manager.ports import Fill, Incoming, Stored
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import GapInStream, NoResponders, RevisionMismatch, Unreachable
+from xtreemos.fabric.errors import GapInStream, NoResponders, RevisionMismatch, StreamFull, Unreachable
 
 APPEND_S = 5.0
 T = TypeVar("T")
@@ -40,7 +40,9 @@ class Faults:
 @dataclass(slots=True)
 class _Stream:
     captures: str
-    messages: list[Stored] = field(default_factory=list)
+    messages: dict[int, Stored] = field(default_factory=dict)
+    used_bytes: int = 0
+    bytes_max: int = 1 << 30
     last: int = 0
     purged_below: int = 1
     ids: dict[str, int] = field(default_factory=dict)
@@ -52,15 +54,22 @@ class _Stream:
             return self.ids[msg_id]
         if expected_last is not None and expected_last != self.last:
             raise RevisionMismatch(subject, expected_last)
+        if self.used_bytes + len(data) > self.bytes_max:
+            raise StreamFull("maximum bytes exceeded", definite=True)
+        self.used_bytes += len(data)
         self.last += 1
         stored = Stored(self.last, subject, data)
-        self.messages.append(stored)
+        self.messages[self.last] = stored
         self.history.append(stored)
         if msg_id is not None:
             self.ids[msg_id] = self.last
         self.grown.set()
         self.grown = asyncio.Event()
         return self.last
+
+    def delete(self, seq: int) -> None:
+        if seq in self.messages:
+            self.used_bytes -= len(self.messages.pop(seq).data)
 
 
 @dataclass(slots=True)
@@ -199,13 +208,13 @@ class SimPort:
     async def append(self, subject: str, data: bytes, *, msg_id: str | None = None, expected_last: int | None = None) -> int:
         self._check()
         stream = next(s for s in self.fabric.streams.values() if subjects.matches(s.captures, subject))
-        answer: asyncio.Future[int | RevisionMismatch] = asyncio.get_running_loop().create_future()
+        answer: asyncio.Future[int | RevisionMismatch | StreamFull] = asyncio.get_running_loop().create_future()
 
         def at_core() -> None:
-            result: int | RevisionMismatch
+            result: int | RevisionMismatch | StreamFull
             try:
                 result = stream.append(subject, data, msg_id, expected_last)
-            except RevisionMismatch as error:
+            except (RevisionMismatch, StreamFull) as error:
                 result = error
             self.fabric.send(self.host, lambda: _resolve(answer, result))
 
@@ -215,7 +224,7 @@ class SimPort:
                 result = await answer
         except TimeoutError:
             raise Unreachable("the append was not acknowledged", definite=False) from None
-        if isinstance(result, RevisionMismatch):
+        if not isinstance(result, int):
             raise result
         return result
 
@@ -240,20 +249,34 @@ class SimPort:
 
     async def read_at(self, stream_name: str, seq: int) -> bytes | None:
         await self.bounds(stream_name)  # reaches it, or raises
-        return next((stored.data for stored in self.fabric.streams[stream_name].messages if stored.seq == seq), None)
+        stored = self.fabric.streams[stream_name].messages.get(seq)
+        return None if stored is None else stored.data
+
+    async def read_stored(self, stream_name: str, from_seq: int) -> AsyncGenerator[Stored, None]:
+        self._check()
+        for stored in list(self.fabric.streams[stream_name].messages.values()):
+            if stored.seq >= from_seq:
+                yield stored
+
+    async def fill(self, stream_name: str) -> Fill:
+        stream = self.fabric.streams[stream_name]
+        return Fill(stream.used_bytes, stream.bytes_max)
+
+    async def delete(self, stream_name: str, seq: int) -> None:
+        await self._reach()
+        self.fabric.streams[stream_name].delete(seq)
 
     async def consume(self, stream_name: str, from_seq: int) -> AsyncGenerator[Stored, None]:
         stream = self.fabric.streams[stream_name]
-        if stream_name == LOG_STREAM and from_seq < stream.purged_below:  # a deposed manager, whose successor has compacted
-            raise GapInStream(stream_name, from_seq, stream.purged_below)
-        assert from_seq >= stream.purged_below, "a part that was purged is wanted"
         at = from_seq
         while True:
             await self._reach()
-            for stored in stream.messages[at - stream.purged_below :]:
-                assert stored.seq == at
+            if at < stream.purged_below:  # a deposed manager, whose successor has purged
+                raise GapInStream(stream_name, at, stream.purged_below)
+            while at <= stream.last:
                 at += 1
-                yield stored
+                if stored := stream.messages.get(at - 1):
+                    yield stored
                 if self.host in self.fabric.cut:
                     break
             else:
@@ -264,7 +287,8 @@ class SimPort:
         stream = self.fabric.streams[stream_name]
         below = min(below_seq, stream.last + 1)
         if below > stream.purged_below:
-            del stream.messages[: below - stream.purged_below]
+            for seq in range(stream.purged_below, below):
+                stream.delete(seq)
             stream.purged_below = below
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from kits import simfabric, simjobs
 from kits.simjobs import Plan, Violation, World, seeds, simulate
-from xtreemos.aem.manager import after, driver, machine, model
+from xtreemos.aem.manager import after, cleaner, driver, machine, model, retention
 
 SEEDS = int(os.environ.get("XOS_SIM_SEEDS", "40"))
 FIRST = int(os.environ.get("XOS_SIM_FIRST", "0"))
@@ -84,6 +84,8 @@ def test_the_same_seed_tells_the_same_story():
 
 def test_nothing_changes_when_the_log_is_compacted_all_the_time(monkeypatch):
     monkeypatch.setattr(driver, "COMPACT_AFTER", 5)
+    monkeypatch.setattr(cleaner, "CLEAN_S", 0)
+    monkeypatch.setattr(retention, "ENDED_MAX", 0)
     simulate_all(seeds(300, 10))
 
 

@@ -10,7 +10,7 @@ import pytest
 from kits.simjobs import Plan, Violation, World, seeds, simulate
 from kits.simsites import LEASE_S, Grid
 from xtreemos.aem.course import Course
-from xtreemos.aem.manager import driver, machine
+from xtreemos.aem.manager import cleaner, driver, retention
 from xtreemos.aem.manager.model import Outcome, State
 from xtreemos.aem.manager.ports import LOG_STREAM
 from xtreemos.aem.manager.sites import host
@@ -92,7 +92,8 @@ def test_a_job_queues_at_the_only_site_that_matches_and_can_be_killed_there():
 
 def test_a_guest_neither_fills_nor_pins_the_hosts_submissions_and_outlives_compaction(monkeypatch):
     monkeypatch.setattr(driver, "COMPACT_BYTES", 0)
-    monkeypatch.setattr(machine, "AGAIN_MAX", 0)
+    monkeypatch.setattr(retention, "ENDED_MAX", 0)
+    monkeypatch.setattr(cleaner, "CLEAN_S", 0)
 
     async def story(grid, a):
         b = grid.sites["b"]
@@ -103,6 +104,7 @@ def test_a_guest_neither_fills_nor_pins_the_hosts_submissions_and_outlives_compa
         assert (len(grid.guests()), submissions.last) == (3, 0)
         for _ in range(30):
             await b.client.kill(*await b.submit(where="nowhere"), 9)
+        await asyncio.sleep(2 * cleaner.LOOK_S)
         assert (submissions.purged_below > 1, log.purged_below > handed) == (True, True)
         next(one for one in b.managers if one.driver.leads).crash()
         await a._wait_each(jobs)

@@ -18,7 +18,7 @@ from xtreemos.node.vo import backups
 
 @pytest.mark.integrity
 @pytest.mark.parametrize("servers", [1, 3])
-def test_what_comes_back_is_the_last_whole_backup_and_later_tokens_are_above_all_earlier_ones(tmp_path, servers):
+def test_what_comes_back_is_the_last_whole_backup(tmp_path, servers):
     folder = tmp_path / "backups"
     old = [f"2026-01-{day:02}" for day in range(1, 10)]
     for name in (*old, "2026-02-02.half"):
@@ -36,10 +36,9 @@ def test_what_comes_back_is_the_last_whole_backup_and_later_tokens_are_above_all
                 shutil.rmtree(server.config.store_dir)
             await asyncio.gather(*(server.start() for server in grid.servers))
             with pytest.raises(NotFound, match="2026-02-02"):
-                await backups.recover(fabric, folder, "2026-02-02", fence=0)
-            assert await backups.recover(fabric, folder, None, fence=500) == "2026-02-01"
+                await backups.recover(fabric, folder, "2026-02-02")
+            assert await backups.recover(fabric, folder, None) == "2026-02-01"
             assert (await bucket.get("member")).value == b"alice"
-            assert await bucket.put("lease", b"") > 500
             (tmp_path / "full").touch()
             with pytest.raises(TryLater, match="cannot be written"):
                 await backups.back_up(fabric, tmp_path / "full", "2026-02-02")

@@ -10,7 +10,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from kits.nats import NatsGrid
 from xtreemos import names
 from xtreemos.aem.jobspec import Ancestor, Input, JobSpec
-from xtreemos.aem.manager.client import JobsClient
+from xtreemos.aem.manager import cleaner
+from xtreemos.aem.manager.client import JobsClient, QueueFull
 from xtreemos.aem.manager.driver import ManagerDriver
 from xtreemos.aem.manager.fabricport import FabricPort, ensure_job_streams
 from xtreemos.aem.manager.model import Capacity
@@ -184,6 +185,35 @@ def test_jobs_run_though_the_first_submission_ever_was_refused_by_a_full_disk(tm
         assert (await ended(client, [job]))[job]["exit"]["code"] == 0
 
     asyncio.run(scenario(tmp_path, work, prepare))
+
+
+def test_a_full_queue_opens_behind_a_job_that_never_ends_and_a_new_manager_keeps_that_job(tmp_path, monkeypatch):
+    monkeypatch.setattr("xtreemos.aem.manager.fabricport.SUBMISSIONS_BYTES_MAX", 250_000)
+    monkeypatch.setattr("xtreemos.aem.manager.client.FULL_S_MAX", 0)
+    monkeypatch.setattr(cleaner, "LOOK_S", 0.05)
+    large = {"input": Input(data=bytes(100_000)), "node": "absent"}
+
+    async def work(grid, client, _nodes, managers):
+        port = FabricPort(await grid.connect("service", "observer"))
+        first = await client.submit(record(1, cwd="/forever"))
+        waiting = [await client.submit(record(number, **large)) for number in (2, 3)]
+        with pytest.raises(QueueFull):
+            await client.submit(record(4, **large))
+        assert (await port.fill(subjects.SUBMIT_STREAM)).is_high
+        for job in waiting:
+            await client.kill(job, 9)
+        async with asyncio.timeout(30):
+            while (await port.fill(subjects.SUBMIT_STREAM)).used_bytes > 10_000:
+                await asyncio.sleep(0.05)
+        await port.delete(subjects.SUBMIT_STREAM, 3)  # a deletion may be repeated
+        assert [one.seq async for one in port.read_stored(subjects.SUBMIT_STREAM, 1)] == [1]
+        (leader := await leading(managers)).cancel()
+        await asyncio.wait([leader])
+        await leading(managers)
+        last = await client.submit(record(4, **large))
+        assert [view["job"] for view in await client.list_jobs()] == [first, last]
+
+    asyncio.run(scenario(tmp_path, work))
 
 
 @pytest.mark.integrity

@@ -39,6 +39,12 @@ class CannotStore(Unreachable):
     code = "cannot-store"
 
 
+class StreamFull(Unreachable):
+    """A stream of the fabric has reached its size limit. It takes messages again when older ones have been deleted."""
+
+    code = "stream-full"
+
+
 class FabricChanged(XosError):
     """The machine entered or left a site during a request. It is not known whether the request was carried out."""
 

@@ -22,7 +22,7 @@ from typing import Any
 
 from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric, Subscription
-from xtreemos.fabric.errors import ApiError, CannotStore, GapInStream, RevisionMismatch, Unreachable, UnsafeBucket
+from xtreemos.fabric.errors import ApiError, CannotStore, GapInStream, RevisionMismatch, StreamFull, Unreachable, UnsafeBucket
 from xtreemos.fabric.link import Message
 
 logger = logging.getLogger(__name__)
@@ -266,6 +266,7 @@ async def append(
 
     Raises:
         RevisionMismatch: an expectation does not hold; nothing was stored.
+        StreamFull: the stream has reached its size limit.
         Unreachable: unknown outcome when the time was up (`definite` if it was certainly not stored).
     """
     write = _Write(subject, dict(headers or {}), msg_id or secrets.token_hex(12), expected_last, expected_subject_last)
@@ -285,6 +286,8 @@ async def append(
         except ApiError as error:
             if error.err_code not in TRY_AGAIN:
                 raise
+            if "maximum bytes exceeded" in error.message:  # its number stands for every failure of the store
+                raise StreamFull(f"the fabric cannot store now: {error.message}", "", definite=not maybe_done) from error
             failure = Unreachable(f"the fabric cannot store now: {error.message}", definite=True)
         except Unreachable as error:
             failure = error
@@ -349,7 +352,10 @@ def read_ack(message: Message, subject: str, expected: int | None) -> int:
 
 async def read_last(fabric: Fabric, stream: str, subject: str, *, timeout_s: float = 10) -> StreamMessage | None:
     """Newest message of a subject, from the leader; None if there is none."""
-    return await _read(fabric, stream, {"last_by_subj": subject}, timeout_s)
+    found = await _read(fabric, stream, {"last_by_subj": subject}, timeout_s)
+    if found is None and subject == ">":  # for this pattern the servers look only at the last sequence, which may be deleted
+        return await _read(fabric, stream, {"last_by_subj": "*.>"}, timeout_s)
+    return found
 
 
 async def read_at(fabric: Fabric, stream: str, seq: int, *, timeout_s: float = 10) -> StreamMessage | None:

@@ -12,8 +12,9 @@ from typing import Any, Protocol
 
 import msgspec
 
+from xtreemos.aem.manager.retention import queue_warning
 from xtreemos.errors import NotFound, TryLater, UsageError, XosError
-from xtreemos.fabric import rpc
+from xtreemos.fabric import rpc, subjects
 from xtreemos.fabric.caller import Caller, CallerKind
 from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.foundation import releases
@@ -67,6 +68,15 @@ from xtreemos.vo.grid import VoEntry, load_grid
 
 FOUNDED_S = 60.0  # the services of a VO that was just founded or joined answer by then
 OPENED_S = 15.0  # a daemon that starts serves its VOs by then
+
+
+async def _queue_warning(runtime: VoRuntime) -> str:
+    """Return the warning of a core node or head about its nearly full queue, or ""."""
+    if runtime.manager is not None:
+        with contextlib.suppress(XosError):  # other lines of the status report a fabric that does not answer
+            if warning := queue_warning(await runtime.port.fill(subjects.SUBMIT_STREAM)):
+                return f"VO {runtime.vo}: {warning}"
+    return ""
 
 
 class Features(Protocol):
@@ -169,7 +179,8 @@ class Admin(Component):
         unusable, warnings = features.policy.report(for_owner=call.caller.uid == os.geteuid())
         running = read_pids(str(node.paths.run))
         own = features.core.fabric_disk.told.operators if features.core.fabric_disk is not None else ""
-        ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in node.vos.values() if runtime.fabric.state.connected))}
+        connected = [runtime for runtime in node.vos.values() if runtime.fabric.state.connected]
+        ailments = {own, *await asyncio.gather(*(runtime.fabric.ailment() for runtime in connected), *map(_queue_warning, connected))}
         stopped = [row["name"] for row in servers.services(node.paths, usable_settings(node.paths), {}) if row["name"] not in running]
         return {
             "node": node.config.name, "address": node.config.address, "core": node.config.core and not node.config.relays,
@@ -303,8 +314,8 @@ class Admin(Component):
     async def _vo_recover(self, call: ServerCall) -> Any:
         """`vo.recover {vo, day?}` of root: brings back what the fabric lost of a VO, from this node's backup of `day` (nil: the last one)."""
         runtime = self._core_runtime(call)
-        folder, fence = self.node.paths.backups(runtime.vo), self._features.jobs.store.fence(runtime.vo)
-        return {"vo": runtime.vo, "day": await backups.recover(runtime.fabric, folder, call.params.get("day"), fence=fence)}
+        folder = self.node.paths.backups(runtime.vo)
+        return {"vo": runtime.vo, "day": await backups.recover(runtime.fabric, folder, call.params.get("day"))}
 
     async def _vo_rescue(self, call: ServerCall) -> Any:
         """`vo.rescue {vo, user}` of root: makes a user an administrator; answers an invitation, as `cda.invite` does."""

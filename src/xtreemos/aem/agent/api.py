@@ -166,7 +166,7 @@ class JobsApi:
             await self.copier.send(copy, spec.job, warn)
         if options.name:
             spec = await self.services.claim(spec, options)
-        await self._detached.submit(spec)
+        await submitting.submit(self._detached, spec, warn)
         secrets = self.secrets_warning(spec, caller)
         of_nodes = await startable.warnings([spec], self._core.pool, self._core.registry)
         for line in filter(

@@ -1,7 +1,8 @@
 """What an agent asks of the VO's job manager: submit, list, wait, kill. Waits are answered when something happened, never polled.
 
 A submission is acknowledged when the VO's replicated log has it, whether or not a manager lives at that moment. A repeated
-publication after an unknown outcome carries the same id and counts once.
+publication after an unknown outcome carries the same id and counts once: the log drops it for two minutes, and the manager for as
+long as it knows the job.
 """
 
 from __future__ import annotations
@@ -31,10 +32,14 @@ from xtreemos.aem.manager.model import (
 from xtreemos.aem.manager.signed import peek_spec
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.fabric import subjects
-from xtreemos.fabric.errors import CannotStore, Unreachable
+from xtreemos.fabric.errors import CannotStore, StreamFull, Unreachable
 from xtreemos.names import array_of
 
 SUBMIT_S_MAX = 20.0
+IN_DOUBT_S_MAX = 600.0
+"""A submission that may have been stored is repeated for so long, which outlasts the reboot of a core node."""
+FULL_S_MAX = 10.0
+"""A full queue has so long to free the space of ended jobs."""
 ASK_S_MAX = 10.0
 ASK_ONCE_S = 3.0
 ROOM_ASK_S = 1.0
@@ -64,6 +69,23 @@ class SubmitUnknown(Unreachable):
     code = "submit-unknown"
 
 
+class QueueFull(Unreachable):
+    """The submissions of unfinished jobs fill the queue; nothing was submitted. Submit again when some jobs have ended."""
+
+    code = "queue-full"
+
+
+def _not_stored(job: str, error: Unreachable, *, is_certain: bool) -> Unreachable:
+    """Return the error for a submission whose last try has failed with `error`."""
+    if isinstance(error, StreamFull) and is_certain:
+        hint = "wait until some jobs have ended, or end some: see `xos ps`"
+        return QueueFull("the job queue is full, and nothing was submitted", hint, definite=True)
+    if is_certain and not isinstance(error, CannotStore):
+        return SubmitUnknown(f"job {job} was not submitted: {error.message}", "see `xos status`, and submit it again", definite=True)
+    message = error.message if isinstance(error, CannotStore) else f"job {job} was not acknowledged: {error.message}"
+    return SubmitUnknown(message, "see `xos ps` before you submit again", definite=is_certain)
+
+
 class OldManager(XosError):
     """The core node that manages the VO's jobs has an older version, which would not do what was asked; nothing was submitted."""
 
@@ -81,7 +103,7 @@ class JobsClient:
         self._port = port
         self._user = user
         self._clock_s = clock_s
-        self._seen_seq = 0
+        self._seen_seq = self._submitted_count = 0
         self.has_sites = False
         """The manager has said that the VO has other sites."""
         self._unasked = UNASKED_JOBS_MAX // 10  # a session's first few jobs need no question
@@ -105,7 +127,8 @@ class JobsClient:
         """Publish a signed submission; return the job id when it is durable.
 
         Raises:
-            SubmitUnknown: not acknowledged within SUBMIT_S_MAX; `definite` if it certainly was not taken.
+            SubmitUnknown: not acknowledged in time; `definite` if it certainly was not taken.
+            QueueFull: the log has no room. Definite.
             BadSubmission, BadSpec: the record is none. Definite.
         """
         spec = peek_spec(record)
@@ -113,22 +136,22 @@ class JobsClient:
         # The log drops a message whose id it has just seen from anybody, so others must not be able to guess the id.
         once = hashlib.sha256(record).hexdigest() if spec.course and spec.course.replaces else job
         subject = subjects.submit(self._user, job)
-        deadline_s = self._clock_s() + SUBMIT_S_MAX
+        began_s = self._clock_s()
         certainly_not = True
         while True:
             try:
                 seq = await self._port.append(subject, record, msg_id=once)
             except Unreachable as error:
                 certainly_not = certainly_not and error.definite
-                if isinstance(error, CannotStore):
-                    raise SubmitUnknown(error.message, "see `xos ps` before you submit again", definite=certainly_not) from error
-                if self._clock_s() >= deadline_s:
-                    raise SubmitUnknown(
-                        f"job {job} was not acknowledged", "see `xos ps` before you submit again", definite=certainly_not
-                    ) from error
+                patience_s = FULL_S_MAX if isinstance(error, StreamFull) else SUBMIT_S_MAX
+                if not certainly_not and not spec.outbox:  # an outbox repeats by itself
+                    patience_s = IN_DOUBT_S_MAX
+                if isinstance(error, CannotStore) or self._clock_s() - began_s >= patience_s:
+                    raise _not_stored(job, error, is_certain=certainly_not) from error
                 await asyncio.sleep(RETRY_S)
             else:
                 self._seen_seq = max(self._seen_seq, seq)
+                self._submitted_count += 1
                 return job
 
     async def list_jobs(
@@ -253,6 +276,7 @@ class JobsClient:
     async def _ask(self, method: str, params: dict[str, Any], once_s: float = ASK_ONCE_S) -> dict[str, Any]:
         data = encode(Query(method=method, params=params, after_seq=self._seen_seq, role=self._role(method)))
         deadline_s = self._clock_s() + max(ASK_S_MAX, once_s)
+        submitted_count = self._submitted_count
         while True:
             try:
                 raw = await self._port.ask_manager(subjects.question(self._user, method), data, once_s)
@@ -265,4 +289,6 @@ class JobsClient:
             self.has_sites |= reply.has_sites
             if reply.error is not None:
                 raise RemoteError(reply.error)
+            if reply.seq is not None and submitted_count == self._submitted_count:
+                self._seen_seq = min(self._seen_seq, reply.seq)  # a log that was restored from a backup ends earlier
             return dict(reply.result)

@@ -3,6 +3,8 @@
 One runs on every core node; the one that holds the lease leads. Fencing is by the log: taking over appends an empty batch of
 the new epoch, and every append names the sequence that it follows, so an older leader's next append fails, whatever it
 believes. Until then its orders carry a lower fence, which nodes that heard of the new leader refuse.
+
+The epoch is the lease's token, but at least one more than the log's last epoch: tokens go back when the fabric is restored.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import msgspec
 from xtreemos.aem.discovery.need import Question
 from xtreemos.aem.jobspec import JobSpec, to_wire
 from xtreemos.aem.manager import model
+from xtreemos.aem.manager.cleaner import Cleaner
 from xtreemos.aem.manager.events import (
     Answered,
     AnswerNode,
@@ -29,13 +32,13 @@ from xtreemos.aem.manager.events import (
     Event,
     Fence,
     FindSites,
+    LogEnded,
     ReadSubmission,
     Reported,
     SendOrders,
     SendSignal,
     SendSync,
     Settle,
-    StepDown,
     Submitted,
     TellSite,
 )
@@ -79,7 +82,7 @@ BATCH_BYTES_MAX = 400_000
 """Of its rows. A message also has room for the names of all jobs that are forgotten at once."""
 COMPACT_AFTER = 20_000
 """Batches in the log after which all rows are written again and the log before them is dropped."""
-COMPACT_BYTES = 256 << 20
+COMPACT_BYTES = 4 << 20
 """The log is also compacted when it has grown by so much beyond twice its compacted size."""
 
 
@@ -100,11 +103,11 @@ def batches_of(rows: list[Row]) -> list[list[Row]]:
 class _Leader:
     """One term of leadership, from the lease to its loss. Raises Deposed or Unreachable to end."""
 
-    def __init__(self, owner: ManagerDriver, lease: LeaseLike, epoch: int) -> None:
+    def __init__(self, owner: ManagerDriver, lease: LeaseLike, token: int) -> None:
         self._owner = owner
         self._port = owner.port
         self._lease = lease
-        self._epoch = epoch
+        self._token = self._epoch = token
         self._number = 0
         self._last = 0
         self._first = 1
@@ -117,6 +120,8 @@ class _Leader:
         self._logged: set[int] = set()
         """The guests' submissions that we have written since our last compaction."""
         self._log_bytes = self._compacted_bytes = 0
+        self._rows_wanted: asyncio.Future[tuple[int, list[Row]]] | None = None
+        self._cleaner = Cleaner(owner.port, self._committed, owner.clock_s)
         self._sites = Calls(
             owner.peers, verify=self._verify_guest, push=self._push, answer=_answer, clock_s=owner.clock_s,
             guests=lambda site: self.machine.guest_count(site) if self.machine else 0,
@@ -134,6 +139,7 @@ class _Leader:
             _, end = await self._port.bounds(LOG_STREAM)
             await self._fold(end)
         records, rejected = await self._load_submissions()
+        self._compacted_bytes = sum(len(encode(row)) for row in self._rows.values())
         self.machine = Machine(
             epoch=self._epoch,
             seq=self._seq,
@@ -166,6 +172,8 @@ class _Leader:
             tasks.create_task(self._hear(subjects.QUESTIONS_FILTER, lambda incoming: self._routed(incoming, tasks)))
             tasks.create_task(self._hear(subjects.MOVING_FILTER, self._announced))
             tasks.create_task(self._name_nodes(self.machine))
+            tasks.create_task(self._cleaner.run())
+            tasks.create_task(self._check_log_end(self.machine))
             tasks.create_task(self._port.tell_new_manager())
             await self._turns(self.machine, tasks)
 
@@ -175,8 +183,7 @@ class _Leader:
         async with contextlib.aclosing(self._port.consume(LOG_STREAM, self._last + 1)) as messages:
             async for message in messages:
                 batch = decode(message.data, Batch)
-                if batch.epoch > self._epoch:
-                    raise Deposed("a newer manager has taken over meanwhile")
+                self._epoch = max(self._epoch, batch.epoch + 1)
                 self._last, self._seq = message.seq, max(self._seq, batch.seq)
                 self._usage = batch.usage or self._usage
                 self._log_bytes += len(message.data)
@@ -215,18 +222,21 @@ class _Leader:
         end = min(last, max(live, default=0))
         if start > end:
             return records, rejected
-        async with contextlib.aclosing(self._port.consume(subjects.SUBMIT_STREAM, start)) as messages:
+        async with contextlib.aclosing(self._port.read_stored(subjects.SUBMIT_STREAM, start)) as messages:
             async for message in messages:
                 take(message.seq, message.data)
                 if message.seq >= end:
                     break
+        for seq in [seq for seq in live if start <= seq <= end]:  # a job is lost without it, so ask the stream's leader
+            if (record := await self._port.read_at(subjects.SUBMIT_STREAM, seq)) is not None:
+                take(seq, record)
         return records, rejected
 
     # ---- the log
 
     def _batch(self, rows: tuple[Row, ...] = (), forget: tuple[str, ...] = (), usage: Usage | None = None) -> Batch:
         self._number += 1
-        return Batch(self._epoch, self._number, self._seq, list(rows), list(forget), usage)
+        return Batch(self._epoch, self._number, self._seq, list(rows), list(forget), usage, token=self._token)
 
     async def _try_append(self, batch: Batch) -> bool:
         """Append after what we know; False: there is more in the log than we know."""
@@ -251,7 +261,7 @@ class _Leader:
         async with contextlib.aclosing(self._port.consume(LOG_STREAM, self._last + 1)) as messages:
             async for message in messages:
                 found = decode(message.data, Batch)
-                if (found.epoch, found.number) != (batch.epoch, batch.number):
+                if (found.token, found.epoch, found.number) != (batch.token, batch.epoch, batch.number):
                     return False
                 self._last = message.seq
                 return True
@@ -259,6 +269,8 @@ class _Leader:
 
     async def _persist(self, rows: list[Row], forget: list[str], usage: Usage | None) -> None:
         assert self.machine is not None
+        self._epoch = self.machine.epoch
+        self._cleaner.note_change()
         await self._persist_guests(self.machine.guest_records(rows))
         parts = batches_of(rows)
         for part in parts:
@@ -269,7 +281,7 @@ class _Leader:
                 raise Deposed("another manager wrote to the log")
 
     async def _persist_guests(self, records: dict[int, bytes]) -> None:
-        """These stay out of the log of submissions, which is dropped only from its start: another site could pin and fill it."""
+        """These stay out of the log of submissions, so that another site cannot fill it."""
         missing = [seq for seq in records if seq not in self._logged]
         while missing:
             part, room = dict[int, bytes](), BATCH_BYTES_MAX
@@ -281,7 +293,7 @@ class _Leader:
             self._logged.update(part)
 
     async def _compact(self, machine: Machine) -> None:
-        """Write all rows again, then drop the log before them, and the submissions that nobody needs."""
+        """Write all rows again, then drop the log before them."""
         below = self._last + 1
         self._logged, self._log_bytes = set(), 0
         await self._persist(machine.rows(), [], machine.usage())
@@ -289,7 +301,11 @@ class _Leader:
         with contextlib.suppress(Unreachable):  # only housekeeping: the next time will do
             await self._port.purge(LOG_STREAM, below)
             self._first = below
-            await self._port.purge(subjects.SUBMIT_STREAM, machine.oldest_needed_seq())
+
+    async def _committed(self) -> tuple[int, list[Row]]:
+        """Wait for the end of a turn, when the machine's rows are those of the log, and return them with the last submission taken."""
+        self._rows_wanted = asyncio.get_running_loop().create_future()
+        return await self._rows_wanted
 
     # ---- serving
 
@@ -305,7 +321,20 @@ class _Leader:
         first, _last = await self._port.bounds(subjects.SUBMIT_STREAM)  # the very first one may have been refused by a full disk: then there is no 1
         async with contextlib.aclosing(self._port.consume(subjects.SUBMIT_STREAM, max(from_seq, first))) as messages:
             async for message in messages:
+                self._cleaner.add(message)
                 self._push(self._submitted(message))
+
+    async def _check_log_end(self, machine: Machine) -> None:
+        """While a question waits for a submission, tell the machine where the log ends."""
+        while True:
+            as_of_s = self._owner.clock_s()
+            await asyncio.sleep(TICK_S)
+            if machine.awaits_submissions(as_of_s):
+                with contextlib.suppress(Unreachable):  # the next round asks again
+                    _first, last = await self._port.bounds(subjects.SUBMIT_STREAM)
+                    last = max(last, machine.seq)
+                    if await self._port.read_at(subjects.SUBMIT_STREAM, last + 1) is None:  # the bounds may be a follower's
+                        self._push(LogEnded(last, as_of_s))
 
     def _submitted(self, message: Stored) -> Submitted:
         user, job = subjects.part(message.subject, 2), subjects.part(message.subject, 3)
@@ -388,6 +417,9 @@ class _Leader:
         while True:
             await pace.wait()
             await self._turn(machine, tasks)
+            if self._rows_wanted is not None and not self._rows_wanted.done():
+                self._rows_wanted.set_result((self._seq, machine.rows()))
+            self._rows_wanted = None
             is_large = self._log_bytes >= COMPACT_BYTES + 2 * self._compacted_bytes
             if is_large or self._last - self._first >= COMPACT_AFTER + 2 * machine.statistics()["jobs"] // ROWS_PER_BATCH:
                 await self._compact(machine)
@@ -407,7 +439,8 @@ class _Leader:
             rows.update((row.job, row) for row in step.rows)
             forget.extend(step.forget)
             send.extend(step.send)
-        if rows or forget or step.usage or any(isinstance(effect, Fence) for effect in send):  # only `Settle`, the last event, saves the usage
+        has_changed = rows or forget or step.usage or machine.seq != self._seq  # only `Settle`, the last event, saves the usage
+        if has_changed or any(isinstance(effect, Fence) for effect in send):
             await self._persist(list(rows.values()), forget, step.usage)
         for effect in send:
             if not self._lease.held:
@@ -419,7 +452,8 @@ class _Leader:
             case AnswerNode():  # the time is that of sending: before, the log was written
                 return _answer(effect.reply, encode(msgspec.structs.replace(effect.message, now_at=self._owner.wall_at())))
             case AnswerUser():
-                return _answer(effect.reply, encode(msgspec.structs.replace(effect.message, has_sites=self._owner.peers.has_others())))
+                reply = msgspec.structs.replace(effect.message, has_sites=self._owner.peers.has_others(), seq=self._seq)
+                return _answer(effect.reply, encode(reply))
             case FindSites() | SendSync() | TellSite():
                 return self._sites.carry_out(effect)
             case Fence():
@@ -432,8 +466,6 @@ class _Leader:
                 return self._submission(effect)
             case AuditKill():
                 return self._audit(effect)
-            case StepDown():
-                return _step_down(effect.reason)
 
     async def _audit(self, effect: AuditKill) -> None:
         try:
@@ -489,10 +521,6 @@ async def _answer(incoming: Incoming, data: bytes) -> None:
 
 async def _log_kill(kill: AuditKill) -> None:
     logger.info("%s", kill)
-
-
-async def _step_down(reason: str) -> None:
-    raise Deposed(reason)
 
 
 class ManagerDriver:
@@ -592,8 +620,8 @@ class ManagerDriver:
         while True:
             lease = self._make_lease()
             try:
-                epoch = await lease.acquire_wait()
-                self._leader = _Leader(self, lease, epoch)
+                token = await lease.acquire_wait()
+                self._leader = _Leader(self, lease, token)
                 await self._leader.lead()
             except* XosError as group:
                 for error in errors_in(group):

@@ -50,6 +50,14 @@ class Asked:
 
 
 @dataclass(frozen=True, slots=True)
+class LogEnded:
+    """At `as_of_s`, the log had no submission beyond `seq`."""
+
+    seq: int
+    as_of_s: float
+
+
+@dataclass(frozen=True, slots=True)
 class Settle:
     """End of a turn: look at the clock, place what waits, send what is due."""
 
@@ -80,7 +88,7 @@ class SitesFound:
     sites: Sequence[Found]
 
 
-Event = Submitted | Reported | Answered | Asked | Settle | SiteAsked | SiteAnswered | SitesFound
+Event = Submitted | Reported | Answered | Asked | LogEnded | Settle | SiteAsked | SiteAnswered | SitesFound
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,13 +123,6 @@ class AnswerUser:
 
     reply: Any
     message: QueryReply
-
-
-@dataclass(frozen=True, slots=True)
-class StepDown:
-    """Another manager has taken over."""
-
-    reason: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,19 +177,7 @@ class Fence:
     """Append to the log in this turn even if no row has changed, so that a deposed manager carries out none of its effects."""
 
 
-Effect = (
-    Fence
-    | FindSites
-    | SendSync
-    | TellSite
-    | SendOrders
-    | SendSignal
-    | AnswerNode
-    | AnswerUser
-    | ReadSubmission
-    | StepDown
-    | AuditKill
-)
+Effect = Fence | FindSites | SendSync | TellSite | SendOrders | SendSignal | AnswerNode | AnswerUser | ReadSubmission | AuditKill
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from xtreemos.aem.manager.changes import Changes
-from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Incoming, Stored
+from xtreemos.aem.manager.ports import LOG_STREAM, LOG_SUBJECT, Fill, Incoming, Stored
 from xtreemos.fabric import stream, subjects
 from xtreemos.fabric.connection import Fabric, Subscription
 from xtreemos.fabric.errors import ApiError, Unreachable
@@ -16,6 +16,7 @@ SUBMISSIONS_BYTES_MAX = 1 << 30
 """When so much waits, further submissions are refused with a clear error instead of old ones being dropped."""
 SUBMISSIONS_BYTES_LEAST = 1 << 20
 LISTEN_MAX = 20_000
+FILL_S = 2.0
 
 
 async def ensure_job_streams(fabric: Fabric, *, copies: int) -> None:
@@ -106,6 +107,24 @@ class FabricPort:
             async for message in messages:
                 if isinstance(message, stream.StreamMessage):
                     yield Stored(message.seq, message.subject, message.data, message.stored_at)
+
+    async def read_stored(self, stream_name: str, from_seq: int) -> AsyncGenerator[Stored, None]:
+        async with contextlib.aclosing(stream.consume(self._fabric, stream_name, from_seq, whole=False)) as messages:
+            async for message in messages:
+                if isinstance(message, stream.Synced):
+                    return
+                yield Stored(message.seq, message.subject, message.data, message.stored_at)
+
+    async def fill(self, stream_name: str) -> Fill:
+        info = await stream.stream_info(self._fabric, stream_name, timeout_s=FILL_S)
+        return Fill(int(info["state"]["bytes"]), int(info["config"]["max_bytes"]))
+
+    async def delete(self, stream_name: str, seq: int) -> None:
+        try:
+            await stream.api(self._fabric, f"STREAM.MSG.DELETE.{subjects.token(stream_name)}", {"seq": seq, "no_erase": True})
+        except ApiError:  # the servers have no number of their own for a message that is gone already
+            if await self.read_at(stream_name, seq) is not None:
+                raise
 
     async def read_at(self, stream_name: str, seq: int) -> bytes | None:
         found = await stream.read_at(self._fabric, stream_name, seq)

@@ -45,6 +45,7 @@ from xtreemos.aem.manager.events import (
     Effect,
     Event,
     Fence,
+    LogEnded,
     ReadSubmission,
     Reported,
     SendOrders,
@@ -54,9 +55,9 @@ from xtreemos.aem.manager.events import (
     SiteAsked,
     SitesFound,
     Step,
-    StepDown,
     Submitted,
 )
+from xtreemos.aem.manager.history import History
 from xtreemos.aem.manager.holding import CANDIDATES_MAX, Holding
 from xtreemos.aem.manager.model import (
     Answer,
@@ -111,8 +112,8 @@ WAIT_S_MAX: Final = 20.0
 """`wait` is answered after this at the latest, with what is known; clients ask again."""
 WAITERS_MAX: Final = 10_000
 WAIT_JOBS_MAX: Final = 5000
-AGAIN_MAX: Final = 1000
-"""Of so many latest submissions those that failed are kept, so that their user may run them once more."""
+EPOCHS_PER_S: Final = 1 << 26
+"""Nodes can raise the epoch only so fast. That makes up for years in a second, and no lying node can exhaust the 63 bits."""
 ID_CHARS_MAX: Final = 256
 FORMER_S: Final = 60.0
 SPARED_LOOKS: Final = 500
@@ -186,7 +187,7 @@ class Machine:
         """
         self._allows, self._is_member, self._lost_after_s = allows, is_member, lost_after_s
         self._erased, self._erased_count = erased, 0
-        self.epoch, self.seq, self._since_s = epoch, seq, now_s
+        self.epoch, self._first_epoch, self.seq, self._since_s = epoch, epoch, seq, now_s
         self._matches, self._withdrawn_at, self._is_removed = matches, withdrawn_at, is_removed
         self._revocations, self._revocations_seen = revocations, 0
         self._now_s, self._now_at = now_s, now_at
@@ -201,8 +202,8 @@ class Machine:
         self._ahead, self._starting = Ahead(), Starting()
         self._holding, self._patience = Holding(self._accounts), Patience(self._accounts)
         self._turns = Turns(self._queue, self._holding, self._starting)
-        self._ended: deque[tuple[float, Job]] = deque()
-        self._ended_steps: deque[tuple[float, Job]] = deque()
+        self._ended = History(model.KEEP_ENDED_MAX, model.KEEP_ENDED_S)
+        self._ended_steps = History(model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
         self._spared: deque[Job] = deque()  # due to be forgotten, and named by a job that lives or the latest of an outbox
         self._gates = Gates(lambda name: job.row if (job := self._jobs.get(name)) else None, now_at)
         self._steps, self._outboxes = Steps(), Outboxes()
@@ -273,7 +274,7 @@ class Machine:
 
     def _keep_ended(self, job: Job) -> None:
         if job.row.guest is None:  # the host decides when a guest is forgotten
-            (self._ended_steps if job.row.step else self._ended).append((self._now_s, job))
+            (self._ended_steps if job.row.step else self._ended).add(job, self._now_s)
 
     def _resume(self, job: Job) -> None:
         """Take up a live row that another manager has written."""
@@ -313,6 +314,8 @@ class Machine:
                 self._on_answered(event)
             case Asked():
                 self._on_asked(event)
+            case LogEnded():
+                self._on_log_ended(event)
             case SiteAsked() | SiteAnswered() | SitesFound():
                 self._sites.on(event)
             case Settle():
@@ -331,11 +334,9 @@ class Machine:
         """Return the users' decayed use, as the log must hold it."""
         return model.Usage(self._now_at(), self._accounts.snapshot(), self._accounts.snapshot_of_gpus())
 
-    def oldest_needed_seq(self) -> int:
-        """Return the first submission that is still needed: by a successor, who reads those of live jobs again, or to run a failed one once more."""
-        latest = self.seq - AGAIN_MAX
-        needed = (job.row.seq for job in self._jobs.values() if job.row.state is not State.ENDED or (job.row.seq > latest and has_failed(job.row)))
-        return min((seq for seq in needed if seq >= 0), default=self.seq + 1)  # the others are guests'
+    def awaits_submissions(self, since_s: float) -> bool:
+        """Tell whether a question has waited for a submission since that time."""
+        return bool(self._held) and self._held[0][0] <= since_s
 
     def guest_records(self, rows: Iterable[Row]) -> dict[int, bytes]:
         """Return the submissions of the live guests among these current rows; see `Batch.guest_records`."""
@@ -497,6 +498,7 @@ class Machine:
             return  # overtaken by a later one: its sender no longer waits, and its lists are old
         if node.former.get(report.store, self._now_s) > self._now_s:
             return  # else what runs there by now would count as lost, and start a second time
+        self._pass_fence(node, report.fence or (report.ahead or (0,))[0])  # nodes of earlier releases name it only in `ahead`
         self._take_report(node, msgspec.structs.replace(report, book=None) if node.member else report)
         acks = [(end.job, end.attempt) for end in report.ended]
         for end in report.ended:
@@ -508,6 +510,12 @@ class Machine:
         message = ReportReply(self.epoch, acks, want_facts=want_facts, ahead_s=self._most_ahead_s(), moves=True, wanted=wanted, credits_freezes=True, knows_programs=True)
         message = msgspec.structs.replace(message, is_large=self.directory.is_large(self._now_s))
         self._send.append(AnswerNode(reply, message))
+
+    def _pass_fence(self, node: NodeView, fence: int) -> None:
+        """Take an epoch above a node's fence. If we are deposed, this turn's append fails. Otherwise the log was restored from a backup."""
+        if fence > self.epoch and not node.member:
+            self.epoch = min(fence + 1, self._first_epoch + int(EPOCHS_PER_S * (1 + self._now_s - self._since_s)))
+            self._send.append(Fence())
 
     def _demand_on(self, node: NodeView) -> tuple[Wanted, ...]:
         """Return the jobs that wait for a node. The node gathers room only for the first, so that is the one for which it is held."""
@@ -694,8 +702,11 @@ class Machine:
                     self._gates.started(item.job)
                 continue
             known = self._jobs.get(item.job)
-            if known is None or item.attempt <= known.row.attempt:  # a higher one: we are deposed and will learn it soon
+            if known is None or item.attempt <= known.row.attempt:
                 node.kills[item.job, item.attempt] = model.SIGKILL
+            elif known.row.state is State.ENDED or known.started_at is not None:  # else `_on_answer` may still adopt the attempt
+                node.kills[item.job, item.attempt] = model.SIGKILL
+                self._send.append(Fence())  # the log was restored from a backup, unless we are deposed
         here = {(item.job, item.attempt) for item in live}
         for job in node.jobs.values():
             if (job.row.job, job.row.attempt) not in here:
@@ -709,8 +720,7 @@ class Machine:
         asked, node.asked = node.asked, ()
         self._due[node.name] = None
         if event.reply is None or not event.reply.valid:
-            if event.reply is not None and event.reply.fence > self.epoch and not node.member:
-                self._send.append(StepDown(f"node {node.name} obeys a newer manager"))
+            self._pass_fence(node, event.reply.fence if event.reply else 0)
             return
         for answer in event.reply.answers:
             self._on_answer(node, answer)
@@ -726,6 +736,9 @@ class Machine:
             return
         if answer.said in (Said.ACCEPTED, Said.ENDED):
             job.confirmed = True
+        elif answer.later_attempt > answer.attempt and job.row.guest is None and job.row.handover is None:
+            self._write(job, attempt=answer.later_attempt, arrives="")  # the answer to its start tells what became of that attempt
+            job.sent_s = float("-inf")
         elif answer.said is Said.FULL:
             self._try_elsewhere(job, node, answer.reason or "full", model.FULL_BACKOFF_S)
         elif answer.said is Said.REFUSED:
@@ -858,13 +871,10 @@ class Machine:
     def _forget_old(self) -> None:
         if len(self._erased) != self._erased_count:
             self._erased_count = len(self._erased)
-            self._spared.extend(job for _ended_s, job in (*self._ended, *self._ended_steps) if job.row.user in self._erased)
+            self._spared.extend(job for job in (*self._ended, *self._ended_steps) if job.row.user in self._erased)
             self._spared.extend(job for job in self._sites.host.released() if job.row.user in self._erased and job.row.state is State.ENDED)
         old = [self._spared.popleft() for _ in range(min(len(self._spared), SPARED_LOOKS))]
-        kept = (self._ended, model.KEEP_ENDED_MAX, model.KEEP_ENDED_S), (self._ended_steps, model.KEEP_STEPS_MAX, model.KEEP_STEPS_S)
-        for ended, count_max, keep_s in kept:
-            while ended and (len(ended) > count_max or self._now_s - ended[0][0] > keep_s):
-                old.append(ended.popleft()[1])
+        old += self._ended.take_expired(self._now_s) + self._ended_steps.take_expired(self._now_s)
         for job in (job for job in old if self._jobs.get(job.row.job) is job):  # the others were revived, or are listed twice
             if self._gates.needs(job.row.job) or (self._outboxes.needs(job.row) and job.row.user not in self._erased):
                 self._spared.append(job)
@@ -980,6 +990,13 @@ class Machine:
             self._held.append((self._now_s, event))
             return
         self._answer(event)
+
+    def _on_log_ended(self, event: LogEnded) -> None:
+        """Stop waiting for submissions that a restore from a backup has lost."""
+        for index, (since_s, asked) in enumerate(self._held):
+            if since_s <= event.as_of_s and asked.query.after_seq > event.seq:
+                query = msgspec.structs.replace(asked.query, after_seq=event.seq)
+                self._held[index] = since_s, Asked(asked.user, asked.admin, query, asked.reply)
 
     def _release_held(self) -> None:
         held, self._held = self._held, []

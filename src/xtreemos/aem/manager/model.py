@@ -67,7 +67,7 @@ GENTLE_S = 5.0
 """A signal that calls off a job whose start is under way has so long to find it; after that it is SIGKILL."""
 KEEP_ENDED_S = 30 * 24 * 3600.0
 KEEP_ENDED_MAX = 20_000
-"""Ended jobs are known this long, and this many of them."""
+"""Ended jobs are known this long: the latest so many, and a fair share of older ones (`history.py`)."""
 USAGE_SAVED_S = 300.0
 """While jobs run, the users' decayed use is written to the log this often. A failover forgets at most so much of it."""
 LISTED_S = 24 * 3600.0
@@ -399,7 +399,7 @@ class Usage(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Batch(msgspec.Struct, frozen=True, array_like=True):
-    """One message of JOBLOG: `number` counts up within an `epoch` (= fencing token of the writer's lease).
+    """One message of JOBLOG: `number` counts up within an `epoch` (the fence of the writer's orders).
 
     `seq`: every submission up to here is in the log or was forgotten on purpose.
     """
@@ -413,6 +413,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True):
     """The last one wins. Managers of earlier releases skip it."""
     guest_records: dict[int, bytes] = {}
     """The submissions of other sites' jobs by their `Row.seq`. Each precedes the first row that needs it."""
+    token: int = 0
+    """The token of the writer's lease. It equals `epoch` unless the fabric was restored from a backup."""
 
 
 class Live(msgspec.Struct, frozen=True, array_like=True):
@@ -505,6 +507,8 @@ class Report(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     book: Book | None = None
     """If it has reservations."""
     changes: FactChanges | None = None
+    fence: int = 0
+    """The highest epoch that the node has obeyed."""
 
 
 class ReportReply(msgspec.Struct, frozen=True, array_like=True):
@@ -584,10 +588,12 @@ class Answer(msgspec.Struct, frozen=True, array_like=True):
     attempt: int
     said: Said
     reason: str = ""
+    later_attempt: Annotated[int, msgspec.Meta(ge=0, lt=1 << 30)] = 0
+    """The start was refused because the node has had this later attempt, which a log restored from a backup does not know."""
 
 
 class OrdersReply(msgspec.Struct, frozen=True, array_like=True):
-    """`fence` = highest that the node has seen: if above ours, we are deposed. `valid` = False: wrong store or boot.
+    """`fence` = highest that the node has seen: if above ours, we are deposed or restored. `valid` = False: wrong store or boot.
 
     `missed`: attempts whose signal found nothing to send it to.
     """
@@ -615,6 +621,8 @@ class QueryReply(msgspec.Struct, frozen=True, array_like=True):
     error: dict[str, Any] | None = None
     has_sites: bool = False
     """The VO has other sites, whose managers may have further jobs of the user."""
+    seq: int | None = None
+    """The last submission that the manager has taken."""
 
 
 T = TypeVar("T")

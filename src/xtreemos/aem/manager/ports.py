@@ -17,6 +17,7 @@ LOG_STREAM = "JOBLOG"
 LOG_SUBJECT = "jobs.log"
 MANAGER_LEASE = "lease.jobs"
 ORDERS_METHOD = subjects.ORDERS
+HIGH_PART = 0.75
 
 
 def orders_subject(node: str) -> str:
@@ -41,6 +42,19 @@ class Stored:
     subject: str
     data: bytes
     stored_at: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Fill:
+    """The use of a bounded stream."""
+
+    used_bytes: int
+    bytes_max: int
+
+    @property
+    def is_high(self) -> bool:
+        """Whether operators should be warned."""
+        return self.used_bytes >= HIGH_PART * self.bytes_max
 
 
 class Listening(Protocol):
@@ -77,6 +91,15 @@ class Streams(Protocol):
 
     def consume(self, stream: str, from_seq: int) -> AsyncGenerator[Stored, None]:
         """Yield every message from `from_seq` on, in order, each once, for ever, over all reconnections."""
+
+    def read_stored(self, stream: str, from_seq: int) -> AsyncGenerator[Stored, None]:
+        """Yield the messages from `from_seq` on that are stored now, in order, and end."""
+
+    async def fill(self, stream: str) -> Fill:
+        """Return the use of a bounded stream."""
+
+    async def delete(self, stream: str, seq: int) -> None:
+        """Delete one message, if it is still there."""
 
     async def read_at(self, stream: str, seq: int) -> bytes | None:
         """Return the message with this sequence, None if it was purged."""

@@ -17,10 +17,8 @@ from pathlib import Path
 from typing import Never
 
 from xtreemos.errors import NotFound, TryLater, XosError
-from xtreemos.fabric import subjects
 from xtreemos.fabric.connection import Fabric
 from xtreemos.fabric.grow import backup, restore_grown
-from xtreemos.fabric.kv import open_bucket
 from xtreemos.fabric.stream import copies_possible
 
 log = logging.getLogger(__name__)
@@ -72,11 +70,8 @@ async def back_up_for_ever(fabric: Fabric, folder: Path) -> Never:
             log.warning("no backup of %s yet: %s", folder.name, error.line())
 
 
-async def recover(fabric: Fabric, folder: Path, day: str | None, *, fence: int) -> str:
+async def recover(fabric: Fabric, folder: Path, day: str | None) -> str:
     """Bring back the streams that the fabric does not have, as they were on `day` (None: the last one); return the day.
-
-    `fence` is the newest token of a job manager that this node has heard of. Tokens are revisions of the VO's bucket, and nodes obey
-    no smaller one: so the bucket is written to until its revisions are beyond it, a minute for a day of revisions.
 
     Raises:
         NotFound: there is no such backup on this node.
@@ -88,7 +83,4 @@ async def recover(fabric: Fabric, folder: Path, day: str | None, *, fence: int) 
         raise NotFound(f"this node has no backup of {day[:40]!r}", f"it has {', '.join(names)}")
     chosen = day or names[-1]
     await restore_grown([(fabric, folder / chosen)], copies=copies_possible(fabric))
-    bucket = await open_bucket(fabric, subjects.VO_BUCKET)
-    while await bucket.put("recovered", chosen.encode()) < fence:
-        pass
     return chosen

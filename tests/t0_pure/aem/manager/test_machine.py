@@ -22,7 +22,6 @@ from xtreemos.aem.manager.events import (
     SendSignal,
     Submitted,
 )
-from xtreemos.aem.manager.machine import AGAIN_MAX
 from xtreemos.aem.manager.model import Answer, Cause, Ended, OrdersReply, Query, Report, Said, State
 from xtreemos.aem.manager.placement import Job
 from xtreemos.aem.scheduling.queue import FairQueue, Waiting
@@ -318,20 +317,6 @@ def test_a_job_of_a_silent_node_is_called_off_and_its_user_reads_what_will_happe
     bench.on(Answered("n1", OrdersReply(1, valid=True)))
     bench.wait(3600)
     assert bench.row(1).outcome is model.Outcome.KILLED
-
-
-def test_the_latest_submissions_that_failed_are_kept_to_be_run_once_more():
-    bench = Bench()
-    bench.beat(slots=9)
-    for number in (1, 2, 3):
-        bench.submit(number)
-    assert bench.machine.oldest_needed_seq() == 1
-    ends = [Ended(job_name(number), 1, Cause.EXITED, "", {"code": code}) for number, code in ((1, 0), (2, 1), (3, 0))]
-    bench.beat(slots=9, ended=ends)
-    assert bench.machine.oldest_needed_seq() == 2
-    bench.submit(2 + AGAIN_MAX, user="bob")
-    bench.ask("kill", user="bob", job=job_name(2 + AGAIN_MAX))
-    assert bench.machine.oldest_needed_seq() == 2 + AGAIN_MAX
 
 
 def test_what_was_submitted_is_read_under_the_name_of_who_asks():

@@ -7,7 +7,7 @@ import pytest
 from kits.manager import Bench, answer_of, job_name, orders_of
 from xtreemos.aem.discovery.need import SMALL_MAX
 from xtreemos.aem.manager import model
-from xtreemos.aem.manager.events import Answered, AnswerNode, StepDown
+from xtreemos.aem.manager.events import Answered, AnswerNode
 from xtreemos.aem.manager.model import Cause, Ended, OrdersReply, Outcome, State
 from xtreemos.errors import RemoteError
 from xtreemos.fabric import connection
@@ -43,7 +43,9 @@ def test_a_personal_node_neither_deposes_the_manager_nor_sets_the_clock():
         bench.beat(f"{label}_alice", ahead=(1, 9999.0))
     bench.wait(model.BEAT_S)
     assert not any(one.message.ahead_s for one in bench.beat("n1", ahead=(1, 0.0)) if isinstance(one, AnswerNode))
-    assert not any(isinstance(one, StepDown) for one in bench.on(Answered("a_alice", OrdersReply(99, valid=False))))
+    bench.on(Answered("a_alice", OrdersReply(99, valid=False)))
+    bench.beat("a_alice", fence=99)
+    assert bench.machine.epoch == 1
 
 
 def test_jobs_on_personal_nodes_count_for_the_bound_but_not_for_the_share(monkeypatch):

@@ -8,7 +8,7 @@ import json
 import os
 import re
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -25,14 +25,17 @@ from xtreemos.aem.agent.runs.within import entered
 from xtreemos.aem.course import CHECK_S, Condition, Course, Parts, When
 from xtreemos.aem.discovery.nodes import NodePool, NoNode
 from xtreemos.aem.jobspec import DRIVER_VARIABLE, RETRY_MAX, Input, JobSpec, both, is_everywhere, parallel_fact
+from xtreemos.aem.manager.client import SUBMIT_S_MAX
 from xtreemos.aem.manager.model import PARTS, NoManager
 from xtreemos.aem.options import RunOptions
 from xtreemos.aem.scheduling import holds
 from xtreemos.errors import NotFound, TryLater, Unreachable, UsageError
 from xtreemos.foundation import documents, filescope, gpus, query
+from xtreemos.foundation.cancelling import cancel_all
 from xtreemos.foundation.words import bytes_of
 from xtreemos.names import job_id, task_index
 
+WARN_AFTER_S = SUBMIT_S_MAX + 7  # by then, a submission that was never sent has failed
 NOTICES_MAX = 8
 NOTICE = ["python3", "-I", "/run/xos/app/xtreemos/aem/flow/notice.py"]
 NOTICE_S = 300.0
@@ -106,6 +109,20 @@ async def job_of(chosen: RunOptions, hello: Hello, core: AgentCore, detached: De
     ):  # with retry its node kills it before it starts elsewhere; with `shown` nothing that it leaves behind stands in for it
         return msgspec.structs.replace(spec, course=course, retry=spec.retry or 1, shown=(1, 2))
     return msgspec.structs.replace(spec, course=course)
+
+
+async def submit(detached: Detached, spec: JobSpec, warn: Callable[[str], Awaitable[None]]) -> None:
+    """Submit a job. If that takes long, name the job, so that a user who gives up can look for it."""
+
+    async def warn_later() -> None:
+        await asyncio.sleep(WARN_AFTER_S)
+        await warn(f"job {spec.job} is not acknowledged yet; waiting (after Ctrl-C, see `xos ps` before you submit it again)")
+
+    warning = asyncio.create_task(warn_later())
+    try:
+        await detached.submit(spec)
+    finally:
+        await cancel_all([warning])
 
 
 def output_warning(chosen: RunOptions, spec: JobSpec) -> str:

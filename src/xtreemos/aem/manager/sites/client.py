@@ -22,7 +22,7 @@ from xtreemos.aem.status import JobStatus
 from xtreemos.aem.verdict import plain
 from xtreemos.errors import RemoteError, UsageError, XosError
 from xtreemos.errors import Unreachable as AnyUnreachable
-from xtreemos.fabric.errors import Unreachable
+from xtreemos.fabric.errors import StreamFull, Unreachable
 from xtreemos.foundation.cancelling import side_by_side
 from xtreemos.names import array_of, check_job
 
@@ -53,7 +53,8 @@ class SitePort:
         except (AnyUnreachable, RemoteError) as error:
             if not error.retry:
                 raise
-            raise Unreachable(error.message, definite=error.definite) from error
+            failure = StreamFull if error.code == StreamFull.code else Unreachable
+            raise failure(error.message, definite=error.definite) from error
         if not isinstance(answer, kind):
             raise BadMessage("the answer of another site's head cannot be read")
         return answer

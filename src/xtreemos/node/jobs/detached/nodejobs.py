@@ -633,6 +633,7 @@ class NodeJobs:
             ended=ended,
             ahead=self._ahead,
             book=self._hooks.book(),
+            fence=self._store.fence(self._fence_name),
         )
 
     # ---- leases

@@ -295,8 +295,10 @@ class NodeStore:
         if known and known[7] != offer.manager and known[0] >= offer.attempt:  # each manager counts from 1; its next try may fit
             return Answer(offer.job, offer.attempt, Said.FULL, "another manager has used the number of this attempt here")
         if known and known[0] > offer.attempt:
-            return Answer(offer.job, offer.attempt, Said.REFUSED, "a later attempt of it is known here")
+            return Answer(offer.job, offer.attempt, Said.REFUSED, "a later attempt of it is known here", known[0])
         if known and known[0] == offer.attempt:
+            if known[1] == AttemptState.ENDED and offer.origin == "sub":  # a log that was restored from a backup has lost this end
+                self._db.execute("UPDATE attempt SET outbox = 1 WHERE job = ? AND attempt = ?", (offer.job, offer.attempt))
             return _same_answer(offer, known[1], known[2], known[3])
         state = AttemptState.REFUSED if offer.refusal else AttemptState.ACCEPTED
         said, reason = offer.refusal or (Said.ACCEPTED, "")
