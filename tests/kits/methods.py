@@ -156,6 +156,11 @@ def _tell(scene: Any) -> protocol_ahead.Tell:
     return protocol_ahead.Tell((protocol_ahead.Step(scene.who, 1, ((scene.file, scene.epoch),), change),))
 
 
+def _replay(scene: Any) -> protocol_ahead.Tell:
+    change = protocol_ahead.SetAttr(scene.file, time.time_ns(), mtime_ns=NOW_NS)
+    return protocol_ahead.Tell((protocol_ahead.Step(scene.who, time.time_ns(), (), change),))
+
+
 def _follow(_scene: Any) -> protocol_standby.Follow:
     return protocol_standby.Follow("no format", 0, 0, (), Standby(node="n1", address=""))
 
@@ -475,6 +480,7 @@ MRC = (
     Row("mrc.relocate",         "P S + S + S S S S", lambda s: protocol_copies.Relocate(s.file, s.epoch), leased=True, then="ENOTEMPTY"),
     Row("mrc.strike",           "P 0 + 0 + 0 0 0 0", lambda s: protocol_copies.Strike(("nowhere",), ((s.file, s.epoch),)), leased=True, shows=lambda s: str(s.file)),
     Row("mrc.tell",             "P 0 + 0 + 0 0 0 0", _tell, leased=True, shows=lambda s: "[0]"),
+    Row("mrc.replay",           "P 0 + 0 + 0 0 0 0", _replay, shows=lambda s: "[0]"),
     Row("mrc.release",          "P S + S + S S S S", lambda s: p.Release(s.file, 0, update=_update(s)), leased=True),
     Row("mrc.releases",         "P 0 + 0 + 0 0 0 0", lambda s: p.Releases((p.Release(s.file, 0, update=_update(s)),)), leased=True, shows=lambda s: "[0]"),
     Row("mrc.files",            "P E + E + E E E E", lambda s: protocol_ahead.AskFiles(s.who, s.file, 1), shows=lambda s: str(s.file)),

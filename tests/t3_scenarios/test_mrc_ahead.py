@@ -63,7 +63,7 @@ def test_names_may_be_told_again_and_are_made_once_in_their_order(tmp_path):
         )
         assert await tell(a, *rows) == [0, 0, 0]
         assert await tell(a, *rows) == [0, 0, 0]
-        assert await tell(a, row(a, first, block.epoch, first + 1, b"other")) == [errno.EEXIST]
+        assert await tell(a, row(a, first, block.epoch, first + 1, b"other", number=2)) == [errno.EEXIST]
         b = await grid.client(b"local:alice")
         assert (await b.lookup(root, "d")).entry.attr.ino == first
         assert [recall.ino for recall in a.recalls] == [root], "before b saw the folder, a was asked whether it had made more"
@@ -552,7 +552,8 @@ def test_a_create_brings_the_size_of_its_own_file_once(tmp_path):
         first, epoch = go.blocks[0].first, go.blocks[0].epoch
 
         def create(ino, mode, written):
-            return step(a, 1, root, go.grant.epoch, pa.Create(root, ino, b"%d" % ino, mode, 0, time.time_ns(), written=written))
+            change = pa.Create(root, ino, b"%d" % ino, mode, 0, time.time_ns(), written=written)
+            return step(a, ino - first + 1, root, go.grant.epoch, change)
 
         assert await tell(a, create(first, FILE, protocol.Update(first, epoch, size=5, mtime_ns=7))) == [0]
         assert await tell(a, create(first, FILE, protocol.Update(first, epoch, size=9))) == [0]

@@ -94,12 +94,13 @@ class Welcome(Message, frozen=True, array_like=True, tag="welcome"):
     """The session stands. `lease_ms`: it ends so long after the *sending* of the last renewal that was answered."""
 
     lease_ms: int
-    lost: tuple[int, ...] = ()  # inodes of `held` that were given to others meanwhile: unwritten data of these is void (EIO)
+    lost: tuple[int, ...] = ()  # inodes of `held` that were given to others meanwhile: unwritten data of these is void (EIO), unless it is replayed
     lost_locks: tuple[LockRow, ...] = ()  # others have them now: their owners must not go on as if they had them (EIO)
     life: int = 0
-    """Goes into `Once`: another one means that the MRC has forgotten the session in between, and what it had answered."""
+    """Goes into `Once`: another one means that the session has expired in between."""
     seq: int = 0  # of its last change; a client that knows of a later one (`Attr.version`) speaks to a store that was restored from a copy
     takes_written: bool = False  # it understands `written`, `provisional` and `updates` in `protocol_ahead`
+    replays: bool = False  # it understands `Acquire.resumes` and `mrc.replay`
 
 
 class Recall(Message, frozen=True, array_like=True, tag="recall"):
@@ -250,7 +251,7 @@ class Grant(Message, frozen=True, array_like=True):
     proof: bytes = b""
     """By whose rights the file is open there. Shown in `Acquire` to an MRC that has restarted; only the MRC can read it."""
     resumed: bool | None = None
-    """In the answer to `Acquire`: whether the previous WRITE lease was that of the killed process whose mount the client took over. Nil: not known."""
+    """In the answer to `Acquire`: whether the previous WRITE lease was that of the killed process whose mount the client took over, or the one of `resumes`. Nil: not known."""
 
 
 class Lookup(Message, frozen=True, array_like=True):
@@ -300,6 +301,8 @@ class Acquire(Message, frozen=True, array_like=True):
     end: int = 0
     """With level WRITE, where there is a quota: how long the file wants to become, bytes. If it cannot, the capability says less."""
     proof: bytes = b""  # with mode "" the last `Grant.proof`: an MRC that has restarted does not know which users have it open
+    resumes: int = 0
+    """The epoch of an evicted WRITE lease that this one continues. ESTALE, and nothing is recalled, if another client has had one since."""
 
 
 class Create(Message, frozen=True, array_like=True):

@@ -161,6 +161,8 @@ class Tell(Message, frozen=True, array_like=True):
     """`mrc.tell` -> [int...], for each in its order 0, or the errno why it will never be; what is behind that was not looked at.
 
     May be sent again until it is answered.
+
+    `mrc.replay` takes the same message, for steps from before the session expired. It ignores their leases, and recalls those of others.
     """
 
     steps: Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]

@@ -227,9 +227,12 @@ class SimDaemon(Machine):
         self._opening.keep()
         self._changed(*self._unheard)
         self._unheard = []
-        self.on(hm.Opened(sent_s, lost))
+        self._reopened(sent_s, lost)
         for ino in list(self._declared):
             self._declared.pop(ino).keep(ino not in lost)
+
+    def _reopened(self, sent_s: float, lost: tuple[int, ...]) -> None:
+        self.on(hm.Opened(sent_s, lost))
 
     def _on_renewed(self) -> None:
         self.on(hm.RenewAnswered(self.renewal_counts_from(self._renewals.pop(0))))

@@ -272,6 +272,10 @@ class World:
         self.sim.run(self.sim.now_s + 20.0, done=lambda: not any(map(self._waits, self.history[before:])))
         for client in self.clients:
             client.lose_what_was_fenced({ino for _time, ino, name in self.fences if name == client.id})
+        return self.checked()
+
+    def checked(self) -> list[Row]:
+        """Return the history. Raises Broken if it is not linearizable."""
         rows = self.history_rows()
         for model, what in ((FILES, "file"), (DIRECTORY, "dir")):
             violation = check([row for row in rows if row.op[0] == what], model)  # type: ignore[index]

@@ -121,8 +121,7 @@ class SimMrc(Machine):
         ]
         rows = {row.ino for row in writers}
         writers += [tm.Writer(ino, "", epoch) for ino, epoch in self.store.fencing.items() if ino not in rows]
-        self.table = Table(self.now_s(), sessions=self.store.sessions, writers=writers)
-        self.locks = lk.Locks(grace=self.store.sessions)
+        self.table, self.locks = self._restored(writers)
         self.current: dict[str, Link] = {}
         self._numbers = itertools.count(1)
         self._asked: dict[int, tuple[Link, Any]] = {}
@@ -131,6 +130,9 @@ class SimMrc(Machine):
         self._osd_waits: dict[tuple[str, int], Promise] = {}
         self.on(tm.Tick())
         self._tick()
+
+    def _restored(self, writers: list[tm.Writer]) -> tuple[Table, lk.Locks]:
+        return Table(self.now_s(), sessions=self.store.sessions, writers=writers), lk.Locks(grace=self.store.sessions)
 
     def _tick(self) -> None:
         self.on(tm.Tick())
@@ -223,7 +225,7 @@ class SimMrc(Machine):
         else:
             number = next(self._numbers)
             self._asked[number] = (link, message[1:])
-            self.on(tm.Ask(number, link.client, self._needs(kind, *arguments)))
+            self.on(tm.Ask(number, link.client, self._needs(kind, *arguments), first=kind == "resume"))
 
     def _look(self, client: str, kind: str, name: str = "") -> tuple[Any, ...]:
         given = self.table.glance(client, DIR, self.now_s())
@@ -234,7 +236,7 @@ class SimMrc(Machine):
     def _needs(self, kind: str, *arguments: Any) -> tuple[Need, ...]:
         if kind in {"lookup", "dirattr"}:
             return (Need(DIR, How.READ),)
-        if kind in {"acquire", "getattr", "chmod"}:
+        if kind in {"acquire", "resume", "getattr", "chmod"}:
             how = How.READ if kind == "getattr" or (kind == "acquire" and arguments[1] == READ) else How.ALONE
             return (Need(arguments[0], how),)
         names: tuple[str, ...] = arguments[:1] if kind == "create" else arguments
@@ -376,8 +378,14 @@ class SimMrc(Machine):
         for ino in list(self.store.orphans):
             self.sim.after(0, lambda ino=ino: self.do(lambda: self.on(tm.Orphan(ino))))  # type: ignore[misc]
 
+    def _contested(self, _effect: lk.Contested) -> None:
+        """Nothing: this server forgets an expired session when it restarts."""
+
     def _lock_effects(self, effects: list[lk.Effect]) -> None:
         for effect in effects:
+            if isinstance(effect, lk.Contested):
+                self._contested(effect)
+                continue
             assert isinstance(effect, lk.Got | lk.Deadlock | lk.NoLocks)
             if effect.request in self._lock_calls:
                 link, request_id = self._lock_calls.pop(effect.request)

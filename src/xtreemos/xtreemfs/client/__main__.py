@@ -239,6 +239,7 @@ async def _serve(found: argparse.Namespace, place: _Place, client: Client, house
         await desk.start(found.users)
         housekeeping.keep("keeping the priority", keep_priority)
     housekeeping.keep("writing back", client.limits.run)
+    housekeeping.keep("forgetting the changes of jobs", client.stakes.run)
     housekeeping.keep("giving up what is idle", partial(tidy, client))
     housekeeping.keep("watching object servers", partial(watch_osds, client))
     housekeeping.keep("watching unwritten files", partial(watch_unwritten, client))

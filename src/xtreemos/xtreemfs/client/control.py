@@ -4,7 +4,8 @@ Methods (parameters and answers are maps): `fs.status` {} -> counts; `fs.flush` 
 OSDs and told, but for `failed` files, some of which have their `names` here; `fs.sync` {} -> the same, and on their disks; `fs.forget` {"uid": n or
 None}: tickets are asked for anew; `fs.stop` {}: writes back, unmounts and ends; `fs.unmount` {"lazy"} -> as `fs.sync`, and "mounted": see `_unmount`;
 `fs.part` {} -> as `fs.sync`, and everything that is held of the metadata servers is given back; `fs.waiting` {} -> {"jobs"}: see
-`Waiting.jobs`. No method waits for an absent server for longer than a program outside jobs does.
+`Waiting.jobs`; `fs.drain` {"job", "wait_s", "since_at"} -> {"settled", "lost", "name"}: see `_drain`; `fs.discard` {"job"}: see
+`Stakes.supersede`. No method waits for an absent server for longer than a program outside jobs does.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from xtreemos.fabric.rpc import Handler, ServerCall
 from xtreemos.xtreemfs.client.cache.inodes import Inode
 from xtreemos.xtreemfs.client.mount import Client
 from xtreemos.xtreemfs.client.operations.table import Operations
+from xtreemos.xtreemfs.client.session.connection import within
 from xtreemos.xtreemfs.client.session.session import part
 from xtreemos.xtreemfs.client.waiting import Waiting
 from xtreemos.xtreemfs.fuse.errors import FuseError
@@ -52,6 +54,7 @@ class Control:
         table: dict[str, Handler] = {**more,
             "fs.status": self._status, "fs.flush": self._flush, "fs.sync": self._sync, "fs.forget": self._forget, "fs.stop": self._end,
             "fs.unmount": self._unmount, "fs.part": self._part, "fs.waiting": self._waiting,
+            "fs.drain": self._drain, "fs.discard": self._discard,
         }  # fmt: skip
         self._server = await rpc.serve_unix(path, table, mode=0o600, allowed_uid=os.geteuid())
 
@@ -88,6 +91,8 @@ class Control:
             "inodes": len(client.inodes),
             "open_files": len(self._operations.handles.files),
             "dirty_bytes": client.limits.dirty_bytes,
+            "unsent_bytes": sum(data.dirty.total_bytes for data in client.limits.dirty_files),
+            "unsent_changes": sum(len(session.outbox.ahead) for session in client.sessions.values()),
             "ahead_bytes": client.limits.ahead_bytes,
             "read_bytes": client.osds.read_bytes,
             "written_bytes": client.osds.written_bytes,
@@ -156,12 +161,22 @@ class Control:
         ]
 
     def _answer(self, failed: list[Inode]) -> dict[str, Any]:
-        return {"failed": len(failed), "names": [self._path_of(inode) for inode in failed[:NAMES_MAX]]}
+        return {"failed": len(failed), "names": [self._client.inodes.path_of(inode.ino) for inode in failed[:NAMES_MAX]]}
 
-    def _path_of(self, inode: Inode) -> str:
-        """Return an inode's path below the mount, as far as the kernel has asked for it."""
-        names = [one.kernel.known_as[1] for one in self._client.inodes.path_to(inode) if one.kernel.known_as is not None]
-        return b"/".join(reversed(names)).decode(errors="replace") or f"inode {inode.ino:x}"
+    async def _drain(self, call: ServerCall) -> dict[str, Any]:
+        """Wait up to `wait_s` for a job's unsent changes; say whether it has lost any that it made after `since_at`."""
+        stakes, job, is_settled = self._client.stakes, call.params["job"], True
+        try:
+            await within(call.params["wait_s"], stakes.drain(job))
+        except FuseError as error:
+            if error.errno != errno.ETIMEDOUT:
+                raise
+            is_settled = False
+        loss = stakes.loss_of(job, call.params.get("since_at", 0.0))
+        return {"settled": is_settled, "lost": loss is not None, "name": loss.name if loss is not None else ""}
+
+    async def _discard(self, call: ServerCall) -> None:
+        self._client.stakes.supersede(call.params["job"])
 
     async def _forget(self, call: ServerCall) -> None:
         uid = call.params.get("uid")

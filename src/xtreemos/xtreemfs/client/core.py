@@ -29,6 +29,7 @@ from xtreemos.xtreemfs.client.session.locks import LockBook
 from xtreemos.xtreemfs.client.session.session import Caches, Session
 from xtreemos.xtreemfs.client.session.strikes import Strikes
 from xtreemos.xtreemfs.client.session.updates import Releases, Updates
+from xtreemos.xtreemfs.client.stakes import Stakes
 from xtreemos.xtreemfs.dialing import Ways
 from xtreemos.xtreemfs.directory import Directory, State
 from xtreemos.xtreemfs.fuse.constants import NOTIFY_MINOR, ROOT_ID, Notify
@@ -92,7 +93,8 @@ class Core:
         self.osds = Osds(directory, dialer, lambda: self.kernel.slots if self.kernel is not None else None)
         self.updates = Updates(self.session_of, self.start)
         self.grants = Grants(self.session_of, self.inodes, self.ledger, self.updates, Strikes(self.session_of, self.start))
-        self.limits = Limits(self.osds, self.grants, self.ledger, self.inodes.adopted, self._distance)
+        self.stakes = Stakes(directory, self.inodes, self.ledger, self.sessions, self.start)
+        self.limits = Limits(self.osds, self.grants, self.ledger, self.inodes.adopted, self._distance, self.stakes.lost_bytes)
         self.limits.rooms.hear(directory.state)
         directory.on_change(self.limits.rooms.hear)
         self.releases = Releases(self.inodes, self.session_of, self.updates)
@@ -197,6 +199,7 @@ class Core:
                 former=self._former, anew=bool(self.ledger.generation), check=confinement.check, is_on_head=confinement.is_on_head,
                 osd_count=lambda: len(self.directory.state.osds),
             )  # fmt: skip
+            session.outbox.report_to(self.stakes.changed, self.stakes.lost_change)
             self._session_tasks.append(asyncio.ensure_future(session.run()))
         return session
 

@@ -7,6 +7,8 @@
     lock    a file lock that the MRC gave us, and the handle that it was taken through
     lost    whose lock on a file was given to somebody else, and the handle whose programs must not go on as if they had it
     proof   what an MRC that has started again wants to see of an open file (`Grant.proof`)
+    stake   a job may have unsent changes in an inode (`stakes`)
+    loss    a job has lost changes
 
 Rows have one size; the kind is its last byte and is written last (and cleared first), so that a row that is there is whole, wherever
 the kill comes. Slot 0 is the head. The memory is shared: another process maps it and reads the rows.
@@ -14,6 +16,9 @@ the kill comes. Slot 0 is the head. The memory is shared: another process maps i
 
 from __future__ import annotations
 
+import functools
+import hashlib
+import math
 import mmap
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
@@ -30,6 +35,7 @@ LockKind = Literal["p", "b"]
 _HEAD = Struct("<QIIB")  # magic, how often it was taken over, slots used, whether rows did not fit
 _ROW = Struct("<QQQQQIxxxB")  # five numbers, a short one, the kind
 _PROOF = Struct("<QQQQ")
+_NAME = Struct("<QQQ")  # the end of a file's name
 _BYTES = _ROW.size
 _KIND_AT = _BYTES - 1
 LEDGER_BYTES: Final = SLOTS_MAX * _BYTES
@@ -44,6 +50,14 @@ class _Kind(IntEnum):
     PASSED = 5
     PROOF = 6
     LOST_LOCK = 7
+    STAKE = 8
+    LOSS = 9
+
+
+@functools.lru_cache(maxsize=1024)
+def job_key(job: str) -> int:
+    """Return the number that stands for a job's name in rows."""
+    return int.from_bytes(hashlib.blake2b(job.encode(), digest_size=8).digest())
 
 
 class KeptLock(NamedTuple):
@@ -146,6 +160,32 @@ class Ledger:
         """No more."""
         self._remove(_Kind.DIRTY, ino)
 
+    def note_stake(self, job: str, ino: int, name: bytes) -> None:
+        """A job may have unsent changes in an inode from now on."""
+        self._add(_Kind.STAKE, job_key(job) ^ ino, ino, *_numbers_of(name))
+
+    def end_stake(self, job: str, ino: int) -> None:
+        """The job has none any more."""
+        self._remove(_Kind.STAKE, job_key(job) ^ ino)
+
+    def note_loss(self, key: int, written_at: float, name: str) -> None:
+        """The job with this `job_key` has lost a change of that time. For a moment its earlier loss is there, too."""
+        earlier = self._slots.pop((_Kind.LOSS, key), 0)
+        self._add(_Kind.LOSS, key, math.ceil(written_at * 1e6), *_numbers_of(name.encode()))
+        self._clear(earlier)
+
+    def forget_loss(self, key: int) -> None:
+        """Nobody will ask for a job's loss any more."""
+        self._remove(_Kind.LOSS, key)
+
+    def inherit_losses(self, now_at: float) -> list[tuple[int, float, str]]:
+        """End the former process's stakes: those in dirty inodes are losses. Return all losses, as `note_loss` takes them."""
+        for row in self._all(_Kind.STAKE):
+            if (_Kind.DIRTY, row[1]) in self._slots:
+                self.note_loss(row[0] ^ row[1], now_at, _name_of(row) or f"inode {row[1]:x}")
+            self._remove(_Kind.STAKE, row[0])
+        return [(row[0], row[1] / 1e6, _name_of(row)) for row in self._all(_Kind.LOSS)]
+
     def open(self, fh: int, ino: int, flags: int, uid: int) -> None:
         """A file was opened under this handle by a local user."""
         self._add(_Kind.FILE, fh, ino, uid, short=flags)
@@ -205,6 +245,13 @@ class Ledger:
         """Return the files of which bytes were not at the OSDs."""
         return {first for kind, first in self._slots if kind == _Kind.DIRTY}
 
+    def stakes(self) -> dict[int, set[int]]:
+        """Return the inodes in which each job has a stake, by `job_key`."""
+        stakes: dict[int, set[int]] = {}
+        for row in self._all(_Kind.STAKE):
+            stakes.setdefault(row[0] ^ row[1], set()).add(row[1])
+        return stakes
+
     def files(self) -> list[tuple[int, int, int, int]]:
         """Return rows of (handle, inode, flags of the open, uid that opened it)."""
         return [(row[0], row[1], row[5], row[2]) for row in self._all(_Kind.FILE)]
@@ -230,6 +277,15 @@ class Ledger:
 
     def __len__(self) -> int:
         return len(self._slots) + len(self._locks) + len(self._lost_locks)
+
+
+def _numbers_of(name: bytes) -> tuple[int, ...]:
+    short = name if len(name) <= _NAME.size else b"..." + name[3 - _NAME.size :]
+    return _NAME.unpack(short.ljust(_NAME.size, b"\0"))
+
+
+def _name_of(row: tuple[int, ...]) -> str:
+    return _NAME.pack(*row[2:5]).rstrip(b"\0").decode(errors="replace")
 
 
 def _lock_of(row: tuple[int, ...]) -> KeptLock:

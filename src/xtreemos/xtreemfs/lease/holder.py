@@ -52,6 +52,7 @@ from xtreemos.xtreemfs.lease.holder_model import (
     Suspend,
     Through,
     Tick,
+    Unparked,
     Vanished,
 )
 from xtreemos.xtreemfs.lease.holder_state import NONE, READ, WRITE, Held, Job, Releasing, Running, Stage
@@ -81,7 +82,7 @@ class Holder:
             Recalled: self._on_recalled, Flushed: self._on_flushed, GaveUp: self._on_gave_up, Invalidated: self._on_invalidated, Released: self._on_released,
             Cleaned: self._on_cleaned, Pin: self._on_pin, Opening: self._on_opening, Through: self._on_through, Give: self._on_give, Stale: self._on_stale,
             Connected: self._on_connected, Rest: self._on_rest, Cut: self._on_cut, Opened: self._on_opened, RenewAnswered: self._on_renew_answered,
-            SessionOver: self._on_session_over, Vanished: self._on_vanished, Tick: self._on_tick,
+            SessionOver: self._on_session_over, Vanished: self._on_vanished, Tick: self._on_tick, Unparked: self._on_unparked,
         }  # fmt: skip
 
     def on(self, event: Event, now_s: float) -> list[Effect]:
@@ -112,7 +113,7 @@ class Holder:
     def lasts(self, ino: int) -> bool:
         """Tell whether what is told of it now will be taken back if it changes: not if that is being done already."""
         held = self._held.get(ino)
-        return held is not None and held.job is None
+        return held is not None and held.job is None and not held.parked
 
     def lease_count(self) -> int:
         """Tell of how many inodes there is a lease."""
@@ -162,6 +163,11 @@ class Holder:
         """Whether the MRC has given it to others, and its copies are not dropped yet."""
         held = self._held.get(ino)
         return held is not None and held.job is not None and held.job.lost
+
+    def is_parked(self, ino: int) -> bool:
+        """Whether its lease was evicted, and may still be resumed."""
+        held = self._held.get(ino)
+        return held is not None and held.parked
 
     def is_last_round(self, ino: int, *, stored: bool) -> bool:
         """Whether a caller that needs the lease now waits for the next one, for this one goes when copies were dropped once more.
@@ -234,12 +240,13 @@ class Holder:
     def _on_opened(self, event: Opened) -> None:
         self._open = True
         self._renew_s = min(event.sent_s + RENEW_S, self._now_s + RENEW_S)
-        lost = set(event.lost)
+        lost, parked = set(event.lost), set(event.parked)
         for held in list(self._held.values()):
             held.recalls.clear()  # the MRC asks again for what it still wants
+            held.parked |= held.ino in parked
             if held.ino in lost:
                 self._lose(held)
-            elif held.releasing is not None:
+            elif held.releasing is not None and not held.parked:
                 self._repeat_release(held, held.releasing)
             elif held.job is not None:
                 held.job.seq = 0
@@ -250,10 +257,26 @@ class Holder:
             self._resume(held)
             self._drop_idle(held)
 
+    def _on_unparked(self, event: Unparked) -> None:
+        held = self._held.get(event.ino)
+        if held is None or not held.parked:
+            return
+        if event.epoch:
+            held.parked, held.epoch, held.watched = False, event.epoch, event.watched
+            if held.releasing is not None:
+                held.releasing.old_epoch = event.epoch
+                self._repeat_release(held, held.releasing)
+        else:
+            self._lose(held)
+        self._sync(held)
+        self._advance(held)
+        self._resume(held)
+        self._drop_idle(held)
+
     def _lose(self, held: Held) -> None:
         """The MRC gave it to others. Caches are dropped as after a recall."""
         self._void(held)
-        held.level, held.shared, held.releasing = NONE, NONE, None
+        held.level, held.shared, held.releasing, held.parked = NONE, NONE, None, False
         pending = held.job is not None and held.job.invalidating
         held.job = Job(NONE, lost=True, stage=Stage.INVALIDATE if pending else Stage.BEGIN, invalidating=pending, served=True)
         held.job.must_end = set(held.ops)
@@ -355,7 +378,7 @@ class Holder:
 
     def _resume(self, held: Held) -> None:
         """Begin what waits and may begin now, in order of arrival; ask for the rest."""
-        if not self._standing:
+        if not self._standing or held.parked:
             return
         for op, begin in list(held.waiting.items()):
             if not held.serves(begin):
@@ -370,6 +393,8 @@ class Holder:
 
     def _on_granted(self, event: Granted) -> None:
         held = self._get(event.ino)
+        if held.parked:  # the answer to a call from before the outage: it does not say who has written meanwhile
+            return
         asked = held.asked
         if event.asked:
             held.asked = NONE
@@ -430,7 +455,7 @@ class Holder:
 
     def _advance(self, held: Held) -> None:
         """Bring the give-back of an inode as far as it goes now; begin the next round if there is one."""
-        while True:
+        while not held.parked:
             if held.job is None and not self._next_job(held):
                 return
             job = held.job
@@ -540,7 +565,7 @@ class Holder:
     def _carry(self, held: Held, job: Job, seen: tuple[int, ...]) -> None:
         """Let writes go at the last moment; what they leave is written, and copies of it are dropped, as after the first round."""
         waiting = [op for op in seen if op in held.waiting]
-        if not (waiting and job.gate and self._standing and held.level == WRITE) or job.carried:
+        if not (waiting and job.gate and self._standing and held.level == WRITE) or job.carried or held.parked:
             return
         job.carried, job.served, job.again = True, True, False
         for op in waiting:
@@ -586,7 +611,7 @@ class Holder:
         pin_is_news = held.pin if not held.told_pin else not held.is_open
         news = held.told_through != held.through or (pin_is_news and not held.level and not held.shared)
         # Somebody waits for the answer to a declaration within an operation, which a job may wait for.
-        if (news or held.declared) and self._open and (held.job is None or held.declared) and not held.telling:
+        if (news or held.declared) and self._open and (held.job is None or held.declared) and not (held.telling or held.parked):
             if held.job is None and held.shared and held.through == NONE and held.ops:
                 held.job = Job(NONE)  # sharing ends with the release: what is under way ends first
                 self._advance(held)
@@ -604,6 +629,7 @@ class Holder:
                 or held.waiting
                 or held.job
                 or held.telling
+                or held.parked
                 or held.asked
                 or held.is_open
                 or held.through
@@ -635,7 +661,7 @@ class Holder:
 
     def _on_stale(self, event: Stale) -> None:
         held = self._held.get(event.ino)
-        if held is None or held.epoch != event.epoch or WRITE not in (held.level, held.shared):
+        if held is None or held.parked or held.epoch != event.epoch or WRITE not in (held.level, held.shared):
             return
         self._void(held)
         if held.shared:  # another writer was fenced: the next Ask brings the new epoch

@@ -163,6 +163,16 @@ class Opened(Event, frozen=True):
     sent_s: float
     """When OpenSession was sent, on the clock of `now_s`."""
     lost: tuple[int, ...] = ()
+    parked: tuple[int, ...] = ()
+    """Evicted like `lost`, but the driver keeps their unsent changes. Nothing is served or given back until Unparked."""
+
+
+class Unparked(Event, frozen=True):
+    """The MRC has resumed a parked WRITE lease with this epoch; 0: the lease is lost."""
+
+    ino: int
+    epoch: int = 0
+    watched: bool = False
 
 
 class RenewAnswered(Event, frozen=True):

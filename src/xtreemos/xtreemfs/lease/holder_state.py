@@ -96,6 +96,8 @@ class Held:
     job: Job | None = None
     releasing: Releasing | None = None
     forgetting: bool = False
+    parked: bool = False
+    """The lease was evicted and may be resumed. Until that is decided, the inode is treated as during the outage."""
 
     @property
     def idle(self) -> bool:
@@ -106,7 +108,7 @@ class Held:
     def busy(self) -> bool:
         """Whether something happens with it."""
         goes_on = self.ops or self.waiting or self.recalls or self.job or self.releasing or self.forgetting or self.asked
-        return bool(goes_on or self.flushing or self.declared)
+        return bool(goes_on or self.flushing or self.declared or self.parked)
 
     @property
     def may_rest(self) -> bool:
@@ -131,7 +133,7 @@ class Held:
         job = self.job
         if job is not None and (job.gate or (self.unsure and not job.lost)) and level > job.level:
             return False
-        return self.level >= level
+        return self.level >= level and not self.parked
 
     def shares(self, level: Level) -> bool:
         """Tell whether an operation may go to the OSDs without a lease."""
@@ -141,7 +143,7 @@ class Held:
         """Tell whether an operation may begin now: a truncation also while copies are dropped, for they wait for it."""
         if self.covers(begin.level) or self.shares(begin.level):
             return True
-        return begin.cuts and self.level == WRITE and self.job is not None and self.job.invalidating
+        return begin.cuts and self.level == WRITE and self.job is not None and self.job.invalidating and not self.parked
 
     def in_the_way(self, job: Job) -> bool:
         """Tell whether operations are under way that must end before the job is done."""

@@ -13,7 +13,7 @@ Source: fcntl(2), flock(2); the rules of splitting and merging as in fs/locks.c 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,6 +23,7 @@ from xtreemos.xtreemfs.lease.locks_model import (
     END,
     Cancel,
     ClientGone,
+    Contested,
     Deadlock,
     Effect,
     Event,
@@ -42,6 +43,8 @@ ROWS_PER_CLIENT_MAX = 16_384
 WAITING_PER_FILE_MAX = 4_096
 LOOKS_MAX = 16_384
 """Locks looked at for a circle of owners before a request that would wait is refused."""
+LOCKED_FILES_MAX = 100_000
+"""Files of which it is remembered that they were locked since a restart. Beyond that, clients that are still absent lose their locks."""
 
 
 @dataclass(slots=True, eq=False)
@@ -103,11 +106,18 @@ class _Client:
 
 
 class Locks:
-    """See the module. `grace`: clients from before a restart. If there are any, requests wait until GraceOver; reclaims and unlocks do not."""
+    """See the module. `grace`: clients from before a restart. If there are any, requests wait until GraceOver; reclaims and unlocks do not.
 
-    def __init__(self, *, grace: Iterable[str] = ()) -> None:
+    `lapsed`: clients that had expired with locks before the restart, each with the inodes that were `Contested` since.
+    """
+
+    def __init__(self, *, grace: Iterable[str] = (), lapsed: Mapping[str, Collection[int]] | None = None) -> None:
         self._believed = set(grace)
         """They have not said yet what they have, and nobody else can have had it since."""
+        self._late: dict[str, Collection[int]] = {**dict.fromkeys(sorted(self._believed), ()), **(lapsed or {})}
+        """Clients that have not been back since the restart, with the inodes that were contested before it."""
+        self._locked: dict[tuple[int, str], bool] = {}
+        """While a client is late: the files that were locked since the restart, and whether for writing."""
         self._files: dict[tuple[int, str], _File] = {}
         self._clients: dict[str, _Client] = {}
         self._waits: dict[int, _Wait] = {}
@@ -142,6 +152,10 @@ class Locks:
             for span in spans
             if client is None or owner[0] == client
         ]
+
+    def may_hold(self, client: str) -> bool:
+        """Tell whether a client holds locks, or could bring some back from before the restart."""
+        return client in self._clients or client in self._late
 
     def __len__(self) -> int:
         return sum(client.rows for client in self._clients.values())
@@ -184,8 +198,24 @@ class Locks:
             return False
         for span, other in list(file.gone.blockers(row.start, row.end, write=row.write)):
             file.gone.apply(file.gone.removing(other, span[0], span[1]))
+            self._out.append(Contested(other[0], row.ino))
+        if self._late:
+            self._note_locked(row)
         self._out.append(Got(event.request, got=True))
         return had and not row.write
+
+    def _note_locked(self, row: LockRow) -> None:
+        place = row.ino, row.kind
+        if place not in self._locked:
+            self._out += [Contested(client, row.ino) for client in self._late]
+        self._locked[place] = row.write or self._locked.get(place, False)
+        if len(self._locked) > LOCKED_FILES_MAX:
+            self._late, self._locked = {}, {}
+
+    def _end_lateness(self, client: str) -> None:
+        self._late.pop(client, None)
+        if not self._late:
+            self._locked.clear()
 
     def _change(self, file: _File, ino: int, kind: str, change: Change, *, bounded: bool = True) -> bool:
         """Change what an owner has in a file; False, and nothing is changed, if its client has too much for that."""
@@ -296,6 +326,8 @@ class Locks:
 
     def _on_client_gone(self, event: ClientGone) -> None:
         self._cancel_all(event.client)
+        if event.forever:
+            self._end_lateness(event.client)
         had = self._strip(event.client)
         for place, owned in had.items():
             file = self._files[place]
@@ -325,6 +357,7 @@ class Locks:
         rows = sorted(event.rows, key=lambda row: (row.ino, row.kind, row.owner, row.start))
         lost = [row for row in rows if not self._is_known(event.client, row)]
         unknown = set(lost)
+        self._end_lateness(event.client)
         had = self._strip(event.client)
         lost += [row for row in rows if row not in unknown and not self._restore_some(event.client, row)]
         self._out.append(Reclaimed(event.client, tuple(lost)))
@@ -337,6 +370,9 @@ class Locks:
         """Tell whether nobody can have had the lock since the client got it; just after a restart it is believed, if its session stood until then."""
         if client in self._believed:
             return True
+        if client in self._late:
+            was_written = self._locked.get((row.ino, row.kind))
+            return row.ino not in self._late[client] and (was_written is None or not (was_written or row.write))
         file, owner = self._files.get((row.ino, row.kind)), (client, row.owner)
         return file is not None and (owner in file.held.by_owner or file.gone.covers(owner, row.start, row.end))
 
@@ -379,6 +415,7 @@ def _blocker(file: _File, client: str, row: LockRow) -> tuple[Span, Owner] | Non
 __all__ = [
     "Cancel",
     "ClientGone",
+    "Contested",
     "Deadlock",
     "Effect",
     "Event",

@@ -101,6 +101,13 @@ class NoLocks(Effect, frozen=True):
     request: int
 
 
+class Contested(Effect, frozen=True):
+    """A lock is being granted in a file in which an absent client had locks, or may have had. Make that durable before the answer."""
+
+    client: str
+    ino: int
+
+
 class Reclaimed(Effect, frozen=True):
     """Answer to Reclaim. Owners of `lost` must not go on as if they had them: EIO on their descriptors."""
 

@@ -23,8 +23,10 @@ RETURN_S = 3.0
 """However late a server takes another one's place, clients have so long to find it: they may just have begun to dial the dead one."""
 RECALL_ANSWER_S = 45.0
 """A live client that leaves a recall unanswered for so long is not renewed any more: it ends up as if it were cut off."""
-LAPSED_S = 3600.0
-"""What nobody else wanted of an expired session is kept so long for its return; then all of it is evicted and the session forgotten."""
+EVICT_S = 3600.0
+"""An expired session keeps the leases that nobody else wants for so long. Its client can still resume them afterwards."""
+LAPSED_S = 30 * 86400.0
+"""An expired session is forgotten after so long, with its locks, open files and saved answers. No `--lost-after` is longer."""
 LEASES_PER_CLIENT_MAX = 150_000
 """A client that comes back claims them all, to an older server in one message: a frame has room for so many (23 bytes each), with all locks."""
 SHRINK_BATCH = 1_000

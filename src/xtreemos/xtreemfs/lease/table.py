@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from xtreemos.xtreemfs.lease.model import (
+    EVICT_S,
     LAPSED_S,
     LEASE_S,
     LEASES_PER_CLIENT_MAX,
@@ -23,7 +24,6 @@ from xtreemos.xtreemfs.lease.model import (
     RENEW_S,
     SESSIONS_MAX,
     SHRINK_BATCH,
-    Claim,
     Give,
     Given,
     How,
@@ -95,6 +95,8 @@ from xtreemos.xtreemfs.model import Level, volume_of
 
 _LOOK_S = 1.0
 """While a recall is out, or a client has too many leases, the table is looked at so often."""
+_HEAD_START = 1 << 62
+"""Turns by which an operation with `Ask.first` is ahead."""
 
 
 class Table:
@@ -106,6 +108,7 @@ class Table:
         lapsed: ids of clients whose sessions had expired: they may come back, and are not believed what they have.
         writers: who may have written what before the restart.
         doubted: those of `sessions` before whose return the store was repaired: what they have to READ is not believed, so they look again.
+        absent_s: for how long those of `lapsed` have been expired, as far as that is known.
     """
 
     def __init__(
@@ -116,6 +119,7 @@ class Table:
         lapsed: Collection[str] = (),
         writers: Iterable[Writer] = (),
         doubted: Collection[str] = (),
+        absent_s: Mapping[str, float] | None = None,
     ) -> None:
         self._inodes: dict[int, Inode] = {}
         self._ops: dict[int, Op] = {}
@@ -134,7 +138,7 @@ class Table:
         """Known before our restart, and not back yet: only they know what they have open."""
         self._graced = bool(self._missing)
         for client in lapsed:
-            self._add_lapsed(client)
+            self._add_lapsed(client).forget_s -= (absent_s or {}).get(client, 0.0)
         self._wake_s = started_s
         for row in writers:
             self._restore(row)
@@ -169,6 +173,10 @@ class Table:
         session = self._sessions.get(client)
         return session is None or not (session.live or any(self._inodes[ino].holders[client].through for ino in session.inos))
 
+    def longest_absent(self) -> str:
+        """Return the spent session that expired first, or ""."""
+        return min(filter(self.is_spent, self._sessions), key=lambda client: self._sessions[client].forget_s, default="")
+
     def waiting(self, ino: int) -> dict[int, str]:
         """Return the operations that wait for an inode, with their clients."""
         inode = self._inodes.get(ino)
@@ -190,6 +198,11 @@ class Table:
         inode = self._inodes.get(ino)
         return [holding.level for name, holding in inode.holders.items() if name != client] if inode is not None else []
 
+    def is_uncontended(self, client: str, ino: int) -> bool:
+        """Tell whether a client may change an inode without a recall: no other client has a lease of it or waits for it."""
+        inode = self._inodes.get(ino)
+        return not self._graced and (inode is None or not (inode.fencing or inode.queue or inode.holders.keys() - {client}))
+
     def direct_users(self, ino: int) -> list[str]:
         """Tell the clients that are heard of and whose kernels use an OSD's file of it by themselves."""
         inode = self._inodes.get(ino)
@@ -199,6 +212,12 @@ class Table:
         """Tell whether a client has a lease of an inode, or has it open."""
         inode = self._inodes.get(ino)
         return inode is not None and client in inode.holders
+
+    def has_open(self, client: str) -> bool:
+        """Tell whether a client may have a file open that has no name, or that could lose its name and live on."""
+        session = self._sessions.get(client)
+        inodes = (self._inodes[ino] for ino in (session.inos if session is not None else ()))
+        return any(inode.orphan or inode.holders[client].pin for inode in inodes)
 
     def is_live(self, client: str) -> bool:
         """Tell whether a client's session has not expired."""
@@ -278,24 +297,24 @@ class Table:
         self._unheard.discard(session.client)
         self._missing.discard(session.client)
         session.live, session.connected = True, True
-        session.expires_s, session.forget_s = self._now_s + LEASE_S, math.inf
+        session.expires_s, session.evict_s, session.forget_s = self._now_s + LEASE_S, math.inf, math.inf
         touched = list(session.inos)
         if event.anew:
             for ino in touched:
                 self._evict(session, ino)
-        lost = self._reclaim(session, event.held, trusted=trusted, unheard=unheard)
+        lost = self._reclaim(session, event, trusted=trusted, unheard=unheard)
         self._wake_s = min(self._wake_s, session.expires_s)
         self._out.append(Opened(event.client, new or event.anew, lost))
         self._pump(touched)
         self._grace_may_end()
 
-    def _reclaim(self, session: Session, claims: tuple[Claim, ...], *, trusted: bool, unheard: bool) -> tuple[int, ...]:
+    def _reclaim(self, session: Session, event: Open, *, trusted: bool, unheard: bool) -> tuple[int, ...]:
         """Bring what we know and what the client says it has together: both must say it. Returns what the client has no more.
 
         What was in our memory only before a restart is believed: what it has open, if it is `unheard` since; what it has to READ, if `trusted`.
         """
         lost = []
-        claimed = {claim.ino: claim for claim in claims}
+        claimed = {claim.ino: claim for claim in event.held}
         for ino in list(session.inos):
             holding = self._inodes[ino].holders[session.client]
             restored = holding.restored
@@ -310,12 +329,13 @@ class Table:
             if not believed and (claim.level or claim.shared):
                 lost.append(claim.ino)
             wrote = unheard and WRITE in (claim.level, claim.shared)
-            if not (believed or wrote or claim.through or (claim.pin and unheard)):
+            pin = claim.pin and (unheard or claim.ino in event.opened)
+            if not (believed or wrote or claim.through or pin):
                 continue
             inode = self._inodes.setdefault(claim.ino, Inode())
             inode.unsized |= wrote  # the store was put back from a copy: only the OSDs know how much
             holding = self._holding(session, claim.ino, inode)
-            holding.pin, holding.through = claim.pin and unheard, claim.through
+            holding.pin, holding.through = pin, claim.through
             inode.unsized |= claim.through == WRITE
             if claim.through:
                 self._recall_unaware(claim.ino, inode, session.client)
@@ -398,7 +418,12 @@ class Table:
             elif self._now_s >= session.forget_s:
                 session.forget_s = self._now_s + LAPSED_S
                 self._evict_all(session, through=False)
-            due_s = session.expires_s if session.live else session.forget_s
+            elif self._now_s >= session.evict_s:
+                session.evict_s = math.inf
+                for ino in list(session.inos):
+                    self._evict(session, ino)
+                    self._settle(session, ino)
+            due_s = session.expires_s if session.live else min(session.evict_s, session.forget_s)
             if session.recalls or len(session.inos) > LEASES_PER_CLIENT_MAX:
                 due_s = min(due_s, self._now_s + _LOOK_S)
             self._wake_s = min(self._wake_s, due_s)
@@ -413,8 +438,8 @@ class Table:
 
     def _lapse(self, session: Session) -> None:
         session.live, session.condemned = False, False
-        session.forget_s = self._now_s + LAPSED_S
-        self._wake_s = min(self._wake_s, session.forget_s)
+        session.evict_s, session.forget_s = self._now_s + EVICT_S, self._now_s + LAPSED_S
+        self._wake_s = min(self._wake_s, session.evict_s)
         self._out.append(Lapsed(session.client))
         touched = list(session.inos)  # before its own operations go: whoever waited for them takes from it at once, and the others would not be looked at
         self._disconnect(session)
@@ -491,7 +516,7 @@ class Table:
         if session is None or not self._usable(session):
             self._out.append(NoSession(event.client, event.op))
         else:
-            op = Op(event.op, event.client, merged(event.needs), next(self._turns))
+            op = Op(event.op, event.client, merged(event.needs), next(self._turns) - event.first * _HEAD_START)
             self._ops[op.number] = op
             session.ops.add(op.number)
             self._enqueue(op)
@@ -676,6 +701,7 @@ class Table:
             self._out.append(Fence(ino, session.client, holding.epoch, bool(holding.through)))
             for other in inode.holders.values():
                 other.epoch = 0 if other.shared else other.epoch  # fenced with it: a client that writes shared needs a new epoch too
+        holding.pin |= inode.orphan and not session.live  # a client reports an open file only when it gives the lease back
         holding.level, holding.shared, holding.restored = NONE, NONE, False
         self._ask_size(ino, inode)
 

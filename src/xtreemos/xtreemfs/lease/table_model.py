@@ -36,6 +36,8 @@ class Open(Event, frozen=True):
     """By another process than before, which has died: it did not give back what is not claimed."""
     heard: bool = True
     """It knows how its session was opened last. Else it may claim what it was told, in an answer that was lost, to have no more."""
+    opened: frozenset[int] = frozenset()
+    """Inodes that the client is known to have opened: its pins of these count although their leases were evicted."""
 
 
 class Cut(Event, frozen=True):
@@ -62,6 +64,8 @@ class Ask(Event, frozen=True):
     op: int
     client: str
     needs: tuple[Need, ...]
+    first: bool = False
+    """It goes before all ordinary operations. For resumptions and replays, whose client answers recalls only afterwards."""
 
 
 class Again(Event, frozen=True):

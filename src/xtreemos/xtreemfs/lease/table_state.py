@@ -121,6 +121,7 @@ class Session:
     connected: bool = True
     condemned: bool = False
     """It left a recall unanswered for too long: not renewed until it has expired."""
+    evict_s: float = math.inf
     forget_s: float = math.inf
     ops: set[int] = field(default_factory=set)
     inos: dict[int, None] = field(default_factory=dict)

@@ -30,9 +30,10 @@ class Plan(NamedTuple):
 class Pending:
     """One answer that is to go out: sent from here if it has a `call`, else by the task that waits for it."""
 
-    __slots__ = ("box", "call", "done", "error", "execute", "finish", "future", "given_up", "needs", "result")
+    __slots__ = ("box", "call", "done", "error", "execute", "finish", "first", "future", "given_up", "needs", "result")
 
-    def __init__(self, box: Outbox | None, call: ServerCall | None = None) -> None:
+    def __init__(self, box: Outbox | None, call: ServerCall | None = None, *, first: bool = False) -> None:
+        self.first = first  # see `table.Ask.first`
         self.box = box
         self.call = call
         self.needs: Callable[[], tuple[Need, ...]] = tuple

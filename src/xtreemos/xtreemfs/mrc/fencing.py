@@ -143,6 +143,7 @@ class Fencing:
         epoch = await self._when_there_is_room(self._core.leasing.new_epoch)
         try:
             await self._when_there_is_room(lambda: self._core.execute(do.Writer("", ino, epoch)))
+            await self._when_there_is_room(lambda: self._core.evictions.store(ino))
         except FsError as error:
             if error.errno != errno.ESTALE:
                 raise

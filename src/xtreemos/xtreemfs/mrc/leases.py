@@ -13,7 +13,7 @@ import functools
 import itertools
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from typing import Any, Final, Protocol, TypeVar
 
 from xtreemos.errors import InternalError, XosError
@@ -79,12 +79,13 @@ class Leasing:
         doubted: Collection[str],
         epoch: int,
         since_s: float | None = None,
+        absent_s: Mapping[str, float] | None = None,
     ) -> None:
         """`since_s`: when the server before us was heard last; it renewed no session later."""
         self.journal = journal
         self._loop = asyncio.get_running_loop()
         started_s = now_s() if since_s is None else max(since_s, now_s() + RETURN_S - LEASE_S)
-        self.table = Table(started_s, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted)
+        self.table = Table(started_s, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted, absent_s=absent_s)
         self._hooks = hooks
         self._note = note
         """Is told of refusals that no handler raises: those of an `rpc.Prompt`."""
@@ -262,13 +263,15 @@ class Leasing:
 
     # -- operations ------------------------------------------------------------------------------------------------------
 
-    def ask(self, client: str, needs: Callable[[], tuple[Need, ...]], execute: Callable[[Allowed], Plan]) -> Awaitable[Any]:
-        """Start an operation (now, in this very call); await the result for its answer.
+    def ask(
+        self, client: str, needs: Callable[[], tuple[Need, ...]], execute: Callable[[Allowed], Plan], *, first: bool = False
+    ) -> Awaitable[Any]:
+        """Start an operation (now, in this very call); await the result for its answer. `first`: see `table.Ask`.
 
         Raises (from the awaitable):
             FsError: as `needs` or `execute`, or EAGAIN: too many wait. SessionOver. Cancelling gives up waiting; what was done stays.
         """
-        pending = Pending(self._boxes.get(client))
+        pending = Pending(self._boxes.get(client), first=first)
         return self._await_op(self._begin(pending, client, needs, execute), pending)
 
     def serve(
@@ -295,7 +298,7 @@ class Leasing:
             self._fail(pending, error)
         else:
             self._pending[op] = pending
-            self.feed(table.Ask(op, client, needed))
+            self.feed(table.Ask(op, client, needed, pending.first))
 
     async def _await_op(self, op: int, pending: Pending) -> Any:
         try:
@@ -348,6 +351,11 @@ class Leasing:
         if client is None:
             raise SessionOver
         return client
+
+    def require_live(self, client: str) -> None:
+        """Raise SessionOver if a session has expired although its connection stands."""
+        if not self.table.is_live(client):
+            raise SessionOver
 
     def client_count(self) -> int:
         """Return how many sessions have a connection."""

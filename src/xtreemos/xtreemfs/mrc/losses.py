@@ -246,6 +246,7 @@ class Losses:
             if left is not None:
                 self._core.execute(do.Update(ino, size=left[0], blocks=left[1]), volume_of(ino))
                 self._shortened.add(ino)
+                self._core.evictions.end(ino)  # a writer that resumed would leave a hole where the lost bytes were
         except XosError as error:  # it is tried again
             log.info("inode %x cannot be shortened yet: %s", ino, error)
             return

@@ -29,6 +29,7 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.model import SEED_BYTES, Level, MrcRecord, Share, Standby
+from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.accounts import Accounts
 from xtreemos.xtreemfs.mrc.actors import Actors, VerifyTicket
 from xtreemos.xtreemfs.mrc.assigned import AssignedVolumes
@@ -171,7 +172,8 @@ class Server:
         store, directory = self.store, self._directory
         self.journal = Journal(store, self._on_broken)
         osds = Osds(OsdConnections(directory, self._doors.identity if self._doors.has_identity else None), directory)
-        self.worker = Worker(osds)
+        absences = Absences(Reading(store.kv, store.seq), int(time.time()))
+        self.worker = Worker(osds, absences)
         has_begun = False
         with contextlib.suppress(FsError):  # the disk is full: it has been said, and a client that makes a file will hear of it
             self.journal.execute(do.Begin(int(time.time() * 1000), self._term))
@@ -184,7 +186,7 @@ class Server:
         writers = _writer_rows(store)
         self.leasing = Leasing(
             self.journal, self.worker, self._note, sessions=sessions, lapsed=lapsed, writers=writers, doubted=doubted, epoch=epoch,
-            since_s=self._heard_s,
+            since_s=self._heard_s, absent_s=absences.absent_s(int(time.time())),
         )  # fmt: skip
         self.actors = self._actors(verify)
         self.events = Events(store.seq)
@@ -192,7 +194,7 @@ class Server:
             journal=self.journal, leasing=self.leasing, actors=self.actors, signer=self.signer, directory=directory, note=self.events.note,
             group=self._options.group, here="" if self._doors.has_identity else self._options.group, site=self._options.site,
         )  # fmt: skip
-        self.locking = Locking(self.core, grace=sessions)
+        self.locking = Locking(self.core, grace=sessions, lapsed=absences.lockers(), on_contested=self.worker.contested)
         self.opening = Opening(self.core, self._refuse, self._reclaim, self.neighbours.wait_known)
         self.files, self.attrs = Files(self.core), Attrs(self.core)
         self.making = Making(self.core, self.files.layout, self.opening, self._note)

@@ -13,6 +13,7 @@ from xtreemos.foundation.cancelling import Tasks
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
+from xtreemos.xtreemfs.mrc.absences import Absences
 from xtreemos.xtreemfs.mrc.errors import Replaced
 from xtreemos.xtreemfs.mrc.fencing import Fencing
 from xtreemos.xtreemfs.mrc.losses import Losses
@@ -33,13 +34,13 @@ FREE_BATCH: Final = 32  # in one command: each look into the store costs more, t
 class Worker:
     """Carries out what the lease table and the store leave to be done (`hooks.Hooks`), and runs the clock. One per MRC."""
 
-    def __init__(self, osds: Osds) -> None:
-        self._osds = osds
+    def __init__(self, osds: Osds, absences: Absences) -> None:
+        self._osds, self._absences = osds, absences
         self._losses = Losses(osds)
         self._beside = Tasks()
         self._fencing = Fencing(osds, self._losses, self._beside)
         self._unused: list[int] = []
-        self._unclosed: list[do.CloseSession] = []
+        self._unclosed: list[do.CloseSession] = absences.carry_over()
         self._unnoted: set[str] = set()
         """Sessions that the lease table has opened, and the store has not: its disk was full."""
         self._patience = Patience()
@@ -56,6 +57,7 @@ class Worker:
     def begin(self, core: Core, opening: Opening, locking: Locking) -> None:
         """Say what to work on: these parts need the lease table, which needs its hooks."""
         self.core, self.opening, self.locking = core, opening, locking
+        self._try(self._close_sessions)
         self._losses.begin(core)
         self._fencing.begin(core)
         core.makers.on_loss(self._start_recalling)
@@ -74,13 +76,29 @@ class Worker:
         if new:
             self._unnoted.add(client)
         if client in self._unnoted:
-            self.core.execute(do.OpenSession(client, self.opening.nodes.get(client, ""), int(time.time())))
+            node, is_same = self.opening.nodes.get(client, ""), self.opening.is_same_process(client)
+            self.core.execute(do.OpenSession(client, node, int(time.time()), keeps_answers=is_same))
             self._unnoted.discard(client)
             self._unclosed = [command for command in self._unclosed if command.client != client]
+        self._end_absence(client)
         self.opening.reclaim(client)
+
+    def _end_absence(self, client: str) -> None:
+        leasing = self.core.leasing
+        for ino in self._absences.end(client, lambda ino: leasing.table.has(client, ino)):
+            if not leasing.table.in_grace:  # else `grace_over` follows
+                leasing.feed(table.Orphan(ino))
+
+    def contested(self, client: str, ino: int) -> None:
+        """See `locks.Contested`."""
+        if (command := self._absences.contest(client, ino)) is not None:
+            self._close_session(command)
 
     def fence(self, effect: table.Fence) -> None:
         """See `Hooks`."""
+        inode = self.core.state.find_inode(effect.ino) if effect.client in self.core.nodes else None
+        if inode is not None and inode.is_file:
+            self.core.evictions.note(effect.ino, effect.client, effect.epoch)
         self._fencing.fence(effect.ino)
 
     def unused(self, ino: int) -> None:
@@ -89,7 +107,9 @@ class Worker:
 
     def lapsed(self, client: str) -> None:
         """See `Hooks`."""
-        self._close_session(do.CloseSession(client, lapsed=True))  # before others get anything: after a restart it is not believed
+        has_open, has_locks = self.core.leasing.table.has_open(client), self.locking.locks.may_hold(client)
+        command = self._absences.begin(client, int(time.time()), has_open=has_open, has_locks=has_locks)
+        self._close_session(command)  # before others get anything: after a restart its leases are not believed
         self.locking.feed(locks.ClientGone(client))
         self._fencing.note_lapsed(self.core.nodes.get(client, ""))
         self.core.executed.forget(client)
@@ -97,6 +117,7 @@ class Worker:
     def forgotten(self, client: str) -> None:
         """See `Hooks`."""
         self.locking.feed(locks.ClientGone(client, forever=True))
+        self._end_absence(client)
         self.core.gone(client)
         self._unnoted.discard(client)
         self.opening.nodes.pop(client, None)
@@ -112,14 +133,15 @@ class Worker:
             del self._unclosed[0]
 
     def grace_over(self) -> None:
-        """See `Hooks`: files without a name that nobody claimed go."""
+        """See `Hooks`: files without a name that nobody claimed go, unless a late client may have them open."""
         self.locking.feed(locks.GraceOver())
         self.look_at_orphans()
 
     def look_at_orphans(self) -> None:
         """Let the table say of every file without a name when nobody has it open."""
         for ino in self.core.state.orphans():
-            self.core.leasing.feed(table.Orphan(ino))
+            if ino not in self._absences.unclaimed:
+                self.core.leasing.feed(table.Orphan(ino))
 
     # -- the clock -------------------------------------------------------------------------------------------------------
 
@@ -130,6 +152,7 @@ class Worker:
             self.core.leasing.tick()
             for work in (self._close_sessions, self.opening.flush_ended_if_due, self._free_unused, self._delete_garbage, self._purge, self._losses.look):
                 self._try(work)
+            self._try(self.core.evictions.flush)
             self._look_at_room()
             self.core.journal.tick()
 

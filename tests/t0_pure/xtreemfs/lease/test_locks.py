@@ -9,6 +9,7 @@ from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.locks import (
     Cancel,
     ClientGone,
+    Contested,
     Deadlock,
     Got,
     GraceOver,
@@ -162,7 +163,7 @@ def test_everything_of_a_dead_client_goes_to_those_who_wait():
     asker.lock("b", 3, 0, 9, True, wait=True)
     asker.lock("b", 3, 20, 29, True, ino=8, wait=True)
     asker.lock("a", 4, 0, 9, True, wait=True)
-    assert asker.locks.on(ClientGone("a")) == [Got(3, True), Got(4, True)]
+    assert asker.locks.on(ClientGone("a")) == [Contested("a", 7), Got(3, True), Contested("a", 8), Got(4, True)]
     assert asker.unlock("b", 3) == []
 
 
@@ -246,7 +247,7 @@ def test_locks_are_what_a_map_of_bytes_says(steps):
         if what in {"read", "write"}:
             write = what == "write"
             free = all(who == me or not (write or theirs) for byte in bytes_[start : end + 1] for who, theirs in byte.items())
-            assert asker.lock(client, owner, start, end, write)[0].got is free
+            assert asker.lock(client, owner, start, end, write)[-1].got is free
             for byte in bytes_[start : end + 1] if free else ():
                 byte[me] = write
         elif what == "gone":
@@ -283,7 +284,8 @@ def test_nobody_waits_for_what_is_free_or_in_a_circle(steps):
         else:
             out = asker.unlock(client, owner, start, end, all_of_owner=what == "all")
         for effect in out:
-            del waiting[effect.request]
+            if not isinstance(effect, Contested):
+                del waiting[effect.request]
         for c, r in waiting.values():
             assert asker.locks.blocker(c, r) is not None
         holders = {(c, r.owner) for c, r in asker.locks.rows()}

@@ -332,3 +332,9 @@ class Inodes:
                 break
             yield above
             above = self.get(above.kernel.known_as[0]) if above.kernel.known_as is not None else None
+
+    def path_of(self, ino: int, name: bytes = b"") -> str:
+        """Return the path below the mount of an inode, or of a name in it, as far as the kernel has asked for it."""
+        inode = self.get(ino)
+        names = [one.kernel.known_as[1] for one in (self.path_to(inode) if inode else ()) if one.kernel.known_as is not None]
+        return b"/".join(filter(None, [*reversed(names), name])).decode(errors="replace") or f"inode {ino:x}"

@@ -317,6 +317,7 @@ class Renewal:
         if now_s() > self._renewed_s + RENEWED_S:
             self._renewed_s = math.inf
             self.end()
+        number = errno.EACCES if number == errno.ESTALE else number  # the MRC says whether an evicted writer may resume
         if number not in self._begun and number in {errno.EACCES, LOST}:
             self._begun[number] = asyncio.ensure_future(
                 self._stand(list(sent)) if number == errno.EACCES else self._outdate(striped, list(sent))
@@ -460,6 +461,7 @@ class FileData(FileReader):
         self.shortening = Shortening(inode.size)
         self._relocation = Relocation()
         self._late: set[asyncio.Task[int]] = set()
+        self._parked: asyncio.Future[None] | None = None
         self.others_wrote = inode.ino in store.inherited  # perhaps: then a sync is for all of it, not for what we know of
 
     @property
@@ -508,7 +510,7 @@ class FileData(FileReader):
         self._draining |= not full_only
         full_only = not self._draining
         held_up = self._truncating.locked() or self.renewal.is_under_way or self.shortening.task is not None
-        if free <= 0 or places <= 0 or not dirty.waiting_bytes or held_up:
+        if free <= 0 or places <= 0 or not dirty.waiting_bytes or held_up or self._parked is not None:
             return
         sync = sync and not dirty.flying and dirty.waiting_bytes <= SMALL_FILE_BYTES and not (self.others_wrote or self.striped.unsynced)
         taken = dirty.take(full_only=full_only, bytes_max=free, count_max=places)
@@ -551,6 +553,25 @@ class FileData(FileReader):
         """Have the pieces in flight wait again, to be sent to other OSDs."""
         self._take_back(list(self.dirty.flying))
         self._abandon()
+
+    def park(self) -> None:
+        """The lease was evicted and may be resumed: send nothing until `unpark`, and then the pieces in flight again."""
+        if self._parked is None:
+            self._parked = asyncio.get_running_loop().create_future()
+            self._expect(self._parked)
+            self.recall_pieces()
+
+    def unpark(self) -> None:
+        """The lease is resumed, or lost."""
+        if self._parked is not None:
+            self._parked.set_result(None)
+            self._parked = None
+            self.renewal.end()
+
+    @property
+    def sent_size(self) -> int:
+        """The file's size without the unsent bytes at its end."""
+        return min(self.inode.size, max(self.shortening.settled_bytes, self.on_osds_bytes)) if self.dirty else self.inode.size
 
     def note_stalled(self) -> None:
         """No replica has answered for `RELOCATE_S`. A file that is still empty there moves to other OSDs."""
@@ -706,6 +727,7 @@ class FileData(FileReader):
         self.error = number if number in NO_ROOM else errno.EIO
         self.errors += 1
         self.failed_s = now_s()
+        self._store.on_lost(self.inode.ino)
         self._note_stake()
 
     def note_writers(self, *, alone: bool) -> None:
@@ -803,6 +825,9 @@ class FileData(FileReader):
                     self._failed(failure.errno)
                 if failure.errno == errno.EACCES and (not refused or now_s() > began_s + RENEWED_S):
                     refused = True
+                elif failure.errno == errno.ESTALE and not refused:  # the lease may have been evicted and resumed meanwhile
+                    refused = True
+                    await self._has_moved(layout)
                 elif failure.errno not in MOVED or not await self._has_moved(layout):
                     raise FuseError(failure.errno) from failure
 

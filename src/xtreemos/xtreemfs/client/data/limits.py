@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 from xtreemos.xtreemfs.client.cache.attributes import Attributes
 from xtreemos.xtreemfs.client.data.copies import CopiedFile
+from xtreemos.xtreemfs.client.data.dirty import DirtyFile
 from xtreemos.xtreemfs.client.data.osds import Parcels
 from xtreemos.xtreemfs.client.data.pulses import Pulses
 from xtreemos.xtreemfs.client.ledger import Ledger
@@ -54,6 +55,8 @@ class Blocks(Protocol):
 
 class File(Protocol):
     """The unwritten bytes of one file, as far as they are bounded."""
+
+    dirty: DirtyFile
 
     @property
     def osds(self) -> Collection[str]:
@@ -185,8 +188,10 @@ class Limits:
         ledger: Ledger,
         inherited: Collection[int] = (),
         distance: Callable[[str], int] = lambda _osd: 0,
+        on_lost: Callable[[int], None] = lambda _ino: None,
     ) -> None:
-        """`distance` of an OSD: of several copies the nearest is read first."""
+        """`distance` of an OSD: of several copies the nearest is read first. `on_lost` is told of each file that loses bytes."""
+        self.on_lost = on_lost
         self.osds = osds
         self.pulses = Pulses(osds)
         self.distance = distance

@@ -82,6 +82,7 @@ class Following:
         self._segments = {
             job: kept.get(job) or Segment(one, Within(self._operations, one.uid)) for job, one in self._roll.entries.items()
         }
+        self._client.stakes.follow({job: (one.notes, one.bytes) for job, one in self._roll.entries.items()})
         self._uids.clear()
         self._uids.update(one.uid for one in self._roll.entries.values())
         self._writers.clear()
@@ -272,11 +273,12 @@ class Following:
         """Take a process for one of a job as long as this call is open; one EVENT says that it is. `bytes` false: only its names are noted."""
         pid = int(call.params["pid"])
         self._undoing[pid] = call.params["job"], Depth.BYTES if call.params["bytes"] else Depth.NAME
+        self._client.stakes.helpers[pid] = call.params["job"]
         try:
             call.send_event({})
             await asyncio.Event().wait()
         finally:
-            del self._undoing[pid]
+            del self._undoing[pid], self._client.stakes.helpers[pid]
 
 
 def _target(q: Any) -> int:

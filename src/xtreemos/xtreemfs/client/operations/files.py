@@ -190,6 +190,8 @@ class Opening:
         if not inode.opened.handles:
             self.client.ledger.prove(inode.ino, inode.proof)
         handle = self.keep_open(session, inode, fh, flags, uid)
+        if handle.writes:
+            self.client.stakes.opened(q.pid, inode.ino, fh)
         if inode.kernel.backing is not None:
             # Of the kernel's file: reads and writes come to us.
             bypass = c.FOPEN_DIRECT_IO if handle.writes or flags & os.O_DIRECT else 0
@@ -272,6 +274,7 @@ class Opening:
     def release(self, q: m.Release) -> Awaitable[None] | None:
         handle = self.handles.files.pop(q.fh, None)
         self.client.ledger.close(q.fh)
+        self.client.stakes.closed(q.fh)
         if handle is None:
             return None
         client, inode = self.client, handle.inode
@@ -446,6 +449,7 @@ class Files:
     def _take_write(self, handle: FileHandle, inode: Inode, q: m.Write) -> int:
         offset, appends, found_ns = place_of(inode, q), is_append(handle, q), inode.size and inode.mtime_ns
         end, lost_bits = offset + len(q.data), self.handles.lost_bits(inode, q, able=not q.write_flags & c.WRITE_KILL_SUIDGID)
+        self.client.stakes.changed(0 if q.write_flags & c.WRITE_CACHE else q.pid, inode.ino)
         for first, last in inode.kernel.missed.counting(offset, q.data) if q.write_flags & c.WRITE_CACHE else [(offset, end)]:
             self.take(inode, first, memoryview(q.data)[first - offset : last - offset], lost_bits=lost_bits)
         if appends:
@@ -521,7 +525,7 @@ class Files:
                     client.data_of(inode).was_lost()
                     raise FuseError(errno.EIO)
                 # A page of a mapping that was changed in the moment in which the lease went: it is written when it is back.
-                client.data_of(inode).late(self.leases.relying(session, inode, Level.WRITE, None, work))
+                client.data_of(inode).late(self._write_late(session, inode, work))
                 return len(q.data)
             if op.go is not None:
                 # The recall under way waits for this page, so nothing may be asked of the MRC now, which waits for the recall.
@@ -537,6 +541,18 @@ class Files:
         if client.limits.is_full:
             await client.limits.wait_room(client.data_of(inode))
         return written
+
+    async def _write_late(self, session: Session, inode: Inode, write: Callable[[h.Go], Awaitable[int]]) -> int:
+        """Write mapped pages under the next lease. FuseError(EIO): an outage came between, and they would undo the work of others."""
+        life, mtime_ns = session.life, inode.mtime_ns
+
+        async def work(go: h.Go) -> int:
+            is_overtaken = life not in {0, session.life} and inode.attr.mtime_ns != mtime_ns
+            if is_overtaken or self.client.stakes.bar_of(inode.ino):
+                raise FuseError(errno.EIO)
+            return await write(go)
+
+        return await self.leases.relying(session, inode, Level.WRITE, None, work)
 
     # -------------------------------------------------------------------------------------------------------- writing back
 

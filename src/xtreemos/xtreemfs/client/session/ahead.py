@@ -3,14 +3,14 @@
 A client with the WRITE lease of a directory makes, links, renames and removes names in it by itself, new ones with inode numbers that the MRC has
 reserved for it, and tells the MRC a little later, many in one message; likewise attributes, under the WRITE lease of their inode. One message is under
 way at a time and is sent until it is answered, so what was done later is never there without what was done before. Nobody else sees these inodes
-meanwhile: a look at one recalls the lease, and first everything is told. What is not answered when the lease is lost is void. `outbox` tells it, and
+meanwhile: a look at one recalls the lease, and first everything is told. What is not answered when the lease is evicted is replayed, or void. `outbox` tells it, and
 `ahead_rules` says what may be changed so; docs/protocols/leases.md, "Asynchronous changes", tells both sides together.
 """
 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
@@ -76,6 +76,9 @@ class Ahead(Generic[T]):
 
     def __len__(self) -> int:
         return len(self._open)
+
+    def __iter__(self) -> Iterator[Made[T]]:
+        return iter(list(self._open.values()))
 
     @property
     def is_full(self) -> bool:
@@ -169,6 +172,22 @@ class Ahead(Generic[T]):
         for made in lost:
             made.void = True
             self._end(made)
+        return lost
+
+    def drop(self, first: Made[T], is_by_same: Callable[[Made[T]], bool]) -> list[Made[T]]:
+        """One change cannot be replayed: return it and the later ones that depend on it, which are all void now.
+
+        Those are the changes of the same inodes, and those by the same author in the same directories: `cp a b; rm a` must not lose both.
+        """
+        folders, inodes, lost = set(first.under), set[int](), []
+        for made in self:
+            follows = (is_by_same(made) and not folders.isdisjoint(made.under)) or not inodes.isdisjoint(made.concerned)
+            if made is first or (made.number > first.number and follows):
+                folders.update(made.under)
+                inodes.update((made.ino, *made.others))
+                made.void = True
+                self._end(made)
+                lost.append(made)
         return lost
 
     def _end(self, made: Made[T]) -> None:

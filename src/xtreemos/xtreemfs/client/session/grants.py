@@ -118,6 +118,7 @@ class Grants:
         if refused:
             await session.renew()
         await session.stand()
+        await session.wait_unparked(inode.ino)
         epoch = session.holder.epoch(inode.ino)
         if inode.layout is None or inode.capability("w" if epoch else "r", epoch) is None:
             await self.ask_anew(inode)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import enum
 import errno
 import functools
 import logging
@@ -40,6 +41,8 @@ POSTPONE_S: Final = 0.1
 """How long a single change may wait for the bytes of an `fsync`, so that a new file and its size take one commit."""
 REFUSED_S: Final = 60.0
 """After the MRC has refused a provisional size, none is sent for so long."""
+NO_ROOM_S: Final = 1.0
+"""A change that the MRC has no disk space for is sent again after so long."""
 FULL_COUNT: Final = 2 * MESSAGE_MAX
 """With so many waiting, a message goes at once. It takes the older half, whose bytes have reached the OSDs, so their sizes go with it."""
 
@@ -99,6 +102,13 @@ class Executed:
         (self._told.discard if uid is None else self._told.add)(ino)
 
 
+class Bar(enum.Enum):
+    """Why a change must not be replayed."""
+
+    SUPERSEDED = "another attempt of its job may have started, and must not hear of the loss"
+    LOCK_LOST = "its author has lost a lock that may have protected it"
+
+
 class What(NamedTuple):
     """What the MRC has to hear of one change, and on whose behalf it was made."""
 
@@ -109,6 +119,12 @@ class What(NamedTuple):
     due_s: float = 0.0
     """When it is sent at the latest, by the loop's clock; `latest_s`: the same if it is postponed."""
     latest_s: float = 0.0
+    job: str = ""
+    bar: Bar | None = None
+
+
+class _MessageOutdated(Exception):
+    """The session was opened again while a message waited, and the next one needs another method."""
 
 
 class Outbox:
@@ -142,6 +158,43 @@ class Outbox:
         self._refused_until_s = 0.0
         self._unsized: dict[int, None] = {}
         """New files whose Create could not carry their size: it goes with a later message."""
+        self._replay_until = 0
+        """The changes up to this number were made before the session expired."""
+        self._evicted: set[int] = set()
+        self._changed: Callable[[int, int], str] = lambda _thread, _ino: ""
+        self._lost: Callable[[str, int, bytes], None] = lambda _job, _ino, _name: None
+
+    def report_to(self, changed: Callable[[int, int], str], lost: Callable[[str, int, bytes], None]) -> None:
+        """Name the functions that attribute changes and losses to jobs: see `Stakes.changed` and `lost_change`."""
+        self._changed, self._lost = changed, lost
+
+    def begin_replay(self, evicted: Iterable[int]) -> None:
+        """The session had expired, and these leases are gone: all unanswered changes go by `mrc.replay`."""
+        if (last := self.ahead.last) is not None:
+            self._replay_until, self._evicted = last.number, set(filter(self.ahead.concerns, evicted))
+
+    def forgo_replay(self) -> None:
+        """The MRC cannot replay: it will refuse the changes whose leases are gone."""
+        self._replay_until = 0
+
+    @property
+    def _is_replaying(self) -> bool:
+        first = self.ahead.first
+        return first is not None and (first.number <= self._replay_until or any(map(self._holder.is_parked, first.under)))
+
+    def bar(self, is_barred: Callable[[Made[What]], bool], reason: Bar) -> None:
+        """Never replay these changes. While their leases stand, no other node has looked, and they are reported as usual."""
+        for made in filter(is_barred, self.ahead):
+            made.amend(made.what._replace(bar=made.what.bar or reason))
+
+    def drop_barred(self) -> None:
+        """Drop the barred changes that would be replayed. Their inodes must be parked, or other jobs' changes would go too."""
+        for made in self.ahead if self._is_replaying else ():
+            if made.what.bar and not made.void and not self._evicted.isdisjoint(made.concerned):
+                self._lose(self._drop(made))
+
+    def _drop(self, first: Made[What]) -> list[Made[What]]:
+        return self.ahead.drop(first, lambda made: made.what.job == first.what.job)
 
     def note_server(self, *, takes_written: bool) -> None:
         """Note what the MRC on a new connection understands."""
@@ -158,7 +211,8 @@ class Outbox:
         leases = tuple((one, self._holder.epoch(one)) for one in under)
         now_s = asyncio.get_running_loop().time()
         wait_s = self._pace.wait_s(now_s)
-        made = Made(under, What(q, leases, change, now_s + wait_s, now_s + max(wait_s, POSTPONE_S)), ino, others)
+        job = self._changed(q.pid, under[0])
+        made = Made(under, What(q, leases, change, now_s + wait_s, now_s + max(wait_s, POSTPONE_S), job), ino, others)
         for concerned in made.concerned:
             inode = self._inodes.get(concerned)
             if inode is not None:
@@ -232,6 +286,8 @@ class Outbox:
 
         async def message(peer: Peer) -> pa.Tell:
             nonlocal tell
+            if replays != self._is_replaying:
+                raise _MessageOutdated
             sent[:] = self.ahead.message()
             barred.clear()
             steps = []
@@ -245,17 +301,20 @@ class Outbox:
                     barred.append(errno_of(refused))
                     break
                 change = what.change
-                if isinstance(change, pa.Create) and made.number > self._tried:
+                if isinstance(change, pa.Create) and made.number > self._tried and not replays:
                     change = self._with_size(change)
                 self._tried = max(self._tried, made.number)
                 steps.append(pa.Step(who, made.number, what.leases, change))
-            tell = pa.Tell(tuple(steps), () if barred else self._late_sizes())
+            tell = pa.Tell(tuple(steps), () if barred or replays else self._late_sizes())
             return tell
 
         if self._link.peer is None:
             await self._link.wait_up()
+        replays = self._is_replaying
         try:
-            answer = await self._link.call("mrc.tell", message, tuple[int, ...], again=True)
+            answer = await self._link.call("mrc.replay" if replays else "mrc.tell", message, tuple[int, ...], again=True)
+        except _MessageOutdated:
+            return
         except FuseError as error:
             if error.errno == errno.EOPNOTSUPP and any(
                 create.provisional for create in _creates(tell)
@@ -269,7 +328,19 @@ class Outbox:
         answer, refusals = answer[: len(sent)], answer[len(sent) :]
         if not any(answer):
             answer = (*answer, *barred)
-        lost = self.ahead.answered(sent, answer)
+        if errno.ENOSPC in answer:
+            self._take_answer(tell, sent, answer[: answer.index(errno.ENOSPC)], (), replays=replays)
+            await asyncio.sleep(NO_ROOM_S)
+        else:
+            self._take_answer(tell, sent, answer, refusals, replays=replays)
+
+    def _take_answer(
+        self, tell: pa.Tell, sent: list[Made[What]], answer: Sequence[int], refusals: Sequence[int], *, replays: bool
+    ) -> None:
+        """Take the results of a message's steps, and the `refusals` of its updates."""
+        refused_steps = (made for made, refused in zip(sent, answer, strict=False) if refused and replays)
+        lost = [one for made in refused_steps if not made.void for one in self._drop(made)]
+        lost += self.ahead.answered(sent, answer)
         told = [made for made in sent[: len(answer)] if not made.void]
         for made in told:
             self._is_told(made)
@@ -354,20 +425,24 @@ class Outbox:
         """These will never be, though programs believe in them. What else was done under their leases is lost with these: nothing comes without what was before it."""
         if lost:
             log.warning("%d changes that were made asynchronously are lost, the first is %r", len(lost), lost[0].what.change)
+        missed = {ino for made in lost if made.what.bar is not Bar.SUPERSEDED for ino in made.concerned}
         for ino in dict.fromkeys(ino for made in lost for ino in made.concerned):
-            self._doubt(ino)
+            self._doubt(ino, is_missed=ino in missed)
         for made in lost:
+            change = made.what.change
+            self._lost(made.what.job, made.under[0], b"" if isinstance(change, pa.SetAttr) else change.name)
             for ino, epoch in made.what.leases:
                 self._feed(h.Stale(ino, epoch))
             if made.ino:
                 self._feed(h.Stale(made.ino, self._holder.epoch(made.ino)))
             _wake(made)
 
-    def _doubt(self, ino: int) -> None:
-        """What is believed of an inode is wrong; a program that syncs it hears of that."""
-        self.is_even(ino)
+    def _doubt(self, ino: int, *, is_missed: bool) -> None:
+        """What is believed of an inode is wrong. If the lost change `is_missed`, a program that syncs the inode hears of that."""
+        if not self.ahead.concerns(ino):
+            self.is_even(ino)
         inode = self._inodes.get(ino)
-        if inode is None or inode.attr.is_dir:
+        if is_missed and (inode is None or inode.attr.is_dir):
             self.losses.add(ino)
         if inode is None:
             return
@@ -375,7 +450,7 @@ class Outbox:
         if inode.attr.is_dir:
             inode.names.drop()
         inode.capabilities.clear()
-        if inode.data is not None:
+        if is_missed and inode.data is not None:
             inode.data.was_lost()
 
     async def wait_told(self, inos: Sequence[int]) -> None:

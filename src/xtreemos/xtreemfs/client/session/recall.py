@@ -10,7 +10,7 @@ import contextlib
 import errno
 import logging
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
 from xtreemos.fabric.rpc import Peer
 from xtreemos.foundation.clocks import boot_clock_s as now_s
@@ -21,6 +21,8 @@ from xtreemos.xtreemfs.client.cache.kernel import WHOLE
 from xtreemos.xtreemfs.client.cache.pages import Pages
 from xtreemos.xtreemfs.client.core import Core
 from xtreemos.xtreemfs.client.session.connection import asked, patient
+from xtreemos.xtreemfs.client.session.outbox import Bar
+from xtreemos.xtreemfs.client.session.parking import Parking
 from xtreemos.xtreemfs.client.session.session import Op, Session, asked_as
 from xtreemos.xtreemfs.fuse.errors import FuseError, NotifyFailed, SessionEnded
 from xtreemos.xtreemfs.fuse.model import Request
@@ -34,6 +36,7 @@ class Recall:
 
     def __init__(self, core: Core, names: KernelNames, pages: Pages) -> None:
         self._core, self._names, self._pages = core, names, pages
+        self._parking = Parking(core, self._give_up)
         self._follow: Callable[[Inode, int, bytes], None] = lambda _inode, _folder, _name: None
 
     def on_moved(self, follow: Callable[[Inode, int, bytes], None]) -> None:
@@ -44,6 +47,7 @@ class Recall:
         """Wait until the kernel shows no pages from before others had the file. To be awaited before an answer that a program takes as a sign of what is
         there now: a lock, attributes.
         """
+        await self._core.session_of(inode.ino).wait_unparked(inode.ino)
         while (taken := inode.kernel.taken) is not None:
             self._core.session_of(inode.ino).hurry(inode.ino)
             await patient(lambda: asyncio.shield(taken))
@@ -170,6 +174,8 @@ class Recall:
             return
         if inode.data is not None:
             inode.data.fail(errno.EIO)
+            if self._core.stakes.bar_of(ino) is Bar.SUPERSEDED:
+                inode.data.note_told()  # the next attempt may open the file here, and has lost nothing
         inode.fail()
 
     def last_word(self, ino: int, epoch: int) -> protocol.Update | None:
@@ -199,6 +205,8 @@ class Recall:
             inode.believe(False)
             inode.displace()
             inode.kernel.take_away()
+            if inode.data is not None:
+                inode.data.unpark()
 
     def suspended(self, session: Session, *, early: bool) -> None:
         self._core.grants.outdate_all()
@@ -248,13 +256,27 @@ class Recall:
     def locks(self, session: Session) -> tuple[protocol.LockRow, ...]:
         return self._core.locks.rows(session.mrc)
 
-    def lost(self, session: Session, inos: Sequence[int], locks: Iterable[protocol.LockRow]) -> None:
+    def park(self, session: Session, ino: int) -> bool:
+        return self._parking.park(session, ino)
+
+    def _give_up(self, session: Session, ino: int) -> None:
+        """A parked lease is not resumed. If its release was under way, all bytes are at the OSDs, and nothing is void."""
+        level, epoch = session.holder.releasing(ino), session.holder.word_epoch(ino)
+        if level is not None and level < Level.WRITE:
+            self.released(ino, level, self.last_word(ino, epoch) if epoch else None)
+        else:
+            self.fail_dirty(ino)
+        self.disown(ino)
+
+    def lost(self, session: Session, inos: Sequence[int], locks: Sequence[protocol.LockRow]) -> None:
         if inos:
             log.warning("%d inodes were given to others while %s was away", len(inos), session.link.label)
         for ino in inos:
             # Others have changed it since: nothing of ours, bytes or size, told or not, may go over theirs when we get it again.
             self.fail_dirty(ino)
             self.disown(ino)
+        if locks:
+            self._core.stakes.lost_locks(session, locks)
         for row in locks:
             log.warning("a lock on inode %x was given to others while %s was away", row.ino, session.link.label)
             self._core.locks.lose(session.mrc, row)

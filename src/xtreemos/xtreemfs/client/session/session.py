@@ -192,7 +192,10 @@ class Caches(Protocol):
     def forget_later(self, session: Session, seq: int) -> bool:
         """The MRC's last change was `seq`. If later ones are known here its store was put back from a copy: forget all of it, and return True."""
 
-    def lost(self, session: Session, inos: Sequence[int], locks: Iterable[protocol.LockRow]) -> None:
+    def park(self, session: Session, ino: int) -> bool:
+        """Keep the unsent changes of an evicted inode for a replay; tell whether it has any. `Session.unpark` follows."""
+
+    def lost(self, session: Session, inos: Sequence[int], locks: Sequence[protocol.LockRow]) -> None:
         """The session stands again, but these inodes and locks were given to others meanwhile."""
 
 
@@ -298,6 +301,16 @@ class Session:
         self._use()
         while not self.valid_ns():
             await patient(self.heard.wait)
+
+    async def wait_unparked(self, ino: int) -> None:
+        """Wait until it is decided whether the evicted lease of an inode is resumed."""
+        while self.holder.is_parked(ino):
+            await patient(self.heard.wait)
+
+    def unpark(self, decision: h.Unparked) -> None:
+        """It is decided."""
+        self.feed(decision)
+        self._tell_heard()
 
     def begin(
         self,
@@ -780,8 +793,8 @@ class Session:
             self.feed(h.Cut())
             return False
         self.token, self._call = token, call
-        self._former, self._anew = (), False
         self.welcomed(welcome, sent)
+        self._former, self._anew = (), False
         return True
 
     def welcomed(self, welcome: protocol.Welcome, sent_s: float) -> None:
@@ -793,7 +806,8 @@ class Session:
         has_lasted = bool(welcome.life) and welcome.life == self.life
         self._changes.begin_life(welcome.life)
         self.outbox.note_server(takes_written=welcome.takes_written)
-        lost, taken = self.lost_by(welcome), []
+        parked = self._park(welcome, has_lasted=has_lasted)
+        lost, taken = tuple(ino for ino in self.lost_by(welcome) if ino not in parked), []
         for ino in lost:
             level, epoch = self.holder.releasing(ino), self.holder.word_epoch(ino)
             if has_lasted and level is not None and level < Level.WRITE:
@@ -802,8 +816,20 @@ class Session:
             else:
                 taken.append(ino)
         self._caches.lost(self, taken, welcome.lost_locks)
-        self.feed(h.Opened(sent_s, lost))
+        self.feed(h.Opened(sent_s, lost, tuple(parked)))
+        self.outbox.drop_barred()
         self._tell_heard()
+
+    def _park(self, welcome: protocol.Welcome, *, has_lasted: bool) -> set[int]:
+        """Begin the replay of what the expiry of the session has interrupted; return the lost inodes that wait for it."""
+        if not welcome.replays or self._anew:
+            self.outbox.forgo_replay()
+            return set()
+        if has_lasted:
+            return set(filter(self.holder.is_parked, welcome.lost))
+        evicted = [ino for ino in welcome.lost if (made := self.outbox.ahead.find(ino)) is None or made.sent]
+        self.outbox.begin_replay(evicted)
+        return {ino for ino in evicted if self.holder.is_parked(ino) or self._caches.park(self, ino)}
 
     def lost_by(self, welcome: protocol.Welcome) -> tuple[int, ...]:
         """Return which inodes were given to others. What was made asynchronously is claimed before the MRC has said that it heard of it: it may be news to it."""

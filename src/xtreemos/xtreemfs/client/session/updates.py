@@ -9,6 +9,8 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
+import msgspec
+
 from xtreemos.fabric.rpc import Peer
 from xtreemos.xtreemfs import protocol
 from xtreemos.xtreemfs.client.cache.attributes import Changed
@@ -73,7 +75,7 @@ class Updates:
             except FuseError as gone:  # the volume
                 log.debug("telling of inode %x: %s", inode.ino, gone)
                 continue
-            update = inode.update(session.holder.epoch(inode.ino))
+            update = _update_of(inode, session.holder.epoch(inode.ino))
             if update is not None and (update.epoch or (inode.rested and inode.changed == Changed.ATIME)):
                 by_session.setdefault(session, []).append((inode, update))
         await asyncio.gather(
@@ -120,15 +122,14 @@ class Updates:
         """Return when the MRC's log has what was changed. FuseError: ESTALE, the lease is lost and the changes with it."""
         session = self._session_of(inode.ino)
         voided = inode.voided
-        update = inode.update(session.holder.word_epoch(inode.ino))
-        if update is None or not update.epoch:
-            return
-        while session.holder.word_epoch(inode.ino) == update.epoch:
-            heard = session.heard
-            if session.holder.epoch(inode.ino) == update.epoch and await self._is_taken(session, inode, update):
+        update = _update_of(inode, session.holder.word_epoch(inode.ino))
+        while update is not None and update.epoch:  # again under a new epoch if the lease was resumed
+            heard, is_parked = session.heard, session.holder.is_parked(inode.ino)
+            if not is_parked and session.holder.epoch(inode.ino) == update.epoch and await self._is_taken(session, inode, update):
                 self.told(session, inode, update)
                 return
             await patient(heard.wait)
+            update = _update_of(inode, session.holder.word_epoch(inode.ino)) if inode.voided == voided else None
         if inode.voided != voided:
             raise FuseError(errno.ESTALE)
 
@@ -147,6 +148,14 @@ class Updates:
                 raise
             return False
         return True
+
+
+def _update_of(inode: Inode, epoch: int) -> Update | None:
+    """Return what the MRC may be told now. After an eviction, readers would see zeros for a size that came before its bytes."""
+    update = inode.update(epoch)
+    if update is not None and inode.data is not None and update.size > inode.data.sent_size:
+        return msgspec.structs.replace(update, size=inode.data.sent_size)
+    return update
 
 
 def untold_bytes(inodes: Inodes, volume: int) -> Untold:

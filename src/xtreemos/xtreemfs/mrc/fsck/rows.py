@@ -151,7 +151,7 @@ def ask_size(state: State, ino: int) -> None:
         if state.kv.get(schema.SESSION + client) is not None:
             row = msgspec.msgpack.decode(value, type=Writer)
             state.put_writer(ino, client.decode(), Writer(row.epoch, Level.WRITE), fresh=True)  # as if it wrote without telling
-    if not there:
+    if all(key[9:].decode().startswith(schema.EVICTED) for key, _value in there):
         state.put_writer(ino, "", Writer(0), fresh=True)
 
 

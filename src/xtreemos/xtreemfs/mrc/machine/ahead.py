@@ -113,7 +113,7 @@ def _blocks(state: State, session: str, volume: int) -> tuple[Block, ...]:
 
 
 def done(state: State, session: str) -> int:
-    """Return up to which number the changes were done that a session made asynchronously; 0 at first. New names do not count: their inodes tell."""
+    """Return up to which number the changes were done that a session made asynchronously; 0 at first. Of later new names their inodes tell."""
     return schema.unpack64(state.kv.get(schema.DONE + session.encode()) or bytes(8))
 
 

@@ -11,7 +11,7 @@ from typing import Final, Literal, cast
 import msgspec
 
 from xtreemos.xtreemfs.model import Account, Layout, Share, VolumeRecord
-from xtreemos.xtreemfs.mrc.machine.model import Cred
+from xtreemos.xtreemfs.mrc.machine.model import Absence, Cred
 
 
 class Command(msgspec.Struct, frozen=True, array_like=True):
@@ -161,6 +161,8 @@ class OpenSession(Command, frozen=True, array_like=True, tag=12):
     client: str
     node: str
     now_s: int
+    keeps_answers: bool = False
+    """The same process is back after an expiry. Standbys of release 0.3 forget the answers all the same, so `Once` names the newest life."""
 
 
 class CloseSession(Command, frozen=True, array_like=True, tag=13):
@@ -168,6 +170,7 @@ class CloseSession(Command, frozen=True, array_like=True, tag=13):
 
     client: str
     lapsed: bool = False
+    absence: Absence | None = None
 
 
 class Epochs(Command, frozen=True, array_like=True, tag=14):

@@ -205,6 +205,19 @@ class Promise(msgspec.Struct, frozen=True, array_like=True):
     rest: int
 
 
+class Absence(msgspec.Struct, frozen=True, array_like=True):
+    """What a restarted server has to know of an expired session. Servers of release 0.3 drop it, and then grant the client less."""
+
+    since_s: int
+    """When the session expired, in seconds since 1970."""
+    seq: int
+    """The first command of the server that noted this. Only its successor trusts `contested`: earlier releases do not maintain it."""
+    has_open: bool
+    """The client may have unlinked files open."""
+    contested: tuple[int, ...] | None
+    """Inodes in which its locks went to others. None: none of its locks is believed."""
+
+
 class Session(msgspec.Struct, frozen=True, array_like=True):
     """A client that was heard of: its node ("" on a server without TLS) and when it came, seconds since 1970."""
 
@@ -217,6 +230,9 @@ class Session(msgspec.Struct, frozen=True, array_like=True):
     """The store was repaired since: what its client remembers of names and attributes may be otherwise now."""
     lapsed: bool = False
     """It has expired: others may have had since what its client says it has."""
+    first_life: int = 0
+    """The answers of all lives from this one on are kept. 0: only those of `life`."""
+    absence: Absence | None = None
 
 
 class Reply(msgspec.Struct, frozen=True, array_like=True):

@@ -2,7 +2,7 @@
 
 A client numbers the changes of a session and sends each again, with the same number, until it is answered. Command, number and answer
 go into the store together, so whatever became of the server in between, the number tells whether the change was done. An answer is kept
-until the client says that it needs it no more (`below`) or the session ends; what is below that or of another life of the session is
+until the client says that it needs it no more (`below`) or the session is forgotten; what is below that or of another process is
 refused and never done: it is a straggler.
 """
 
@@ -14,7 +14,7 @@ from typing import Any, Final
 from xtreemos.xtreemfs.errors import FsError
 from xtreemos.xtreemfs.mrc.errors import ChangeUnknown
 from xtreemos.xtreemfs.mrc.machine import commands as do
-from xtreemos.xtreemfs.mrc.machine.model import Inode, Reply
+from xtreemos.xtreemfs.mrc.machine.model import Inode, Reply, Session
 from xtreemos.xtreemfs.mrc.machine.state import State
 
 CHANGES_MAX: Final = 16_384
@@ -28,9 +28,19 @@ def find(state: State, session: str, life: int, number: int) -> Reply | None:
         ChangeUnknown: it cannot be known, for the session is another one by now, or the client has said that it needs no answer.
     """
     held = state.session(session)
-    if held is None or held.life != life or number < state.answered_below(session):
+    if held is None or not _has_answers(held, life) or number < state.answered_below(session):
         raise ChangeUnknown("it is not known whether this was done: the session has ended in between", "look what is there")
     return state.find_reply(session, number)
+
+
+def newest_life(state: State, session: str, life: int) -> int:
+    """Return the life under which a change of this life is logged: a standby of an earlier release accepts only the newest."""
+    held = state.session(session)
+    return held.life if held is not None and _has_answers(held, life) else life
+
+
+def _has_answers(session: Session, life: int) -> bool:
+    return (session.first_life or session.life) <= life <= session.life
 
 
 def admit(state: State, c: do.Once) -> None:

@@ -11,7 +11,7 @@ that begins with an inode number lists one volume in one range. Values are Messa
 | `c` | dir 8, cookie 8 | ino 8, type 1, name (raw) | listing in the order names came: stable under changes, resumable at any cookie |
 | `x` | ino 8, name | value (raw) | one row per xattr; ACLs are not here but in the inode |
 | `o` | ino 8 | "" | an inode without a name that somebody has open (who: the lease table knows, from the clients) |
-| `w` | ino 8, client | `Writer` | a client may write the file and its end is not noted: if it dies, the size is asked from the OSDs (client "": being fenced) |
+| `w` | ino 8, client | `Writer` | a client may write the file and its end is not noted: if it dies, the size is asked from the OSDs (client "": being fenced; `EVICTED` for its first digit: it may resume) |
 | `g` | ino 8 | list: number of columns (none in old rows: 64), OSD names | a file that is gone, whose OSDs have not all answered its deletion |
 | `v` | id 4 | `Volume` | |
 | `V` | name | id 4 (raw) | names are unique among volumes that are not gone |
@@ -54,6 +54,8 @@ SHARED: Final = b"xos-mrc-4"
 core nodes of both versions follow each other during an upgrade."""
 OLDER: Final = {b"xos-mrc-1", b"xos-mrc-2", b"xos-mrc-3", SHARED}  # formats that we can go on with
 FORMATS: Final = b"xos-mrc-"  # of any version
+EVICTED: Final = "~"
+"""Marks a writer's row as that of an evicted client: see `mrc.evictions`."""
 KEY_BYTES_MAX: Final = 511  # LMDB's
 
 INODE, COLD, NAME, COOKIE, XATTR, ORPHAN, WRITER, GARBAGE = b"i", b"l", b"d", b"c", b"x", b"o", b"w", b"g"

@@ -432,11 +432,14 @@ class State:
     def end_writer(self, ino: int, client: str) -> None:
         """Note that a client writes a file no more; with the last one ends what they were promised."""
         self.kv.delete(schema.WRITER + schema.pack64(ino) + client.encode())
-        if self.find_promise(ino) is not None and not self.writers_of(ino):
+        if self.find_promise(ino) is not None and not self._writer_names(ino):
             self.end_promise(ino)
 
     def writers_of(self, ino: int) -> list[str]:
         """Return the clients that may write a file and did not say that they ended ("": one that is being fenced)."""
+        return [name for name in self._writer_names(ino) if not name.startswith(schema.EVICTED)]
+
+    def _writer_names(self, ino: int) -> list[str]:
         rows = self.kv.scan(*schema.prefix_range(schema.WRITER + schema.pack64(ino)), SCAN_ROWS)
         return [key[9:].decode() for key, _value in rows]
 
@@ -450,10 +453,11 @@ class State:
         """Yield the inodes of a volume that have a writer, by number."""
         return (schema.ino_of(key) for key, _value in self.scan_all(*schema.volume_range(schema.WRITER, volume)))
 
-    def writers(self) -> list[tuple[int, str, Writer]]:
-        """Return rows (ino, client, `Writer`) of those who may write and did not say that they ended, by inode."""
+    def writers(self, *, evicted: bool = False) -> list[tuple[int, str, Writer]]:
+        """Return rows (ino, client, `Writer`) of those who may write and did not say that they ended, by inode. Or of the `evicted`."""
         rows = self.scan_all(*schema.prefix_range(schema.WRITER))
-        return [(schema.ino_of(key), key[9:].decode(), _to_writer(value)) for key, value in rows]
+        found = ((schema.ino_of(key), key[9:].decode(), _to_writer(value)) for key, value in rows)
+        return [row for row in found if row[1].startswith(schema.EVICTED) == evicted]
 
     def number_of(self, kind: str, name: str) -> int | None:
         """Return a principal's number, None if it has none yet."""

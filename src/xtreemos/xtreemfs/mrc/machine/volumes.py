@@ -247,9 +247,12 @@ def writers_done(state: State, c: do.WritersDone) -> None:
 
 
 def open_session(state: State, c: do.OpenSession) -> None:
-    """See `commands.OpenSession`. One that was there has expired: it begins anew, and its answers are forgotten."""
-    state.end_session(c.client)
-    state.put_session(Session(c.client, c.node, c.now_s, state.seq))
+    """See `commands.OpenSession`. One that was there has expired: it begins a new life."""
+    before = state.session(c.client) if c.keeps_answers else None
+    if before is None:
+        state.end_session(c.client)
+    first_life = 0 if before is None else before.first_life or before.life
+    state.put_session(Session(c.client, c.node, c.now_s, state.seq, first_life=first_life))
 
 
 def close_session(state: State, c: do.CloseSession) -> None:
@@ -257,7 +260,7 @@ def close_session(state: State, c: do.CloseSession) -> None:
     if c.lapsed:
         session = state.session(c.client)
         if session is not None:
-            state.put_session(msgspec.structs.replace(session, lapsed=True))
+            state.put_session(msgspec.structs.replace(session, lapsed=True, absence=c.absence))
         return
     state.end_session(c.client)
     ahead.forget(state, c.client)

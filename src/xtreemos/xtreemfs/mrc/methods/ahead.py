@@ -1,4 +1,4 @@
-"""Methods about asynchronous changes: `mrc.ahead`, `mrc.contents`, `mrc.files`, `mrc.tell`. See docs/protocols/leases.md, "Asynchronous changes"."""
+"""Methods about asynchronous changes: `mrc.ahead`, `mrc.contents`, `mrc.files`, `mrc.tell`, `mrc.replay`. See docs/protocols/leases.md, "Asynchronous changes"."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from xtreemos.xtreemfs import protocol_ahead as pa
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Given, How, Need
-from xtreemos.xtreemfs.model import FILE_BYTES_MAX, BlockCapability, Capability, Layout, Level, volume_of
+from xtreemos.xtreemfs.model import FILE_BYTES_MAX, BlockCapability, Capability, Layout, Level, make_ino, volume_of
 from xtreemos.xtreemfs.mrc.answers import Allowed, Plan
 from xtreemos.xtreemfs.mrc.machine import ahead as machine_ahead
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -27,6 +27,7 @@ from xtreemos.xtreemfs.mrc.machine.model import READ, SEARCH, WRITE, Cred, Inode
 from xtreemos.xtreemfs.mrc.machine.names import NOREPLACE, Moved
 from xtreemos.xtreemfs.mrc.methods.core import CAPABILITY_S, Core
 from xtreemos.xtreemfs.mrc.methods.names import ATTR_ROWS_MAX, listing_of
+from xtreemos.xtreemfs.mrc.methods.replay import replay_needs
 from xtreemos.xtreemfs.mrc.methods.sessions import Opening
 from xtreemos.xtreemfs.mrc.placing import columns_from_now
 
@@ -67,7 +68,13 @@ class Making:
 
     def handlers(self) -> dict[str, Handler]:
         """Return method -> handler."""
-        return {"mrc.ahead": self.ahead, "mrc.contents": self.contents, "mrc.files": self.files, "mrc.tell": self.tell}
+        return {
+            "mrc.ahead": self.ahead,
+            "mrc.contents": self.contents,
+            "mrc.files": self.files,
+            "mrc.tell": self.tell,
+            "mrc.replay": self.replay,
+        }
 
     async def ahead(self, call: ServerCall) -> pa.GoAhead:
         """The WRITE lease of a directory, where nothing can be refused afterwards."""
@@ -161,7 +168,8 @@ class Making:
     def _file_needs(self, client: str, cred: Cred, inos: Iterable[int]) -> tuple[Need, ...]:
         """Return the needs for those of these files (in ascending order) that the asker owns and nobody else has open."""
         leases = self._core.leasing.table
-        closed = [row.ino for row in self._owned(cred, inos) if leases.is_closed(client, row.ino)]
+        owned = self._owned(cred, (ino for ino in inos if not self._core.evictions.writer_of(ino)))
+        closed = [row.ino for row in owned if leases.is_closed(client, row.ino)]
         held = [ino for ino in closed if leases.others(client, ino)]
         return tuple(Need(ino, How.ALONE) for ino in closed if len(held) <= HELD_MAX or ino < held[HELD_MAX])
 
@@ -221,13 +229,14 @@ class Making:
         """Never waits for a lease: others wait until this is done. One after the other; behind one that is refused nothing is done."""
         core = self._core
         m, client = core.opened(call, pa.Tell)
+        core.leasing.require_live(client)  # a refusal would lose steps that can be replayed
         if any(isinstance(step.change, pa.Create) and step.change.provisional for step in m.steps):
             self._check_provisional()
         answer: list[int] = []
         done = machine_ahead.done(core.state, client)
         for step in m.steps:
             try:
-                self._do(call, client, step, done=step.number <= done)
+                self._do(call, client, step, done=step.number <= done, is_last=step is m.steps[-1])
             except FsError as refused:
                 self._note(call, refused)
                 answer.append(refused.errno)
@@ -242,6 +251,41 @@ class Making:
             self._opening.flush_ended()
         return await core.leasing.ordered(answer, call)
 
+    async def replay(self, call: ServerCall) -> list[int]:
+        """As `tell`, for steps whose leases may have been evicted: each is an ordinary operation. Sizes are ignored."""
+        m, client = self._core.opened(call, pa.Tell)
+        answer: list[int] = []
+        for step in m.steps:
+            try:
+                await self._replay(call, client, step)
+            except FsError as refused:
+                if refused.errno in {errno.EAGAIN, errno.ETIMEDOUT}:  # the client sends the message again
+                    raise
+                self._note(call, refused)
+                answer.append(refused.errno)
+                break
+            answer.append(0)
+        return await self._core.leasing.ordered(answer, call)
+
+    async def _replay(self, call: ServerCall, client: str, step: pa.Step) -> None:
+        core, top = self._core, make_ino(_volume_of(step), 1)
+        if isinstance(step.change, pa.Create):
+            step = msgspec.structs.replace(step, change=msgspec.structs.replace(step.change, written=None))
+
+        def needs() -> tuple[Need, ...]:
+            return replay_needs(core.state, client, core.cred(call, step.who, top), step)
+
+        def execute(_allowed: Allowed) -> Plan:
+            if needs():  # checked again, for other clients have reported their changes meanwhile
+                self._change(client, core.cred(call, step.who, top), step, done=False, is_last=True)
+            return Plan((), lambda _given: None)
+
+        core.leasing.require_live(core.leasing.client_of(call.peer))
+        if all(core.leasing.table.is_uncontended(client, need.ino) for need in needs()):
+            execute({})  # without waiting for the disk after each step
+        else:
+            await core.leasing.ask(client, needs, execute, first=True)
+
     def _check_provisional(self) -> None:
         """Raise FsError(EOPNOTSUPP) if a fence might not be able to take a provisional size back."""
         if self._core.journal.has_outdated_copies:
@@ -251,7 +295,7 @@ class Making:
             raise FsError(errno.EOPNOTSUPP, "an object server of an earlier version cannot tell a missing column from a damaged one")
         self._checked_osds = osds
 
-    def _do(self, call: ServerCall, client: str, step: pa.Step, *, done: bool) -> None:
+    def _do(self, call: ServerCall, client: str, step: pa.Step, *, done: bool, is_last: bool) -> None:
         """Do one change, unless it was done and the answer was lost."""
         core, change = self._core, step.change
         volume = _volume_of(step)
@@ -260,9 +304,14 @@ class Making:
         cred = core.maker(call, client, step.who, volume)
         if not done:
             self._check_leases(client, step)
+        self._change(client, cred, step, done=done, is_last=is_last)
+
+    def _change(self, client: str, cred: Cred, step: pa.Step, *, done: bool, is_last: bool) -> None:
+        """Do a step. The number of a creation is noted only if it `is_last` in its commit, which covers those before it."""
+        core, change = self._core, step.change
         match change:
             case pa.Create():
-                self._create(client, cred, change, done=done)
+                self._create(client, cred, change, done=done, number=step.number if is_last else 0)
             case pa.SetAttr(ino, now_ns, mode, uid, gid, atime_ns, mtime_ns):
                 command = do.SetAttr(cred, ino, now_ns, mode, uid, gid, -1, atime_ns, mtime_ns, held=True, ahead=True)
                 core.alter(ino, uid, lambda: core.execute(do.Ahead(client, step.number, command), volume_of(ino)))
@@ -325,7 +374,7 @@ class Making:
         if keep and not inode.nlink and not core.leasing.table.in_grace:  # when that is over all such inodes are looked at
             core.leasing.feed(table.Orphan(inode.ino))
 
-    def _create(self, client: str, cred: Cred, m: pa.Create, *, done: bool) -> None:
+    def _create(self, client: str, cred: Cred, m: pa.Create, *, done: bool, number: int) -> None:
         core = self._core
         block, inode = machine_ahead.find(core.state, client, m.ino), core.state.find_inode(m.ino)
         if inode is None and done:
@@ -339,7 +388,7 @@ class Making:
             command = do.Create(
                 cred, m.dir, m.name, m.mode, m.umask, m.now_ns, 0, m.link, layout, client, block.epoch, promise=True, ino=m.ino
             )  # fmt: skip
-            inode = core.execute(command, volume_of(m.dir)).inode
+            inode = core.execute(do.Ahead(client, number, command) if number else command, volume_of(m.dir)).inode
             core.note_made(inode, layout)
         else:  # the answer was lost
             name = core.state.find_name(m.dir, m.name)

@@ -21,6 +21,7 @@ from xtreemos.xtreemfs.lease import table_model as table
 from xtreemos.xtreemfs.lease.model import Given
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX, NUMBER_BITS, Capability, Layout, Level, VolumeRecord, make_ino, volume_of
 from xtreemos.xtreemfs.mrc.actors import Actors
+from xtreemos.xtreemfs.mrc.evictions import Evictions
 from xtreemos.xtreemfs.mrc.executed import Executed
 from xtreemos.xtreemfs.mrc.leases import Leasing
 from xtreemos.xtreemfs.mrc.machine import commands as do
@@ -120,6 +121,7 @@ class Core:
         self.nodes: dict[str, str] = {row.client: row.node for row in self.state.sessions()}
         """Session -> node that opened it: no other may take it over."""
         self.executed = Executed()
+        self.evictions = Evictions(journal)
         self._shunned: dict[str, float] = {}
         """OSDs that had copies struck out a moment ago, and until when new files are placed elsewhere if that can be."""
         self._zones: tuple[object, dict[disks.Rule, disks.Zones]] = None, {}
@@ -252,7 +254,7 @@ class Core:
         """Execute a change of a client; with `once` what it answers is kept. Raises as `answered` and `execute`."""
         if once is None:
             return self.execute(command, volume)
-        return self.execute(do.Once(client, once.life, once.number, once.below, command), volume)
+        return self.execute(do.Once(client, replies.newest_life(self.state, client, once.life), once.number, once.below, command), volume)
 
     def answered(self, client: str, once: Once | None) -> Reply | None:
         """Return what a change has answered before, None if it was not done. ChangeUnknown: it cannot be known."""
@@ -636,6 +638,7 @@ class Core:
     def gone(self, client: str) -> None:
         """A session is over."""
         self.makers.forget(client)
+        self.evictions.keep_only(client, ())
         self.rights.pop(client, None)
         self._writable_at.pop(client, None)
         self.takes_since.pop(client, None)

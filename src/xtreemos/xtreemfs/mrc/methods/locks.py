@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import itertools
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any
 
 from xtreemos.fabric.rpc import Handler, ServerCall
@@ -14,7 +14,6 @@ from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease.locks_model import NO_LENDERS, Lenders
 from xtreemos.xtreemfs.model import FILE_BYTES_MAX
-from xtreemos.xtreemfs.mrc.errors import SessionOver
 from xtreemos.xtreemfs.mrc.machine import rights
 from xtreemos.xtreemfs.mrc.machine.model import READ, WRITE
 from xtreemos.xtreemfs.mrc.methods.core import Core
@@ -24,9 +23,11 @@ from xtreemos.xtreemfs.protocol import Inherit
 class Locking:
     """The methods; `handlers` is their table. Locks are memory: after a restart clients bring theirs back."""
 
-    def __init__(self, core: Core, *, grace: Collection[str]) -> None:
-        self._core = core
-        self.locks = locks.Locks(grace=grace)
+    def __init__(
+        self, core: Core, *, grace: Collection[str], lapsed: Mapping[str, Collection[int]], on_contested: Callable[[str, int], None]
+    ) -> None:
+        self._core, self._on_contested = core, on_contested
+        self.locks = locks.Locks(grace=grace, lapsed=lapsed)
         self._requests = itertools.count(1)
         self._waiting: dict[int, asyncio.Future[bool]] = {}
         self._grace_over = asyncio.Event()
@@ -50,6 +51,8 @@ class Locking:
                     self._answer(request, FsError(errno.EDEADLK))
                 case locks.NoLocks(request):
                     self._answer(request, FsError(errno.ENOLCK))
+                case locks.Contested(client, ino):
+                    self._on_contested(client, ino)
                 case locks.Reclaimed(_client, rows):
                     lost = rows
                 case _:
@@ -84,8 +87,7 @@ class Locking:
         return m.row is None or await self._lock(call, client, p.SetLock(m.who, m.row), lenders)
 
     async def _lock(self, call: ServerCall, client: str, m: p.SetLock, lenders: Lenders = NO_LENDERS) -> bool:
-        if not self._core.leasing.table.is_live(client):
-            raise SessionOver
+        self._core.leasing.require_live(client)
         self._check(call, client, m.row, m.who)
         request = next(self._requests)
         future = self._waiting[request] = asyncio.get_running_loop().create_future()

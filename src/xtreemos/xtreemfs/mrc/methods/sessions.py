@@ -21,7 +21,7 @@ from xtreemos.xtreemfs import protocol as p
 from xtreemos.xtreemfs.errors import FsError, HostileRequest
 from xtreemos.xtreemfs.lease import locks
 from xtreemos.xtreemfs.lease import table_model as table
-from xtreemos.xtreemfs.lease.model import FORGET_MAX, LEASE_S, SESSIONS_PER_NODE_MAX, Claim, Give, Given, How, Need
+from xtreemos.xtreemfs.lease.model import FORGET_MAX, LEASE_S, SESSIONS_MAX, SESSIONS_PER_NODE_MAX, Claim, Give, Given, How, Need
 from xtreemos.xtreemfs.model import Level, SessionToken, volume_of
 from xtreemos.xtreemfs.mrc.actors import Audit
 from xtreemos.xtreemfs.mrc.answers import Allowed, Plan
@@ -75,8 +75,8 @@ class Opening:
         self.nodes = core.nodes
         self._turns: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         """Node -> its sessions are opened one after the other: what a client claims takes up to 30 MiB here until that is done."""
-        self._said: dict[str, tuple[list[p.LockRow], tuple[int, ...]]] = {}
-        """Of sessions that are being opened: locks they say they have, then those of them that they have not; what is executed there."""
+        self._said: dict[str, tuple[list[p.LockRow], p.OpenSession]] = {}
+        """Of sessions that are being opened: locks they say they have, then those of them that they have not; and the message."""
         self.ended: set[tuple[int, str]] = set()
         """(inode, client) that gave the right to write back; noted in the store now and then."""
         self._claimed: dict[Peer, _Claimed] = {}
@@ -154,12 +154,15 @@ class Opening:
             self._take_claims(claimed, rows)
         claims = tuple(claimed.there.values())
         locked = list(m.locks[:LOCKS_MAX])
-        self._said[m.client] = locked, m.executed[:FILES_MAX]
+        self._said[m.client] = locked, m
         if m.anew:
             self._note_interrupted(m.client, claims)
+        core.evictions.keep_only(m.client, claimed.there)
+        rights = core.rights.get(m.client, {})
+        pins = frozenset(row.ino for row in claims if row.pin and (row.ino in rights or core.evictions.writer_of(row.ino) == m.client))
         try:
             heard = (before := core.state.session(m.client)) is None or before.life == m.life
-            ended, opened = await core.leasing.attach(call, table.Open(m.client, claims, m.anew, heard), m.sent_ms)
+            ended, opened = await core.leasing.attach(call, table.Open(m.client, claims, m.anew, heard, pins), m.sent_ms)
         finally:
             del self._said[m.client]
         try:
@@ -170,7 +173,7 @@ class Opening:
                 lost = ()
             life = session.life if (session := core.state.session(m.client)) is not None else 0
             lost_locks = (*locked, *m.locks[LOCKS_MAX:])
-            call.send_event(p.Welcome(int(LEASE_S * 1000), lost, lost_locks, life, core.journal.store.seq, takes_written=True))
+            call.send_event(p.Welcome(int(LEASE_S * 1000), lost, lost_locks, life, core.journal.store.seq, takes_written=True, replays=True))
         except BaseException:
             core.leasing.detach(call, m.client)
             raise
@@ -207,9 +210,16 @@ class Opening:
             return Level.NONE
         return Level(said.through) if len(layout.replicas) == 1 else min(Level(said.through), Level.READ)
 
+    def is_same_process(self, client: str) -> bool:
+        """Tell whether a session is being opened by the process that had it before. Another one numbers its changes from 1 again."""
+        return not self._said[client][1].anew
+
     def reclaim(self, client: str) -> None:
         """The table has opened the session: its locks are taken back; of what it brought, those stay that are lost. Its programs are believed."""
-        rows, executed = self._said[client]
+        rows, m = self._said[client]
+        executed = m.executed[:FILES_MAX]
+        if m.anew:  # the unsent bytes have died with the process
+            self._core.evictions.keep_only(client, ())
         rows[:] = self._reclaim(client, tuple(rows))
         inodes = (self._core.state.find_inode(ino) for ino in executed if self._core.leasing.table.has(client, ino))
         self._core.executed.opened(
@@ -220,6 +230,8 @@ class Opening:
         """Forget the sessions of a node that have expired, the oldest first, if it has too many for one more. FsError(EAGAIN): none has."""
         theirs = [client for client, held_by in self.nodes.items() if _party(held_by) == _party(node)]
         if len(theirs) < (SESSIONS_PER_MEMBER_MAX if member_of(node) else SESSIONS_PER_NODE_MAX):
+            if len(self.nodes) >= SESSIONS_MAX and (oldest := self._core.leasing.table.longest_absent()):
+                self._core.leasing.feed(table.Close(oldest))
             return
         self._core.leasing.tick()  # some may have expired just now
         spent = next(filter(self._core.leasing.table.is_spent, theirs), None)
@@ -282,6 +294,7 @@ class Opening:
         if inode.is_dir:
             return await core.folder(call, client, cred, m.ino)
         alone = m.level >= Level.WRITE and inode.is_file
+        self._check_resumption(client, m)
         if alone:
             await core.wait_unpaused(client, m.ino)
         if alone and m.mode:
@@ -293,11 +306,12 @@ class Opening:
             nonlocal rights  # a user who opened it may have been withdrawn meanwhile
             if alone and m.mode:
                 core.executed.refuse_elsewhere(client, m.ino)
+            self._check_resumption(client, m)
             found = core.state.inode(m.ino)
             rights = self._check_open(call, client, cred, found, m)
             core.allow_user(client, cred, found, rights)
             rights |= core.held(call.peer, client, cred, found)
-            resumed = alone and self._interrupted.get(m.ino) == client
+            resumed = alone and (bool(m.resumes) or self._interrupted.get(m.ino) == client)
             give = self.give(client, allowed[m.ino], alone=alone)
             if m.truncate:
                 command = do.SetAttr(cred, m.ino, time.time_ns(), size=0, held=True)
@@ -317,7 +331,15 @@ class Opening:
             return Plan((give,), finish, (table.Withdraw((m.ino,)),) if brief else ())
 
         need = Need(m.ino, How.ALONE if alone else How.READ)
-        return await core.leasing.ask(client, lambda: (need,), execute)  # type: ignore[no-any-return]
+        return await core.leasing.ask(client, lambda: (need,), execute, first=bool(m.resumes))  # type: ignore[no-any-return]
+
+    def _check_resumption(self, client: str, m: p.Acquire) -> None:
+        """Raise FsError(ESTALE) if a client wants to resume a WRITE lease that it neither holds nor was the last to hold."""
+        if not m.resumes or self._core.evictions.may_resume(client, m.ino, m.resumes):
+            return
+        held = self._core.leasing.table.held(client, m.ino)
+        if (held.level, held.epoch) != (Level.WRITE, m.resumes):
+            raise FsError(errno.ESTALE, "the file was given to another writer")
 
     async def executing(self, call: ServerCall) -> None:
         """A file is executed at the client, or no more. A user who may not execute it could keep its owner from writing it."""
@@ -368,6 +390,7 @@ class Opening:
         if alone:
             self.ended.discard((ino, client))
             self._interrupted.pop(ino, None)
+            core.evictions.granted(client, ino)
         return Give(ino, shared=level, epoch=epoch) if allowed.shared else Give(ino, level, epoch if alone else 0)
 
     async def release(self, call: ServerCall) -> None:
@@ -404,6 +427,7 @@ class Opening:
 
     def _release(self, client: str, node: str, m: p.Release) -> FsError | None:
         core, leases = self._core, self._core.leasing.table
+        core.leasing.require_live(client)  # the client repeats the release when it has resumed the lease
         refused = self._refusal(client, node, m)
         if refused is not None:  # the rest is done all the same: it will not say again what it wrote
             m = msgspec.structs.replace(m, through=Level.NONE)
@@ -422,6 +446,8 @@ class Opening:
         core.leasing.feed(table.Release(client, m.ino, Level(m.level), m.seq, m.pin, Level(m.through), m.unsure))
         if not m.unsure:  # one that gave up writes stays a writer on record until it is fenced
             self._note_end(client, m.ino, wrote=writes)
+        if writes:
+            core.evictions.end(m.ino)  # a client releases nothing that it still wants to resume
         if m.level == Level.NONE and not m.pin and not m.through:
             core.disallow(client, m.ino)
         return refused

@@ -1,0 +1,291 @@
+"""Tracks which jobs have changes at stake in which inodes, and which jobs have lost some.
+
+A job's end waits for its unsent changes, a loss fails the job, and the changes of a superseded attempt are never replayed. Bytes are not
+told apart within a file: a loss counts for every job that has written the file lately. Jobs are named as by `job_of`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from typing import Final, NamedTuple
+
+from xtreemos.xtreemfs.client.cache.inodes import Inode, Inodes
+from xtreemos.xtreemfs.client.data.file import FileData
+from xtreemos.xtreemfs.client.jobs.roll import job_of
+from xtreemos.xtreemfs.client.ledger import Ledger, job_key
+from xtreemos.xtreemfs.client.session.ahead import Made
+from xtreemos.xtreemfs.client.session.outbox import Bar, What
+from xtreemos.xtreemfs.client.session.session import Session
+from xtreemos.xtreemfs.directory import Directory, State
+from xtreemos.xtreemfs.fuse.errors import FuseError
+from xtreemos.xtreemfs.model import CHECKPOINTS_PREFIX, Level, volume_of
+from xtreemos.xtreemfs.protocol import LockRow
+
+log = logging.getLogger(__name__)
+
+SWEEP_S: Final = 5.0
+DURABLE_S: Final = 60.0
+"""An OSD whose heartbeat is so much later than a write has synced it by itself."""
+LOSSES_MAX: Final = 10_000
+"""Jobs whose losses are remembered."""
+
+
+class Loss(NamedTuple):
+    """A job's latest loss: when the job last changed the file, in seconds since 1970, and the file's path below the mount."""
+
+    written_at: float
+    name: str
+
+
+class Stakes:
+    """The stakes of all jobs in one mount."""
+
+    def __init__(
+        self,
+        directory: Directory,
+        inodes: Inodes,
+        ledger: Ledger,
+        sessions: Mapping[str, Session],
+        start: Callable[[Awaitable[None]], None],
+    ) -> None:
+        """`sessions`: by MRC; `start` does something on the side."""
+        self._directory, self._inodes, self._ledger, self._sessions, self._start = directory, inodes, ledger, sessions, start
+        self._threads: dict[int, str] = {}
+        """Caches `job_of` until the next sweep."""
+        self.helpers: dict[int, str] = {}
+        """Processes outside a job that change files for it."""
+        self._notes: Mapping[str, Collection[int]] = {}
+        self._active: dict[str, set[int]] = {}
+        """Job -> the inodes in which it may have unsent changes."""
+        self._written: dict[int, dict[str, float]] = {}
+        """Inode -> job -> time of its last change, until that is on the disks."""
+        self._handles: dict[int, tuple[str, int]] = {}
+        self._opens: Counter[tuple[str, int]] = Counter()
+        """How often each job has each file open for writing."""
+        self._barred: dict[int, Bar] = {}
+        self._checks: dict[int, asyncio.Future[None]] = {}
+        """Files that are being synced to find out whether a power cut has taken bytes of them."""
+        self._osds = directory.state.osds
+        self._rebooted: set[str] = set()
+        self._inherited = ledger.stakes()
+        """Job's key -> the files that it had open under an earlier mount process."""
+        self._losses = {key: Loss(at, name) for key, at, name in ledger.inherit_losses(time.time())}
+        directory.on_change(self._look_for_reboots)
+
+    # ------------------------------------------------------------------------------------------------------------ changes
+
+    def opened(self, thread: int, ino: int, fh: int) -> None:
+        """A thread opens a file for writing. Its job is not cached: it may be about to enter one."""
+        job = self._threads[thread] if thread in self._threads else self._job_of(thread)
+        self._note(job, ino)
+        if job:
+            self._handles[fh] = job, ino
+            self._opens[job, ino] += 1
+
+    def closed(self, fh: int) -> None:
+        """An open file has ended, and with it the mappings by which a job could change it unseen."""
+        if (stake := self._handles.pop(fh, None)) is not None:
+            self._opens[stake] -= 1
+            if not self._opens[stake]:
+                del self._opens[stake]
+
+    def changed(self, thread: int, ino: int) -> str:
+        """A thread changes an inode; return its job. Thread 0 is the kernel, which writes the pages of mappings back."""
+        if not thread:
+            jobs = self._written.get(ino, {})
+            jobs.update({job: time.time() for job in jobs if (job, ino) in self._opens})
+            return ""
+        job = self._threads.get(thread)
+        if job is None:
+            job = self._threads[thread] = self._job_of(thread)
+        self._note(job, ino)
+        return job
+
+    def _job_of(self, thread: int) -> str:
+        return self.helpers.get(thread) or job_of(thread)
+
+    def _note(self, job: str, ino: int) -> None:
+        if ino in self._barred and (session := self._session_of(ino)) is not None and session.can(ino, Level.WRITE):
+            del self._barred[ino]  # the barred bytes were dropped, or their lease was never evicted
+        if not job:
+            return
+        self._written.setdefault(ino, {})[job] = time.time()
+        active = self._active.setdefault(job, set())
+        if ino not in active:
+            active.add(ino)
+            inode = self._inodes.get(ino)
+            self._ledger.note_stake(job, ino, inode.kernel.known_as[1] if inode is not None and inode.kernel.known_as else b"")
+
+    def _session_of(self, ino: int) -> Session | None:
+        record = self._directory.state.volume_by_id(volume_of(ino))
+        return self._sessions.get(record.mrc) if record is not None else None
+
+    def _unsent(self, job: str) -> list[Inode]:
+        inodes = map(self._inodes.get, self._active.get(job, ()))
+        return [inode for inode in inodes if inode is not None and (inode.has_unwritten or inode.unborn is not None)]
+
+    def has_unsent(self, job: str, mrc: str) -> bool:
+        """Tell whether a job may have unsent bytes or asynchronous changes in the volumes of an MRC."""
+        return mrc in self._sessions and any(self._session_of(inode.ino) is self._sessions[mrc] for inode in self._unsent(job))
+
+    async def drain(self, job: str) -> None:
+        """Wait until the changes that a job has made so far are at the servers, or lost."""
+        unsent = self._unsent(job)
+        await asyncio.gather(
+            *(inode.data.write_back() for inode in unsent if inode.data is not None and inode.has_unwritten),
+            *(outbox.settled() for outbox in {inode.unborn for inode in unsent} if outbox is not None),
+        )
+        if checks := [check for ino, check in self._checks.items() if job in self._written.get(ino, ())]:
+            await asyncio.wait(checks)
+        self._retire(job)
+
+    # ------------------------------------------------------------------------------------------------------------- losses
+
+    def lost_bytes(self, ino: int) -> None:
+        """Bytes of a file are lost. Nobody misses those of a file that is removed and closed."""
+        inode = self._inodes.get(ino)
+        if inode is not None and (inode.attr.nlink or inode.opened.handles):
+            for job, written_at in self._written.get(ino, {}).items():
+                self._lose(job, Loss(written_at, self._inodes.path_of(ino)))
+
+    def lost_change(self, job: str, ino: int, name: bytes) -> None:
+        """A job's asynchronous change of an inode, or of a name in that directory, is lost."""
+        if job:
+            self._lose(job, Loss(self._written.get(ino, {}).get(job, time.time()), self._inodes.path_of(ino, name)))
+
+    def _lose(self, job: str, loss: Loss) -> None:
+        key = job_key(job)
+        loss = self._losses[key] = max(loss, self._losses.pop(key, loss))
+        self._ledger.note_loss(key, *loss)
+        if len(self._losses) > LOSSES_MAX:
+            oldest = next(iter(self._losses))
+            del self._losses[oldest]
+            self._ledger.forget_loss(oldest)
+
+    def loss_of(self, job: str, since_at: float) -> Loss | None:
+        """Return a loss of a change that a job has made since a time. A sandbox's name serves one job after the other."""
+        loss = self._losses.get(job_key(job))
+        return loss if loss is not None and loss.written_at >= since_at else None
+
+    def _look_for_reboots(self, state: State) -> None:
+        """Sync the files that jobs wrote shortly before the OSDs of all their replicas lost power: that reports a loss."""
+        before, self._osds = self._osds, state.osds
+        if before is state.osds or not self._written:
+            return
+        rebooted = {node for node, osd in state.osds.items() if node in before and before[node].boot != osd.boot}
+        self._rebooted |= rebooted
+        for inode in filter(None, map(self._inodes.get, self._written if rebooted else ())):
+            if inode.data is None or inode.layout is None or inode.ino in self._checks:
+                continue
+            written_at = max(self._written[inode.ino].values())
+            is_recent = any(before[node].beat_at < written_at + DURABLE_S for node in rebooted.intersection(inode.layout.osds))
+            if is_recent and all(self._rebooted.intersection(replica.osds) for replica in inode.layout.replicas):
+                self._checks[inode.ino] = asyncio.ensure_future(self._check(inode.data))
+                self._start(self._checks[inode.ino])
+
+    async def _check(self, data: FileData) -> None:
+        try:
+            await data.sync()
+        except FuseError as error:  # a loss has reached `lost_bytes`
+            log.info("inode %x cannot be synced after the reboot of an OSD: %r", data.inode.ino, error)
+        finally:
+            del self._checks[data.inode.ino]
+
+    # ------------------------------------------------------------------------------------------------------ barred changes
+
+    def follow(self, notes: Mapping[str, Collection[int]]) -> None:
+        """Name the files in which the mount itself writes the notes of each job that has a checkpoint."""
+        self._notes = notes
+
+    def supersede(self, job: str) -> None:
+        """Another attempt may have started: the job's unsent changes are dropped wherever their leases have been evicted.
+
+        So are xosd's in the volumes of checkpoints, for the mount cannot tell which job a half-written checkpoint is of.
+        """
+        volumes = {row.id for row in self._directory.state.volumes.values() if row.name.startswith(CHECKPOINTS_PREFIX)}
+        checkpoints = (ino for ino in self._files_of("") if volume_of(ino) in volumes)
+        self._barred |= dict.fromkeys((*self._files_of(job), *self._notes.get(job, ()), *checkpoints), Bar.SUPERSEDED)
+
+        def is_superseded(made: Made[What]) -> bool:
+            return made.what.job == job or (not made.what.job and volume_of(made.under[0]) in volumes)
+
+        for session in self._sessions.values():
+            session.outbox.bar(is_superseded, Bar.SUPERSEDED)
+            session.outbox.drop_barred()
+
+    def lost_locks(self, session: Session, locks: Iterable[LockRow]) -> None:
+        """Bar the changes of the holders of lost locks: a database's journal must not arrive after the next holder's commits."""
+        jobs = {job for row in locks for job in self._holders_of(row)}
+        self._barred = {ino: Bar.LOCK_LOST for job in jobs for ino in self._files_of(job)} | self._barred
+        session.outbox.bar(lambda made: made.what.job in jobs, Bar.LOCK_LOST)
+
+    def _holders_of(self, lock: LockRow) -> Collection[str]:
+        """Return the jobs that may hold a lock. The process that took it may have ended, as flock(1) does."""
+        job = self._job_of(lock.pid)
+        return (job,) if job else ("", *self._written.get(lock.ino, ()))
+
+    def _files_of(self, job: str) -> set[int]:
+        """Return the inodes in which a job may have unsent changes; "" stands for all programs outside jobs."""
+        if not job:
+            return self._ledger.dirty().difference(*self._active.values(), *self._notes.values())
+        return set(filter(self._is_busy, (*self._active.get(job, ()), *self._inherited.get(job_key(job), ()))))
+
+    def bar_of(self, ino: int) -> Bar | None:
+        """Return why a file's unsent bytes must not be replayed, or None."""
+        return self._barred.get(ino)
+
+    # ----------------------------------------------------------------------------------------------------------- forgetting
+
+    async def run(self) -> None:
+        """Sweep for ever."""
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            self.sweep()
+
+    def sweep(self) -> None:
+        """Forget the stakes that are over."""
+        self._threads.clear()
+        for job in list(self._active):
+            self._retire(job)
+        self._barred = {ino: reason for ino, reason in self._barred.items() if self._is_busy(ino)}
+        for ino, jobs in list(self._written.items()):
+            durable_at = self._durable_at(ino)
+            for job in [job for job, at in jobs.items() if at < durable_at and ino not in self._active.get(job, ())]:
+                del jobs[job]
+            if not jobs:
+                del self._written[ino]
+        self._inherited = {key: busy for key, inos in self._inherited.items() if (busy := set(filter(self._is_busy, inos)))}
+        if not self._written:
+            self._rebooted.clear()
+
+    def _retire(self, job: str) -> None:
+        active = self._active.pop(job, set())
+        if busy := {ino for ino in active if self._may_have_unsent(job, ino)}:
+            self._active[job] = busy
+        for ino in active - busy:
+            self._ledger.end_stake(job, ino)
+
+    def _may_have_unsent(self, job: str, ino: int) -> bool:
+        inode = self._inodes.get(ino)
+        if inode is None:
+            return False
+        return (job, ino) in self._opens or inode.has_unwritten or inode.unborn is not None
+
+    def _is_busy(self, ino: int) -> bool:
+        inode = self._inodes.get(ino)
+        if inode is None:
+            return False
+        return bool(inode.has_unwritten or inode.unborn is not None or inode.opened.writers or inode.changed)
+
+    def _durable_at(self, ino: int) -> float:
+        """Return the time before which all sent bytes of an inode are on the disks."""
+        inode = self._inodes.get(ino)
+        if ino in self._checks:
+            return 0.0
+        if inode is None or inode.layout is None or inode.data is None or not inode.data.busy:
+            return time.time()
+        return min((self._osds[node].beat_at for node in inode.layout.osds if node in self._osds), default=time.time()) - DURABLE_S
